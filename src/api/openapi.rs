@@ -75,7 +75,8 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         (V2, hash(api, &registry, None))
     } else {
         let name = path.strip_prefix("/openapi/v3/")?;
-        let version = parse_group_version(name).filter(|version| is_served(api, &registry, version));
+        let version =
+            parse_group_version(name).filter(|version| is_served(api, &registry, version));
         let Some(version) = version else { return Some(Err(Status::no_such_path())) };
         let hash = hash(api, &registry, Some(&version));
         if let Some(reply) = redirect_outdated(incoming, name, &hash) {
@@ -317,7 +318,9 @@ fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Byte
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
     let mut documents = cache.documents.lock();
     let served = versions(api, registry);
-    documents.retain(|name, _| parse_group_version(name).is_none_or(|version| served.contains(&version)));
+    documents.retain(|name, _| {
+        parse_group_version(name).is_none_or(|version| served.contains(&version))
+    });
     documents.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
     Ok(bytes)
 }

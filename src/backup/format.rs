@@ -94,7 +94,8 @@ impl Passphrase {
     }
 
     fn key(&self, derivation: &KeyDerivation) -> anyhow::Result<Key> {
-        let salt = decode_salt(&derivation.salt).context("the snapshot's header has an invalid salt")?;
+        let salt =
+            decode_salt(&derivation.salt).context("the snapshot's header has an invalid salt")?;
         let rounds = NonZeroU32::new(derivation.rounds.min(ROUNDS_MAX)).unwrap_or(NonZeroU32::MIN);
         let mut secret = Secret::default();
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, &self.0, &mut secret);

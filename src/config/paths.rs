@@ -49,7 +49,10 @@ mod tests {
             snapshot_dir: snapshot_dir.map(str::to_owned),
         };
         assert_eq!(LocalPaths::from_config(file, None), paths("/srv", Some("s3://b")));
-        assert_eq!(LocalPaths::from_config(file, Some("/mnt".into())), paths("/mnt", Some("s3://b")));
+        assert_eq!(
+            LocalPaths::from_config(file, Some("/mnt".into())),
+            paths("/mnt", Some("s3://b"))
+        );
         assert_eq!(LocalPaths::from_config(&Map::new(), None), paths(DATA_DIR, None));
     }
 }

@@ -273,7 +273,8 @@ impl LoadBalancers {
         service: &Service,
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
-        let hosts: Vec<IngressNode> = self.nodes.list("").iter().filter_map(|node| host(node)).collect();
+        let hosts: Vec<IngressNode> =
+            self.nodes.list("").iter().filter_map(|node| host(node)).collect();
         plan(&PlanInput {
             service,
             others: &managed_services(&self.services),

@@ -248,7 +248,8 @@ impl Correlator {
     }
 
     fn take_token(&mut self, object_key: String, now: Timestamp) -> bool {
-        let bucket = self.buckets.entry(object_key, || TokenBucket { tokens: BURST_EVENTS, last: now });
+        let bucket =
+            self.buckets.entry(object_key, || TokenBucket { tokens: BURST_EVENTS, last: now });
         let waited = now.duration_since(bucket.last).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + waited / REFILL_SECONDS).min(BURST_EVENTS);
         bucket.last = now;

@@ -183,7 +183,9 @@ impl Reflector {
             true => self.list_and_watch().await?,
             false => self.resume().await?,
         };
-        self.consume(watch).await.map_err(|status| Error::from_watch_status(status, Error::WatchStream))
+        self.consume(watch)
+            .await
+            .map_err(|status| Error::from_watch_status(status, Error::WatchStream))
     }
 
     async fn resume(&self) -> Result<Watch, Error> {

@@ -63,7 +63,8 @@ fn served_kind(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
 
 async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> Result<Value> {
     if from != to {
-        let (from, to) = served_kind(cx, from).zip(served_kind(cx, to)).ok_or_else(Status::no_such_path)?;
+        let (from, to) =
+            served_kind(cx, from).zip(served_kind(cx, to)).ok_or_else(Status::no_such_path)?;
         object = Box::pin(handlers::convert::to_version(cx.api, object, &from, &to)).await?;
     }
     meta::set(&mut object, &["apiVersion"], to.api_version());

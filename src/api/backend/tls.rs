@@ -202,7 +202,12 @@ mod tests {
 
     type TestCertificate = (Certificate, Issuer<'static, KeyPair>);
 
-    fn make(name: &str, is_ca: bool, until: i32, issuer: Option<&TestCertificate>) -> TestCertificate {
+    fn make(
+        name: &str,
+        is_ca: bool,
+        until: i32,
+        issuer: Option<&TestCertificate>,
+    ) -> TestCertificate {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.not_after = rcgen::date_time_ymd(until, 1, 1);

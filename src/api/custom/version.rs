@@ -157,7 +157,9 @@ impl Version {
     fn validate_scale(&self, new: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
         for (path, is_count) in self.scale.iter().zip([true, true, false]) {
             let path_segments = path_segments(path);
-            let Some(value) = meta::at(new, &path_segments).filter(|_| !path.is_empty()) else { continue };
+            let Some(value) = meta::at(new, &path_segments).filter(|_| !path.is_empty()) else {
+                continue;
+            };
             if old.and_then(|old| meta::at(old, &path_segments)) == Some(value) {
                 continue;
             }

@@ -143,11 +143,16 @@ mod tests {
     fn a_webhook_changes_no_metadata_but_valid_labels_and_annotations() {
         let object = |version: &str, metadata: Value| json!({"apiVersion": version, "kind": "K", "metadata": metadata});
         let original = object("a.b/v1", json!({"name": "n", "finalizers": ["a/b"]}));
-        let check_converted = |metadata| check_converted(&original, object("a.b/v2", metadata), "a.b/v2");
-        let accepted = check_converted(json!({"name": "n", "generation": 9, "labels": {"a": "b"}})).unwrap();
+        let check_converted =
+            |metadata| check_converted(&original, object("a.b/v2", metadata), "a.b/v2");
+        let accepted =
+            check_converted(json!({"name": "n", "generation": 9, "labels": {"a": "b"}})).unwrap();
         let expected = json!({"name": "n", "finalizers": ["a/b"], "labels": {"a": "b"}});
         assert_eq!(accepted["metadata"], expected);
-        assert_eq!(check_converted(json!({"name": "m"})).unwrap_err(), "must have the same name: n != m");
+        assert_eq!(
+            check_converted(json!({"name": "m"})).unwrap_err(),
+            "must have the same name: n != m"
+        );
         for labels in [json!({"a": 1}), json!({"a": "no spaces"}), json!([])] {
             let error = check_converted(json!({"name": "n", "labels": labels})).unwrap_err();
             assert!(error.starts_with("metadata.labels"), "{error}");

@@ -71,7 +71,10 @@ impl<'p, 'v> Field<'p, 'v> {
     /// Iterates over the entries of a map.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'v str, Field<'_, 'v>)> {
         self.value.as_object().into_iter().flatten().map(|(key, value)| {
-            (key.as_str(), Field { parent: Some(self), step: PathElement::Key(key.as_str()), value })
+            (
+                key.as_str(),
+                Field { parent: Some(self), step: PathElement::Key(key.as_str()), value },
+            )
         })
     }
 

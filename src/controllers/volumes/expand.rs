@@ -44,7 +44,10 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     }
     if local_provision::attribute(volume, ENFORCE_SIZE) != Some("true") {
         let done = normal(claim, "VolumeResizeSuccessful", "Resize volume succeeded");
-        return Some(Plan::from_changes([patch_status(claim, &json!({"capacity": storage})), done]));
+        return Some(Plan::from_changes([
+            patch_status(claim, &json!({"capacity": storage})),
+            done,
+        ]));
     }
     let pending = json!({
         "allocatedResources": storage,

@@ -93,7 +93,9 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let retained = remaining.iter().filter(|it| it.is_deleting() && !deletes_data(it));
     let mut plan = Plan::from_changes(retained.filter_map(|volume| remove(volume)));
     let Some(node) = state.nodes.get_by_key(key) else {
-        released.iter().for_each(|volume| delete_volume_of_missing_node(state, volume, &key.name, &mut plan));
+        released
+            .iter()
+            .for_each(|volume| delete_volume_of_missing_node(state, volume, &key.name, &mut plan));
         return Some(plan);
     };
     let remaining: BTreeSet<&str> = remaining.iter().map(|volume| handle(volume)).collect();
@@ -128,7 +130,12 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
 }
 
 /// Deletes a volume whose Node no longer exists, after [`NODE_WAIT`].
-fn delete_volume_of_missing_node(state: &State, volume: &PersistentVolume, node: &str, plan: &mut Plan) {
+fn delete_volume_of_missing_node(
+    state: &State,
+    volume: &PersistentVolume,
+    node: &str,
+    plan: &mut Plan,
+) {
     let since =
         volume.status.as_ref().and_then(|status| status.last_phase_transition_time.as_ref());
     let waited =

@@ -40,8 +40,14 @@ pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
     keys: |state| state.attributes_classes.keys(),
     watch: |on| {
         on.object(|state| &state.attributes_classes, own_key);
-        on.object(|state| &state.claims, |_, claim| cluster_scoped_keys(&attributes_classes(claim)));
-        on.object(|state| &state.volumes, |_, volume| cluster_scoped_keys(&[volume.attributes_class()]));
+        on.object(
+            |state| &state.claims,
+            |_, claim| cluster_scoped_keys(&attributes_classes(claim)),
+        );
+        on.object(
+            |state| &state.volumes,
+            |_, volume| cluster_scoped_keys(&[volume.attributes_class()]),
+        );
     },
     plan: |state, key| {
         let name = key.name.as_str();

@@ -202,7 +202,8 @@ async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow
 
 fn containers_of(pod: &Value) -> Vec<(String, Usage)> {
     let list = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
-    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::from_json(&item["usage"]))).collect()
+    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::from_json(&item["usage"])))
+        .collect()
 }
 
 fn total(pod: &Value) -> Usage {

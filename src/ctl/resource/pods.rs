@@ -77,7 +77,8 @@ pub fn containers(pod: &Value) -> (Vec<&str>, Vec<&str>) {
 pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
     let (init, all) = containers(pod);
     if !requested.is_empty() {
-        let known: Vec<&str> = all.iter().chain(&init).copied().chain(ephemeral_container_names(pod)).collect();
+        let known: Vec<&str> =
+            all.iter().chain(&init).copied().chain(ephemeral_container_names(pod)).collect();
         anyhow::ensure!(
             known.contains(&requested),
             "container {requested} is not valid for pod {} out of: {}",

@@ -108,7 +108,8 @@ pub async fn ensure_exists(
         }
     }
 
-    let (default_token, creator) = (DefaultToken::from_informer(informers, pin).await, Creator(client));
+    let (default_token, creator) =
+        (DefaultToken::from_informer(informers, pin).await, Creator(client));
     creator.sync(&default_token).await?;
     default_token.spawn("join token", creator, tasks);
     Ok(())

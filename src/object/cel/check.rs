@@ -148,8 +148,11 @@ impl<'a> Checker<'a> {
             Type::Map(map) => Some(map.value.clone()),
             Type::Object(object) if is_apply_type(&object.name) => Some(Type::DYN),
             Type::Object(object) => object.field(field).map(|(_, ty)| ty.clone()),
-            Type::Opaque(VARIABLES) => (self.env.variables.and_then(|all| all.get(field)))
-                .map(|variable| variable.as_ref().map_or(Type::DYN, |it| erase_to_dyn(&it.root.ty))),
+            Type::Opaque(VARIABLES) => {
+                (self.env.variables.and_then(|all| all.get(field))).map(|variable| {
+                    variable.as_ref().map_or(Type::DYN, |it| erase_to_dyn(&it.root.ty))
+                })
+            }
             _ if of.is_unknown() => Some(Type::DYN),
             _ => return self.error(id, format!("type '{of}' does not support field selection")).ty,
         };
@@ -336,7 +339,9 @@ fn erase_to_dyn(ty: &Type) -> Type {
 fn dotted_name(ast: &IdedExpr, parts: usize) -> Option<String> {
     match &ast.expr {
         Expr::Ident(name) => Some(name.clone()),
-        Expr::Select(it) if parts > 1 => Some(dotted_name(&it.operand, parts - 1)? + "." + &it.field),
+        Expr::Select(it) if parts > 1 => {
+            Some(dotted_name(&it.operand, parts - 1)? + "." + &it.field)
+        }
         _ => None,
     }
 }

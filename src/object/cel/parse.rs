@@ -50,7 +50,8 @@ struct BracketDepth {
 /// dropping the tree recurses and could overflow the stack.
 fn check_tokens(source: &str) -> Result<(), String> {
     use TokenKind::*;
-    let (mut lexer, mut outer, mut level) = (Lexer::new(source), Vec::new(), BracketDepth::default());
+    let (mut lexer, mut outer, mut level) =
+        (Lexer::new(source), Vec::new(), BracketDepth::default());
     let mut previous = TokComma;
     loop {
         let token = lexer.lex();
@@ -79,7 +80,11 @@ fn check_tokens(source: &str) -> Result<(), String> {
             TokQuestion if previous == TokDot => {}
             TokQuestion | TokColon | TokLogicalAnd | TokLogicalOr => {
                 let conditionals = level.conditionals + usize::from(token.kind == TokQuestion);
-                level = BracketDepth { conditionals, deepest: level.deepest, ..BracketDepth::default() };
+                level = BracketDepth {
+                    conditionals,
+                    deepest: level.deepest,
+                    ..BracketDepth::default()
+                };
             }
             TokDot => level.selections += 1,
             TokNull | TokFalse | TokTrue | TokReservedWord | TokInt | TokUint | TokFloat

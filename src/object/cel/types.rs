@@ -116,7 +116,11 @@ impl Type {
     }
 
     pub(crate) fn map(key: Self, value: Self) -> Self {
-        Self::Map(Arc::new(MapType { key: key.limit_size(), value: value.limit_size(), max: UNBOUNDED }))
+        Self::Map(Arc::new(MapType {
+            key: key.limit_size(),
+            value: value.limit_size(),
+            max: UNBOUNDED,
+        }))
     }
 
     pub(crate) fn optional(self) -> Self {

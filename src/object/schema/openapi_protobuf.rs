@@ -4,7 +4,9 @@
 
 use super::wire::{put_bytes, put_fixed64, put_number};
 use crate::object::Value;
-use Encoding::{AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped};
+use Encoding::{
+    AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped,
+};
 
 /// JSON key, field number and encoding. The key [`EXTENSIONS`] matches every key with that prefix.
 type Fields = &'static [(&'static str, u16, Encoding)];

@@ -380,7 +380,8 @@ async fn tokens(
     spec: &CSIDriverSpec,
 ) -> Result<Option<(String, String)>> {
     let (pod, accounts) = (&model.pod, Gvr::new("", "v1", "serviceaccounts"));
-    let target = Target::object(&accounts, pod.namespace(), service_account_name(model)).sub("token");
+    let target =
+        Target::object(&accounts, pod.namespace(), service_account_name(model)).sub("token");
     let mut tokens = BTreeMap::new();
     for wanted in spec.token_requests.as_deref().unwrap_or_default() {
         let audience = Some(&wanted.audience).filter(|audience| !audience.is_empty());

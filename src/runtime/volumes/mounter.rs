@@ -175,7 +175,8 @@ async fn desired_record(host: &Host, model: &PodModel, volume: &core::Volume) ->
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
 async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
-    let (mut record, records) = (desired_record(host, model, volume).await?, &host.volumes().records);
+    let (mut record, records) =
+        (desired_record(host, model, volume).await?, &host.volumes().records);
     let _lock = host.volumes().lock(&record.id()).await;
     let others = records.sharing(&record);
     ensure!(

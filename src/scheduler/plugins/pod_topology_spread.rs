@@ -80,7 +80,11 @@ impl Constraint {
         }
     }
 
-    fn from_spec(constraint: &TopologySpreadConstraint, pod: &PodInfo, cluster: &mut Cluster) -> Self {
+    fn from_spec(
+        constraint: &TopologySpreadConstraint,
+        pod: &PodInfo,
+        cluster: &mut Cluster,
+    ) -> Self {
         let (key, skew) = (constraint.topology_key.as_str(), i64::from(constraint.max_skew));
         let base = Self::new(key, skew, selector(constraint, pod), pod, cluster);
         Self {

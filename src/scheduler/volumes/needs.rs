@@ -99,7 +99,11 @@ impl Volumes {
         Ok(VolumeRequirements { bound, unbound })
     }
 
-    fn options(&self, claim: Arc<PersistentVolumeClaim>, class: Arc<StorageClass>) -> BindingOptions {
+    fn options(
+        &self,
+        claim: Arc<PersistentVolumeClaim>,
+        class: Arc<StorageClass>,
+    ) -> BindingOptions {
         let mut reserved =
             self.caches.volume_of(&claim).or_else(|| self.caches.reserved_for(&claim));
         let selected = claim.annotation(SELECTED_NODE);
@@ -124,7 +128,13 @@ impl Volumes {
             with_capacity = self.with_capacity(&claim, &class);
         }
         let selected = selected.map(str::to_owned);
-        BindingOptions { claim, volumes, class: provisions.then_some(class), selected, with_capacity }
+        BindingOptions {
+            claim,
+            volumes,
+            class: provisions.then_some(class),
+            selected,
+            with_capacity,
+        }
     }
 
     fn with_capacity(

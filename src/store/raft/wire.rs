@@ -208,7 +208,9 @@ impl PeerMessage {
         let malformed =
             |error: prost::DecodeError| Error::Invalid(format!("malformed raft message: {error}"));
         let decoded = match kind {
-            1 => PeerMessage::Raft(Box::new(Message::decode(read_remaining(reader)).map_err(malformed)?)),
+            1 => PeerMessage::Raft(Box::new(
+                Message::decode(read_remaining(reader)).map_err(malformed)?,
+            )),
             2 => {
                 let (origin, attempt) = (Origin::read(reader)?, reader.number()?);
                 let only_deletes = reader.byte()? != 0;
@@ -235,7 +237,12 @@ impl PeerMessage {
             5 => {
                 let (index, cursor) = (reader.number()?, reader.slice()?.to_vec());
                 let next = Some(reader.slice()?.to_vec()).filter(|next| !next.is_empty());
-                PeerMessage::Chunk(Chunk { index, cursor, next, rows: read_remaining(reader).to_vec() })
+                PeerMessage::Chunk(Chunk {
+                    index,
+                    cursor,
+                    next,
+                    rows: read_remaining(reader).to_vec(),
+                })
             }
             6 => PeerMessage::ChunkUnavailable { index: reader.number()? },
             7 => PeerMessage::MembershipRequest {

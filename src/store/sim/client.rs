@@ -211,7 +211,9 @@ fn check_linearizable(records: &[Record]) {
             .iter()
             .filter(|(other, _)| other % KEYS.len() == number)
             .map(|(_, operation)| *operation)
-            .filter(|operation| operation.ended != NEVER || may_affect_linearizability(operation, &seen))
+            .filter(|operation| {
+                operation.ended != NEVER || may_affect_linearizability(operation, &seen)
+            })
             .collect();
         if let Err(reason) = linearizability::order(&history) {
             panic!("key {name}: {reason}");

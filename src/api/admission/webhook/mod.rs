@@ -70,7 +70,11 @@ struct AdmissionRequest<'a> {
 
 /// Returns the configurations that may apply to `request`. Admission configuration itself is exempt, so
 /// that a broken webhook can always be removed.
-fn webhook_configurations(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<Vec<Webhook>>]> {
+fn webhook_configurations(
+    cx: &Context<'_>,
+    request: &Request,
+    mutating: bool,
+) -> Arc<[Arc<Vec<Webhook>>]> {
     if request.gvk.group == GROUP {
         return Arc::default();
     }

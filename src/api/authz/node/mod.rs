@@ -122,7 +122,9 @@ impl NodeAuthorizer {
         if attrs.namespace.is_empty() {
             return deny("can only read namespaced object of this type");
         }
-        self.check_related(node, attrs, |graph| graph.needs(node, needs, &attrs.namespace, &attrs.name))
+        self.check_related(node, attrs, |graph| {
+            graph.needs(node, needs, &attrs.namespace, &attrs.name)
+        })
     }
 
     fn get(
@@ -195,7 +197,9 @@ impl NodeAuthorizer {
         match (attrs.subresource.as_str(), attrs.verb.as_str()) {
             ("", "get") => self.check_related(node, attrs, own),
             ("", "list" | "watch") if selects(attrs, "spec.nodeName", node) => Ok(()),
-            ("", "list" | "watch") if !attrs.name.is_empty() => self.check_related(node, attrs, own),
+            ("", "list" | "watch") if !attrs.name.is_empty() => {
+                self.check_related(node, attrs, own)
+            }
             ("", "list" | "watch") => {
                 deny("can only list/watch pods with spec.nodeName field selector")
             }

@@ -48,7 +48,9 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
             list_cell_or_placeholder(&audiences)
         }),
         Cell::Bool(&["spec", "requiresRepublish"]),
-        Cell::Computed(|object| list_cell_or_placeholder(&texts(object, &["spec", "volumeLifecycleModes"]))),
+        Cell::Computed(|object| {
+            list_cell_or_placeholder(&texts(object, &["spec", "volumeLifecycleModes"]))
+        }),
         Cell::Age,
     ],
     ..DeclarativeStrategy::DEFAULT

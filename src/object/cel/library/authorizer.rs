@@ -51,8 +51,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     function("resource", ".GroupCheck string > ResourceCheck", UNIT, |a, meter| {
         required(&a[1], "resource").and(with_attribute(a, meter, |it| &mut it.resource))
     }),
-    function("subresource", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.subresource)),
-    function("namespace", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.namespace)),
+    function("subresource", NARROW, UNIT, |a, meter| {
+        with_attribute(a, meter, |it| &mut it.subresource)
+    }),
+    function("namespace", NARROW, UNIT, |a, meter| {
+        with_attribute(a, meter, |it| &mut it.namespace)
+    }),
     function("name", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.name)),
     function("fieldSelector", NARROW, Cost::Selector, |a, meter| {
         with_attribute(a, meter, |it| &mut it.field_selector)

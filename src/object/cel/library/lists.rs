@@ -27,7 +27,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
         }))
     }),
     function("min", ".[ORD] > ORD", Cost::Search, |a, _| min_or_max(&a[0], "min", Ordering::Less)),
-    function("max", ".[ORD] > ORD", Cost::Search, |a, _| min_or_max(&a[0], "max", Ordering::Greater)),
+    function("max", ".[ORD] > ORD", Cost::Search, |a, _| {
+        min_or_max(&a[0], "max", Ordering::Greater)
+    }),
     function("indexOf", INDEX_OF, Cost::Search, |a, meter| position(a, false, meter)),
     function("lastIndexOf", INDEX_OF, Cost::Search, |a, meter| position(a, true, meter)),
     function("slice", ".[A] int int > [A]", Cost::Build, slice),

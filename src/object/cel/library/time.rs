@@ -42,7 +42,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     function("getMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.month() - 1).into())),
     function("getDate", DATE, UNIT, |a, _| timestamp_field(a, |at| at.day().into())),
     function("getDayOfMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.day() - 1).into())),
-    function("getDayOfYear", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.day_of_year() - 1).into())),
+    function("getDayOfYear", DATE, UNIT, |a, _| {
+        timestamp_field(a, |at| (at.day_of_year() - 1).into())
+    }),
     function("getDayOfWeek", DATE, UNIT, |a, _| {
         timestamp_field(a, |at| at.weekday().to_sunday_zero_offset().into())
     }),

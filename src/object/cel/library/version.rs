@@ -6,7 +6,8 @@ use super::{Cost, Function, Result, UNIT, Val, failed, function, no_overload};
 
 pub(super) const FUNCTIONS: &[Function] = &[
     function("semver", "string > Semver; string bool > Semver", Cost::Scan, |a, _| {
-        let version = Version::parse(&version_text(a)?).map_err(|error| failed(error.to_string()))?;
+        let version =
+            Version::parse(&version_text(a)?).map_err(|error| failed(error.to_string()))?;
         Ok(Val::Semver(version.into()))
     }),
     function("isSemver", "string > bool; string bool > bool", Cost::Scan, |a, _| {

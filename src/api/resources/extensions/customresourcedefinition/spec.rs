@@ -40,10 +40,17 @@ pub(super) fn check(object: &Value, out: &mut Errors) {
         let has_status = version["subresources"]["status"].is_object();
         check_schema(&schema.get("openAPIV3Schema"), has_status, out);
     });
-    check_per_version(&spec, "subresources", "subresources", |of, _| check_scale(&of.get("scale"), out));
-    check_per_version(&spec, "additionalPrinterColumns", "additionalPrinterColumns", |columns, _| {
-        columns.items().for_each(|column| check_column(&column, out));
+    check_per_version(&spec, "subresources", "subresources", |of, _| {
+        check_scale(&of.get("scale"), out)
     });
+    check_per_version(
+        &spec,
+        "additionalPrinterColumns",
+        "additionalPrinterColumns",
+        |columns, _| {
+            columns.items().for_each(|column| check_column(&column, out));
+        },
+    );
     check_per_version(&spec, "selectableFields", "selectableFields", |fields, version| {
         check_selectable(fields, &version["schema"]["openAPIV3Schema"], out);
     });
@@ -51,7 +58,12 @@ pub(super) fn check(object: &Value, out: &mut Errors) {
 
 /// Calls `check` on the field `name` of each CRD version. If it is identical in all versions, checks it
 /// only once, under the field path `spec.{shared_name}`.
-fn check_per_version(spec: &Field, name: &str, shared_name: &str, mut check: impl FnMut(&Field, &Value)) {
+fn check_per_version(
+    spec: &Field,
+    name: &str,
+    shared_name: &str,
+    mut check: impl FnMut(&Field, &Value),
+) {
     let versions = spec.get("versions");
     let first = &versions.value()[0];
     if versions.items().all(|version| version.value()[name] == first[name]) {
