@@ -64,8 +64,7 @@ pub(in crate::store) struct Node {
     pub(super) deferrable: Vec<Proposal>,
     /// The sequence number of the next group of transactions.
     pub(super) next_group: u64,
-    /// The term and leader id for which the pending transactions were last submitted. A change triggers
-    /// resubmission.
+    /// The term and leader to which pending transactions were submitted; a change resubmits them.
     submitted_to: (u64, u64),
     pub(super) reads: Reads,
     /// Membership requests forwarded to the leader, by request id.
@@ -95,8 +94,7 @@ pub(in crate::store) struct Node {
     stop_deadline: Option<u64>,
     /// The transaction count at the last idle check.
     pub(super) idle_check_txns: u64,
-    /// The value that `written_index` must reach before another [`Work::Write`] is sent to the apply
-    /// thread.
+    /// The value that `written_index` must reach before the next [`Work::Write`] is sent.
     pub(super) write_target: u64,
     /// The value that the flushed index must reach before another memtable flush is started.
     pub(super) flush_target: u64,
@@ -122,8 +120,7 @@ impl Node {
     pub(in crate::store) fn new(args: NodeArgs) -> Result<Self, Error> {
         let NodeArgs { config, disk, log, shared, work, inputs, helpers } = args;
         let applied = match shared.state.load().index {
-            // This member has no state machine data yet. The leader's snapshot will include the committed
-            // entries.
+            // The state machine is empty. The leader's snapshot will include the committed entries.
             0 => log.skipped_index,
             index => index,
         };
@@ -438,8 +435,7 @@ impl Node {
         committed.append(&mut light.take_committed_entries());
         self.dispatch_committed(committed)?;
         if self.is_leader() && self.raw.raft.prs().get(self.config.node_id).is_none() {
-            // An entry from an earlier leader removed this member from the cluster. Step down, because
-            // raft-rs would keep leading and then panic.
+            // An earlier leader's entry removed this member. Step down, or raft-rs would panic.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, ::raft::INVALID_ID);
         }
@@ -538,8 +534,7 @@ impl Node {
         self.timeout.record(self.ticks, u64::try_from(stall).unwrap_or(u64::MAX), base);
         let factor = self.timeout.factor(self.ticks, base);
         if self.is_leader() && !self.ticks.is_multiple_of(factor) {
-            // Stretch the leader's CheckQuorum interval by the election timeout multiplier, to give
-            // followers more time.
+            // Stretch the CheckQuorum interval by the same multiplier, to give followers more time.
             let elapsed = &mut self.raw.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(1);
         }
