@@ -61,7 +61,7 @@ impl DefaultToken {
             let created = secret.metadata.creation_timestamp.as_ref().map(|time| time.0);
             (created, secret.name().to_owned())
         });
-        JoinToken::of_secret(&tokens.last()?.to_value(), &self.pin)
+        JoinToken::from_secret(&tokens.last()?.to_value(), &self.pin)
     }
 
     /// Runs `sync` now and after each change, until `tasks` stop.

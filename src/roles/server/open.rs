@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::{Groups, Master, advertised_url};
+use super::{Master, TaskGroups, advertised_url};
 use crate::api::masters::files::STORE;
 use crate::api::masters::records::MemberRecord;
 use crate::api::objects::{SharedObjects, StoreObjects};
@@ -24,7 +24,7 @@ use crate::store::{self, Store};
 /// Opens the data directory, after joining a cluster if `--join` is set.
 pub(super) async fn open(
     mut options: Server,
-    groups: &Groups,
+    groups: &TaskGroups,
 ) -> anyhow::Result<(Master, MemberState)> {
     make_dir(&options.data_dir)?;
     crate::stdx::format::check(&options.data_dir)?;
@@ -147,13 +147,13 @@ mod tests {
             token_file: Some(data.join("token")),
             ..default
         };
-        let groups = Groups::default();
+        let groups = TaskGroups::default();
         let (_, state) = open(options.clone(), &groups).await.unwrap();
         assert!(state.joining);
         groups.shutdown().await;
 
         std::fs::rename(data.join("store"), data.join("old")).unwrap();
-        let rejected = open(options, &Groups::default()).await.err().unwrap().to_string();
+        let rejected = open(options, &TaskGroups::default()).await.err().unwrap().to_string();
         assert!(rejected.contains("--token-file"), "{rejected}");
     }
 }
