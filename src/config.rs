@@ -25,7 +25,7 @@ pub use paths::LocalPaths;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{LocalPaths as Places, default_file as usual_file};
+pub use self::{LocalPaths as Places, default_config_file as usual_file};
 
 /// The default configuration file.
 pub const FILE: &str = "/etc/clusterd/config.yaml";
@@ -263,9 +263,9 @@ impl Server {
     pub fn node_ip(&self) -> IpAddr {
         let route_to_master = || {
             let master = self.join.as_ref()?.parse::<http::Uri>().ok()?;
-            routed_address((master.host()?, master.port_u16().unwrap_or(443)))
+            route_source_address((master.host()?, master.port_u16().unwrap_or(443)))
         };
-        let default_route = || routed_address(("192.0.2.1", 9));
+        let default_route = || route_source_address(("192.0.2.1", 9));
         self.node_ip
             .or_else(route_to_master)
             .or_else(default_route)
@@ -287,7 +287,7 @@ fn host_name() -> Result<String, Error> {
 }
 
 /// Returns the source address of the route to `to`. Connecting a UDP socket sends no packets.
-fn routed_address(to: (&str, u16)) -> Option<IpAddr> {
+fn route_source_address(to: (&str, u16)) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect(to).ok()?;
     let ip = socket.local_addr().ok()?.ip();
@@ -296,7 +296,7 @@ fn routed_address(to: (&str, u16)) -> Option<IpAddr> {
 
 /// Returns the configuration file to read without `--config`: `$CLUSTERD_CONFIG`, or [`FILE`] if it
 /// exists.
-pub fn default_file() -> Option<PathBuf> {
+pub fn default_config_file() -> Option<PathBuf> {
     let named = std::env::var_os("CLUSTERD_CONFIG").map(PathBuf::from);
     named.or_else(|| Some(PathBuf::from(FILE)).filter(|path| path.exists()))
 }
@@ -304,7 +304,7 @@ pub fn default_file() -> Option<PathBuf> {
 /// Parses a configuration file into a map from flag names to values.
 fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
     let text = std::fs::File::open(path)
-        .and_then(crate::stdx::text::read)
+        .and_then(crate::stdx::text::read_utf8_or_utf16)
         .map_err(|source| Error::Read { path: path.to_owned(), source })?;
     let problem = |what: String| Error::File { path: path.to_owned(), what };
     let parsed: Value =

@@ -82,7 +82,7 @@ pub async fn read(mut body: Body, limit: usize) -> Result<Bytes> {
     match Limited::new(&mut body, limit).collect().await {
         Ok(all) => {
             let bytes = all.to_bytes();
-            super::offload::if_large(bytes.len()).await;
+            super::offload::offload_if_large(bytes.len()).await;
             Ok(bytes)
         }
         Err(error) if error.is::<http_body_util::LengthLimitError>() => {
@@ -120,18 +120,20 @@ pub fn failure(status: &Status) -> Reply {
     if wait > 0 {
         reply.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(wait));
     }
-    reply.extensions_mut().insert(Failure(status.clone()));
+    reply.extensions_mut().insert(FailureStatusExtension(status.clone()));
     reply
 }
 
 /// A response extension that holds the Status of a response built by [`failure`].
 #[derive(Clone)]
-struct Failure(Status);
+struct FailureStatusExtension(Status);
 
 /// Encodes a response of [`failure`] as protobuf. Other responses stay as they are.
 pub(crate) fn failure_to_protobuf(reply: &mut Reply) {
-    if let Some(Failure(status)) = reply.extensions_mut().remove::<Failure>()
-        && let Some(bytes) = encode::builtin(&Gvk::new("", "v1", "Status"), &status.to_value())
+    if let Some(FailureStatusExtension(status)) =
+        reply.extensions_mut().remove::<FailureStatusExtension>()
+        && let Some(bytes) =
+            encode::encode_builtin_object(&Gvk::new("", "v1", "Status"), &status.to_value())
     {
         *reply.body_mut() = full(bytes);
         let content_type = HeaderValue::from_static(Format::Protobuf.content_type());

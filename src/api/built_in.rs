@@ -59,7 +59,7 @@ pub(crate) fn available_condition(available: bool, reason: &str, message: &str) 
 }
 
 /// Builds the Available condition of a local APIService, without `lastTransitionTime`.
-pub(crate) fn local_condition() -> Value {
+pub(crate) fn local_available_condition() -> Value {
     available_condition(true, "Local", "Local APIServices are always available")
 }
 

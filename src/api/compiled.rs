@@ -15,26 +15,26 @@ use crate::object::Value;
 use crate::store::{KeyRange, View};
 
 /// Caches the result of a compile function for each object.
-pub(crate) struct Compiled<T> {
-    current: ArcSwap<Snapshot<T>>,
+pub(crate) struct CompileCache<T> {
+    current: ArcSwap<CachedItems<T>>,
     /// Held while compiling, so that concurrent requests do not repeat the work.
     compiling: Mutex<()>,
 }
 
-struct Snapshot<T> {
+struct CachedItems<T> {
     /// The key and revision of each item.
     sources: Vec<(Bytes, u64)>,
     items: Arc<[Arc<T>]>,
 }
 
-impl<T> Default for Compiled<T> {
+impl<T> Default for CompileCache<T> {
     fn default() -> Self {
-        let empty = Snapshot { sources: Vec::new(), items: Vec::new().into() };
+        let empty = CachedItems { sources: Vec::new(), items: Vec::new().into() };
         Self { current: ArcSwap::from_pointee(empty), compiling: Mutex::default() }
     }
 }
 
-impl<T> Compiled<T> {
+impl<T> CompileCache<T> {
     /// The compiled objects of `view`, sorted by name.
     pub(crate) fn get(
         &self,
@@ -62,7 +62,7 @@ impl<T> Compiled<T> {
             sources.push(source);
         }
         let items: Arc<[Arc<T>]> = items.into();
-        self.current.store(Arc::new(Snapshot { sources, items: items.clone() }));
+        self.current.store(Arc::new(CachedItems { sources, items: items.clone() }));
         items
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::aggregation::Snapshot;
+use super::aggregation::DiscoverySnapshot;
 use super::body::{self, Reply};
 use super::context::Incoming;
 use super::kind::{Kind, Subresource};
@@ -25,7 +25,7 @@ use crate::object::{GroupVersion, Gvk, Value};
 /// The cache of aggregated discovery documents, rebuilt when the registry or an APIService changes.
 #[derive(Default)]
 pub struct Discovery {
-    cached: Mutex<Option<(Arc<Registry>, Snapshot, Arc<Aggregated>)>>,
+    cached: Mutex<Option<(Arc<Registry>, DiscoverySnapshot, Arc<AggregatedDocuments>)>>,
 }
 
 /// A document and its ETag.
@@ -34,7 +34,7 @@ struct Document {
     etag: String,
 }
 
-struct Aggregated {
+struct AggregatedDocuments {
     core: Document,
     named: Document,
 }
@@ -50,13 +50,18 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         return None;
     }
     let registry = api.registry.load_full();
-    let all =
-        ServedResources { registry: &registry, virtuals: &api.virtuals, remote: Snapshot::of(api) };
+    let all = ServedResources {
+        registry: &registry,
+        virtuals: &api.virtuals,
+        remote: DiscoverySnapshot::capture(api),
+    };
     let document = match parts.as_slice() {
         ["api"] | ["apis"] => {
             let named = parts[0] == "apis";
-            if let Some(version) = wants_aggregated(incoming) {
-                return Some(Ok(aggregated(api, &registry, incoming, named, &version)));
+            if let Some(version) = accepted_aggregated_version(incoming) {
+                return Some(Ok(serve_aggregated_discovery(
+                    api, &registry, incoming, named, &version,
+                )));
             }
             Some(if named { all.group_list() } else { core_versions() })
         }
@@ -81,7 +86,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
 }
 
 /// Returns the accepted version of `apidiscovery.k8s.io`, unless the client prefers plain JSON.
-fn wants_aggregated(incoming: &Incoming) -> Option<String> {
+fn accepted_aggregated_version(incoming: &Incoming) -> Option<String> {
     for clause in negotiate::clauses(&incoming.parts.headers) {
         if clause.kind != "application" || clause.subtype != "json" {
             continue;
@@ -100,7 +105,7 @@ fn wants_aggregated(incoming: &Incoming) -> Option<String> {
     None
 }
 
-fn aggregated(
+fn serve_aggregated_discovery(
     api: &Api,
     registry: &Arc<Registry>,
     incoming: &Incoming,
@@ -108,18 +113,18 @@ fn aggregated(
     version: &str,
 ) -> Reply {
     let documents = {
-        let cache = api.extension::<Discovery>();
+        let cache = api.get_or_init_extension::<Discovery>();
         let mut cached = cache.cached.lock();
-        let remote = Snapshot::of(api);
+        let remote = DiscoverySnapshot::capture(api);
         match &*cached {
             Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => {
                 documents.clone()
             }
             _ => {
                 let all = ServedResources { registry, virtuals: &api.virtuals, remote };
-                let documents = Arc::new(Aggregated {
-                    core: all.aggregated(false),
-                    named: all.aggregated(true),
+                let documents = Arc::new(AggregatedDocuments {
+                    core: all.aggregated_document(false),
+                    named: all.aggregated_document(true),
                 });
                 *cached = Some((registry.clone(), all.remote, documents.clone()));
                 documents
@@ -159,7 +164,7 @@ fn core_versions() -> Value {
 struct ServedResources<'a> {
     registry: &'a Registry,
     virtuals: &'a [Virtual],
-    remote: Snapshot,
+    remote: DiscoverySnapshot,
 }
 
 impl ServedResources<'_> {
@@ -182,20 +187,20 @@ impl ServedResources<'_> {
     fn group_list(&self) -> Value {
         let groups = self.groups().into_iter().filter(|(group, _)| !group.is_empty());
         let groups: Vec<Value> =
-            groups.map(|(group, versions)| summary(&group, &versions)).collect();
+            groups.map(|(group, versions)| api_group_entry(&group, &versions)).collect();
         json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
     }
 
     fn group(&self, name: &str) -> Option<Value> {
         let (group, versions) =
             self.groups().into_iter().find(|(group, _)| group == name && !group.is_empty())?;
-        let mut value = summary(&group, &versions);
+        let mut value = api_group_entry(&group, &versions);
         value["kind"] = "APIGroup".into();
         value["apiVersion"] = "v1".into();
         Some(value)
     }
 
-    fn virtuals_of(&self, group: &str, version: &str) -> impl Iterator<Item = &Virtual> {
+    fn virtual_resources_in(&self, group: &str, version: &str) -> impl Iterator<Item = &Virtual> {
         let at = (group.to_owned(), version.to_owned());
         self.virtuals.iter().filter(move |one| one.gvk.0 == at.0 && one.gvk.1 == at.1)
     }
@@ -204,14 +209,14 @@ impl ServedResources<'_> {
         let kinds = self.registry.in_version(group, version);
         let mut resources: Vec<(String, Value)> = Vec::new();
         for kind in kinds {
-            resources.push((kind.resource.clone(), resource(kind)));
+            resources.push((kind.resource.clone(), api_resource_entry(kind)));
             for one in &kind.subresources {
                 let name = format!("{}/{}", kind.resource, one.name());
-                resources.push((name.clone(), subresource(kind, one, &name)));
+                resources.push((name.clone(), subresource_entry(kind, one, &name)));
             }
         }
-        for one in self.virtuals_of(group, version) {
-            resources.push((one.resource.to_owned(), virtual_resource(one)));
+        for one in self.virtual_resources_in(group, version) {
+            resources.push((one.resource.to_owned(), virtual_resource_entry(one)));
         }
         if resources.is_empty() {
             return None;
@@ -222,7 +227,7 @@ impl ServedResources<'_> {
             "groupVersion": GroupVersion::new(group, version).to_string()}))
     }
 
-    fn aggregated(&self, named: bool) -> Document {
+    fn aggregated_document(&self, named: bool) -> Document {
         let groups = self.groups().into_iter().filter(|(group, _)| group.is_empty() != named);
         let items: Vec<Value> = groups
             .map(|(group, versions)| {
@@ -248,7 +253,7 @@ impl ServedResources<'_> {
     fn aggregated_resources(&self, group: &str, version: &str) -> Vec<Value> {
         let mut all: Vec<(String, Value)> = Vec::new();
         for kind in self.registry.in_version(group, version) {
-            let mut one = aggregated_one(
+            let mut one = aggregated_resource_entry(
                 &kind.resource,
                 &kind.singular,
                 &kind.gvk,
@@ -266,7 +271,7 @@ impl ServedResources<'_> {
             let subs: Vec<Value> = subs
                 .into_iter()
                 .map(|sub| {
-                    let gvk = body_kind(kind, sub);
+                    let gvk = subresource_body_kind(kind, sub);
                     json!({"subresource": sub.name(), "verbs": sub.verbs(),
                         "responseKind": {"group": gvk.group, "version": gvk.version,
                             "kind": gvk.kind}})
@@ -277,11 +282,11 @@ impl ServedResources<'_> {
             }
             all.push((kind.resource.clone(), one));
         }
-        for one in self.virtuals_of(group, version) {
+        for one in self.virtual_resources_in(group, version) {
             let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
             let verbs: Vec<String> = one.verbs.iter().map(|verb| (*verb).to_owned()).collect();
             let mut value =
-                aggregated_one(one.resource, one.singular, &gvk, one.namespaced, &verbs);
+                aggregated_resource_entry(one.resource, one.singular, &gvk, one.namespaced, &verbs);
             if !one.short_names.is_empty() {
                 value["shortNames"] = json!(one.short_names);
             }
@@ -292,7 +297,7 @@ impl ServedResources<'_> {
     }
 }
 
-fn aggregated_one(
+fn aggregated_resource_entry(
     resource: &str,
     singular: &str,
     gvk: &Gvk,
@@ -304,13 +309,13 @@ fn aggregated_one(
         "scope": if namespaced { "Namespaced" } else { "Cluster" }})
 }
 
-fn summary(group: &str, versions: &[String]) -> Value {
+fn api_group_entry(group: &str, versions: &[String]) -> Value {
     let of = |version: &String| json!({"groupVersion": GroupVersion::new(group, version).to_string(), "version": version});
     let all: Vec<Value> = versions.iter().map(of).collect();
     json!({"name": group, "preferredVersion": all.first(), "versions": all})
 }
 
-fn resource(kind: &Kind) -> Value {
+fn api_resource_entry(kind: &Kind) -> Value {
     let mut value = json!({"name": kind.resource, "singularName": kind.singular,
         "namespaced": kind.namespaced, "kind": kind.gvk.kind, "verbs": kind.verbs,
         "storageVersionHash": storage_hash(&kind.storage_version)});
@@ -323,7 +328,7 @@ fn resource(kind: &Kind) -> Value {
     value
 }
 
-fn virtual_resource(one: &Virtual) -> Value {
+fn virtual_resource_entry(one: &Virtual) -> Value {
     let mut value = json!({"name": one.resource, "singularName": one.singular,
         "namespaced": one.namespaced, "kind": one.gvk.2, "verbs": one.verbs});
     if !one.short_names.is_empty() {
@@ -332,8 +337,8 @@ fn virtual_resource(one: &Virtual) -> Value {
     value
 }
 
-fn subresource(kind: &Kind, one: &Subresource, name: &str) -> Value {
-    let gvk = body_kind(kind, one);
+fn subresource_entry(kind: &Kind, one: &Subresource, name: &str) -> Value {
+    let gvk = subresource_body_kind(kind, one);
     let mut value = json!({"name": name, "singularName": "", "namespaced": kind.namespaced,
         "kind": gvk.kind, "verbs": one.verbs()});
     if gvk.group_version() != kind.gvk.group_version() {
@@ -343,7 +348,7 @@ fn subresource(kind: &Kind, one: &Subresource, name: &str) -> Value {
     value
 }
 
-fn body_kind(kind: &Kind, one: &Subresource) -> Gvk {
+fn subresource_body_kind(kind: &Kind, one: &Subresource) -> Gvk {
     match one {
         Subresource::Status => kind.gvk.clone(),
         Subresource::Scale { .. } => super::handlers::scale::gvk(),
@@ -379,7 +384,7 @@ mod tests {
         let all = ServedResources {
             registry: &registry,
             virtuals: crate::api::resources::VIRTUAL,
-            remote: Snapshot::default(),
+            remote: DiscoverySnapshot::default(),
         };
         for kind in registry.all() {
             let list = all.resource_list(&kind.gvk.group, &kind.gvk.version).unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::aggregation::{self, Snapshot};
+use super::aggregation::{self, DiscoverySnapshot};
 use super::body::{self, Reply};
 use super::context::Incoming;
 use super::handlers::{self, Request, scale};
@@ -13,12 +13,16 @@ use crate::object::status::{Result, Status};
 
 /// Passes a request to its extension API server, or else to this server's handlers.
 pub(super) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    if let Some(service) = aggregation::service_for(api, &incoming) {
+    if let Some(service) = aggregation::api_service_for_request(api, &incoming) {
         return Box::pin(aggregation::forward(api, &service, incoming)).await;
     }
     let is_openapi_index = incoming.parts.uri.path().trim_end_matches('/') == aggregation::OPENAPI;
     let reply = handle_locally(api, incoming).await?;
-    if is_openapi_index { Snapshot::of(api).merge_openapi_index(reply).await } else { Ok(reply) }
+    if is_openapi_index {
+        DiscoverySnapshot::capture(api).merge_openapi_index(reply).await
+    } else {
+        Ok(reply)
+    }
 }
 
 /// Serves an authorized request without consulting APIServices.
@@ -27,7 +31,7 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
         let path = incoming.attributes.path.as_str();
         let is_openapi = path.starts_with("/openapi/");
         if is_openapi || path.starts_with("/apis") {
-            custom::catch_up(api).await;
+            custom::sync_registry_with_leader(api).await;
         }
         if is_openapi {
             return openapi::serve(api.clone(), incoming).await;
@@ -40,12 +44,12 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
         }
         return Ok(server_info::handle(api, incoming.parts).await);
     };
-    let Some(kind) = custom::find(api, gvr).await else {
+    let Some(kind) = custom::find_stored_kind(api, gvr).await else {
         return virtual_resources::handle(api, incoming).await;
     };
     let Incoming { parts, body, query, route, attributes, context } = incoming;
     let call = Call::new(api.clone(), kind, attributes, context)?;
-    if let Some(text) = call.kind.custom().and_then(|version| version.deprecation.as_ref()) {
+    if let Some(text) = call.kind.crd_version().and_then(|version| version.deprecation.as_ref()) {
         call.warn(text);
     }
     let mut request = Request { parts, body: Some(body), query, rest: route.rest };

@@ -93,21 +93,22 @@ impl Kind {
     }
 
     /// Returns this version's part of the CustomResourceDefinition, or `None` for a built-in kind.
-    pub(crate) fn custom(&self) -> Option<&custom::Version> {
+    pub(crate) fn crd_version(&self) -> Option<&custom::Version> {
         self.strategy.as_any()?.downcast_ref()
     }
 
     /// Returns the schema that server-side apply merges by.
-    pub(crate) fn root(&self) -> Option<Root<'_>> {
-        match self.custom() {
-            Some(version) => version.root(),
+    pub(crate) fn merge_schema(&self) -> Option<Root<'_>> {
+        match self.crd_version() {
+            Some(version) => version.apply_schema_root(),
             None => schema::builtin().root(&self.gvk),
         }
     }
 
     /// Returns the name of the list kind, such as "PodList".
     pub(crate) fn list_kind(&self) -> String {
-        self.custom().map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
+        self.crd_version()
+            .map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
     }
 }
 

@@ -33,7 +33,7 @@ pub struct LocalClient {
 }
 
 /// A request that is not authorized yet.
-struct Request {
+struct PendingLocalRequest {
     attributes: Attributes,
     context: RequestContext,
 }
@@ -52,7 +52,7 @@ impl LocalClient {
         Self { term: Some(term), ..self }
     }
 
-    pub(crate) fn attributes(&self, target: &Target, verb: &str) -> Attributes {
+    pub(crate) fn request_attributes(&self, target: &Target, verb: &str) -> Attributes {
         let namespace = target.namespace.clone().unwrap_or_default();
         let own = target.gvr.resource == "namespaces" && target.gvr.group.is_empty();
         Attributes {
@@ -69,8 +69,8 @@ impl LocalClient {
     }
 
     /// Starts a request, and returns it with the span that it must run in.
-    fn begin(&self, target: &Target, verb: &str) -> (Request, Span) {
-        let attributes = self.attributes(target, verb);
+    fn begin_request(&self, target: &Target, verb: &str) -> (PendingLocalRequest, Span) {
+        let attributes = self.request_attributes(target, verb);
         let context = RequestContext {
             id: ids::uid(),
             source: None,
@@ -80,23 +80,23 @@ impl LocalClient {
         let Attributes { gvr, subresource, namespace, name, .. } = &attributes;
         let span = request_span(&context.id, verb, gvr.as_ref(), subresource, namespace, name, "");
         span.record("user", self.user.name.as_str());
-        (Request { attributes, context }, span)
+        (PendingLocalRequest { attributes, context }, span)
     }
 
     /// Authorizes a request to a stored kind.
-    async fn call(
+    async fn authorize_call(
         &self,
         target: &Target,
-        request: Request,
+        request: PendingLocalRequest,
         options: Option<&ListOptions>,
     ) -> Result<Call> {
-        let Request { mut attributes, context } = request;
+        let PendingLocalRequest { mut attributes, context } = request;
         if let Some(options) = options {
             attributes.field_selector.clone_from(&options.field_selector);
             attributes.label_selector.clone_from(&options.label_selector);
         }
         authorize(&self.api, &attributes).await?;
-        let kind = custom::find(&self.api, &target.gvr).await;
+        let kind = custom::find_stored_kind(&self.api, &target.gvr).await;
         let kind = kind.ok_or_else(Status::no_such_path)?;
         let name = attributes.subresource.as_str();
         if !name.is_empty() && kind.subresource(name).is_none() {
@@ -112,26 +112,26 @@ impl LocalClient {
 }
 
 /// Checks an object against its schema, as for a request from the network.
-fn conform(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value> {
+fn check_against_schema(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value> {
     if body.is_null() || body.is_object() {
         body["apiVersion"] = call.kind.gvk.api_version().into();
         body["kind"] = call.kind.gvk.kind.clone().into();
     }
     let how = super::handlers::validation_of(&options.field_validation);
-    Ok(super::handlers::check(&call.kind, body, how).map_err(Status::bad_request)?.value)
+    Ok(super::handlers::check_and_prune(&call.kind, body, how).map_err(Status::bad_request)?.value)
 }
 
 #[async_trait]
 impl Client for LocalClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        let (request, span) = self.begin(target, "get");
+        let (request, span) = self.begin_request(target, "get");
         let handler = pin!(async move {
             if target.gvr.group == metrics::GROUP {
-                let Request { attributes, context } = request;
+                let PendingLocalRequest { attributes, context } = request;
                 authorize(&self.api, &attributes).await?;
                 return metrics::read(&self.api, &attributes, &context).await;
             }
-            let call = self.call(target, request, None).await?;
+            let call = self.authorize_call(target, request, None).await?;
             let object = object_store::decode(&get::get(&call, "").await?)?;
             if Self::is_scale(&call) { scale::of(&call, &object) } else { Ok(object) }
         });
@@ -139,16 +139,16 @@ impl Client for LocalClient {
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let (request, span) = self.begin(target, "list");
+        let (request, span) = self.begin_request(target, "list");
         let handler = pin!(async move {
             if target.gvr.group == metrics::GROUP {
-                let Request { attributes, context } = request;
+                let PendingLocalRequest { attributes, context } = request;
                 authorize(&self.api, &attributes).await?;
                 let found = metrics::find(&self.api, &attributes, &context, options).await?;
                 let items = found.iter().map(|item| body::to_bytes(item).into()).collect();
                 return Ok(List { items, ..List::default() });
             }
-            let call = self.call(target, request, Some(options)).await?;
+            let call = self.authorize_call(target, request, Some(options)).await?;
             let page = list::list(&call, options).await?;
             Ok(List {
                 resource_version: page.revision,
@@ -160,19 +160,19 @@ impl Client for LocalClient {
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let (request, span) = self.begin(target, "watch");
+        let (request, span) = self.begin_request(target, "watch");
         let handler = pin!(async move {
-            let call = self.call(target, request, Some(options)).await?;
+            let call = self.authorize_call(target, request, Some(options)).await?;
             watch::watch(&call, options).await
         });
         handler.instrument(span).await
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let (request, span) = self.begin(target, "create");
+        let (request, span) = self.begin_request(target, "create");
         let handler = pin!(async move {
-            if custom::find(&self.api, &target.gvr).await.is_none() {
-                let Request { attributes, context } = request;
+            if custom::find_stored_kind(&self.api, &target.gvr).await.is_none() {
+                let PendingLocalRequest { attributes, context } = request;
                 authorize(&self.api, &attributes).await?;
 
                 let dry_run = options.dry_run;
@@ -181,26 +181,26 @@ impl Client for LocalClient {
                         .await;
                 return made.map(|(_, value)| value);
             }
-            let mut call = self.call(target, request, None).await?;
+            let mut call = self.authorize_call(target, request, None).await?;
             if !target.subresource.is_empty() {
                 return subresources::post(&call, body, options.dry_run).await;
             }
             // The name is in the body; the URL of a create has none.
             call.attributes.name.clear();
-            let body = conform(&call, body, options)?;
+            let body = check_against_schema(&call, body, options)?;
             Ok(create::create(&call, body, options).await?.value)
         });
         handler.instrument(span).await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let (request, span) = self.begin(target, "update");
+        let (request, span) = self.begin_request(target, "update");
         let handler = pin!(async move {
-            let call = self.call(target, request, None).await?;
+            let call = self.authorize_call(target, request, None).await?;
             if Self::is_scale(&call) {
                 return scale::write(&call, options, &|_| Ok(body.clone())).await;
             }
-            let body = conform(&call, body, options)?;
+            let body = check_against_schema(&call, body, options)?;
             Ok(update::update(&call, body, options).await?.value)
         });
         handler.instrument(span).await
@@ -213,9 +213,9 @@ impl Client for LocalClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        let (request, span) = self.begin(target, "patch");
+        let (request, span) = self.begin_request(target, "patch");
         let handler = pin!(async move {
-            let call = self.call(target, request, None).await?;
+            let call = self.authorize_call(target, request, None).await?;
             if Self::is_scale(&call) {
                 return scale::patch_scale(&call, kind, &body, options).await;
             }
@@ -225,9 +225,9 @@ impl Client for LocalClient {
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        let (request, span) = self.begin(target, "delete");
+        let (request, span) = self.begin_request(target, "delete");
         let handler = pin!(async move {
-            let call = self.call(target, request, None).await?;
+            let call = self.authorize_call(target, request, None).await?;
             Ok(match delete::delete(&call, options).await? {
                 delete::Deleted::Ending(written) => written.value,
                 delete::Deleted::Gone(last) if call.kind.strategy.returns_deleted() => *last,
@@ -246,9 +246,9 @@ impl Client for LocalClient {
         options: &DeleteOptions,
         which: &ListOptions,
     ) -> Result<()> {
-        let (request, span) = self.begin(target, "deletecollection");
+        let (request, span) = self.begin_request(target, "deletecollection");
         let handler = pin!(async move {
-            let call = self.call(target, request, Some(which)).await?;
+            let call = self.authorize_call(target, request, Some(which)).await?;
             deletecollection::delete(&call, options, which).await.map(drop)
         });
         handler.instrument(span).await

@@ -97,7 +97,7 @@ pub(crate) fn validate_finalizers(kind: &Kind, object: &Value, errors: &mut Vec<
     }
     if finalizers.contains(&ORPHAN) && finalizers.contains(&FOREGROUND) {
         let reason = format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set");
-        errors.push(FieldError::invalid("metadata.finalizers", as_list(&finalizers), reason));
+        errors.push(FieldError::invalid("metadata.finalizers", to_json_array(&finalizers), reason));
     }
 }
 
@@ -114,7 +114,7 @@ fn path_segment_error(name: &str) -> Option<String> {
     Some(format!("may not contain '{bad}'"))
 }
 
-fn as_list(texts: &[&str]) -> Value {
+fn to_json_array(texts: &[&str]) -> Value {
     texts.iter().map(|text| Value::from(*text)).collect()
 }
 
@@ -172,7 +172,7 @@ fn validate_common(object: &Value, errors: &mut Vec<FieldError>) {
     if size > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long("metadata.annotations", ANNOTATIONS_BYTES_MAX));
     }
-    owner_references(object, errors);
+    validate_owner_references(object, errors);
 }
 
 fn name_length_error(key: &str) -> Option<&'static str> {
@@ -180,7 +180,7 @@ fn name_length_error(key: &str) -> Option<&'static str> {
     (name.len() > 63).then_some("name part must be no more than 63 bytes")
 }
 
-fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
+fn validate_owner_references(object: &Value, errors: &mut Vec<FieldError>) {
     const PATH: &str = "metadata.ownerReferences";
     let mut controller: Option<String> = None;
     let mut reported = false;
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn texts(errors: &[FieldError]) -> Vec<String> {
+    fn error_messages(errors: &[FieldError]) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()
     }
 
@@ -258,7 +258,7 @@ mod tests {
         new["metadata"]["uid"] = json!("2");
         new["metadata"]["finalizers"] = json!(["x/y", "x/z"]);
         assert_eq!(
-            texts(&validate_update(&new, &old)),
+            error_messages(&validate_update(&new, &old)),
             [
                 "metadata.finalizers: Forbidden: no new finalizers can be added if the object is being \
              deleted, found new finalizers []string{\"x/z\"}",
@@ -277,8 +277,8 @@ mod tests {
         let object = json!({"metadata": {"ownerReferences": [owner("a"), owner("b"),
             {"kind": "Pod", "name": "c", "uid": "c"}]}});
         let mut errors = Vec::new();
-        owner_references(&object, &mut errors);
-        let found = texts(&errors);
+        validate_owner_references(&object, &mut errors);
+        let found = error_messages(&errors);
         assert!(found[0].ends_with("references for Pod/a and Pod/b"), "{found:?}");
         assert_eq!(
             found[1],

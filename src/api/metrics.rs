@@ -17,7 +17,7 @@ pub use super::built_in::{METRICS_GROUP as GROUP, NODE_METRICS as NODES, POD_MET
 use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
 use super::handlers::{encode, get, list};
-use super::negotiate::{self, Format, Negotiated, Shape};
+use super::negotiate::{self, Format, NegotiatedFormat, Shape};
 use super::object_store;
 use super::query::Query;
 use super::resources::Virtual;
@@ -63,7 +63,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
         "get" => {
             let it = read(api, &attributes, &context).await?;
             match &negotiated.shape {
-                Shape::Table(version) => table_of(&query, &negotiated, version, vec![it]),
+                Shape::Table(version) => metrics_table(&query, &negotiated, version, vec![it]),
                 _ => encode::value(&query, &negotiated, StatusCode::OK, &gvk, it),
             }
         }
@@ -80,12 +80,12 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
 
 fn reply_list(
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     gvk: &Gvk,
     items: Vec<Value>,
 ) -> Result<Reply> {
     let (kind, api_version, items) = match &negotiated.shape {
-        Shape::Table(version) => return table_of(query, negotiated, version, items),
+        Shape::Table(version) => return metrics_table(query, negotiated, version, items),
         Shape::Whole => (format!("{}List", gvk.kind), gvk.api_version(), items),
         Shape::Metadata(version) => {
             let items = items.into_iter().map(|item| table::metadata(item, version));
@@ -94,14 +94,14 @@ fn reply_list(
         }
     };
     let list = json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items});
-    let full = Negotiated { shape: Shape::Whole, ..negotiated.clone() };
+    let full = NegotiatedFormat { shape: Shape::Whole, ..negotiated.clone() };
     encode::value(query, &full, StatusCode::OK, gvk, list)
 }
 
 /// Builds a Table with the columns of metrics-server.
-fn table_of(
+fn metrics_table(
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     version: &str,
     items: Vec<Value>,
 ) -> Result<Reply> {
@@ -136,7 +136,7 @@ fn table_of(
     ];
     let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
         "metadata": {}, "columnDefinitions": columns, "rows": rows});
-    let full = Negotiated { shape: Shape::Whole, ..negotiated.clone() };
+    let full = NegotiatedFormat { shape: Shape::Whole, ..negotiated.clone() };
     encode::value(query, &full, StatusCode::OK, &Gvk::new("meta.k8s.io", version, "Table"), table)
 }
 
@@ -154,12 +154,12 @@ pub async fn read(
         };
         Status::not_found(&Gvr::new(GROUP, one.gvk.1, resource), &name)
     };
-    let call = call(api, attributes, context, &one)?;
+    let call = node_or_pod_call(api, attributes, context, &one)?;
     let object = match get::get(&call, "").await {
         Err(status) if status.is_not_found() => return Err(missing()),
         found => object_store::decode(&found?)?,
     };
-    measure(api, &one, vec![object]).await?.pop().ok_or_else(missing)
+    fetch_metrics(api, &one, vec![object]).await?.pop().ok_or_else(missing)
 }
 
 /// Returns the metrics of the nodes or pods that match the selectors.
@@ -175,14 +175,14 @@ pub async fn find(
         field_selector: options.field_selector.clone(),
         ..ListOptions::default()
     };
-    let page = list::list(&call(api, attributes, context, &one)?, &selectors).await?;
+    let page = list::list(&node_or_pod_call(api, attributes, context, &one)?, &selectors).await?;
     let objects = page.items.iter().map(|bytes| object_store::decode(bytes));
-    measure(api, &one, objects.collect::<Result<_>>()?).await
+    fetch_metrics(api, &one, objects.collect::<Result<_>>()?).await
 }
 
 /// Builds a call for the underlying nodes or pods. It is not authorized again, because the response
 /// reveals only their names and labels.
-fn call(
+fn node_or_pod_call(
     api: &Arc<Api>,
     attributes: &Attributes,
     context: &RequestContext,
@@ -195,7 +195,7 @@ fn call(
 }
 
 /// Fetches the metrics of `objects`, omitting those for which none are available.
-async fn measure(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<Vec<Value>> {
+async fn fetch_metrics(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<Vec<Value>> {
     let nodes = api.nodes.clone();
     let nodes =
         nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
@@ -208,7 +208,8 @@ async fn measure(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<V
     let requests = futures::stream::iter(names).map(|name| {
         let nodes = nodes.clone();
         async move {
-            let response = tokio::time::timeout(NODE_TIMEOUT, fetch_summary(&nodes, &name)).await;
+            let response =
+                tokio::time::timeout(NODE_TIMEOUT, fetch_stats_summary(&nodes, &name)).await;
             let response = response
                 .unwrap_or_else(|_| Err(Status::timeout("the node did not respond in time")));
             let response = response.inspect_err(|status| {
@@ -234,7 +235,7 @@ async fn measure(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<V
     Ok(items.collect())
 }
 
-async fn fetch_summary(nodes: &SharedNodeStreams, name: &str) -> Result<Value> {
+async fn fetch_stats_summary(nodes: &SharedNodeStreams, name: &str) -> Result<Value> {
     let request =
         Request::builder().uri(SUMMARY_PATH).body(full_body("")).map_err(Status::internal)?;
     let response = nodes.call(name, request).await?;
@@ -265,22 +266,22 @@ fn metrics_object(
         "apiVersion": format!("{}/{}", one.gvk.0, one.gvk.1),
         "metadata": metadata,
         "timestamp": meta::text(found, &["cpu", "time"]),
-        "window": window(summary),
+        "window": sampling_window(summary),
     });
     if one.namespaced {
         let containers = found.get("containers")?.as_array()?.iter();
         let containers = containers.map(|container| {
-            Some(json!({"name": container.get("name")?, "usage": usage(container)?}))
+            Some(json!({"name": container.get("name")?, "usage": cpu_and_memory_usage(container)?}))
         });
         it["containers"] = containers.collect::<Option<Vec<Value>>>()?.into();
     } else {
-        it["usage"] = usage(found)?;
+        it["usage"] = cpu_and_memory_usage(found)?;
     }
     Some(it)
 }
 
 /// Returns the sampling window, formatted as a Go duration.
-fn window(summary: &Value) -> String {
+fn sampling_window(summary: &Value) -> String {
     let seconds = summary.get("window").and_then(Value::as_f64).unwrap_or(0.0);
     let rounded = (seconds * 1000.0).round() / 1000.0;
     match rounded >= 60.0 {
@@ -289,7 +290,7 @@ fn window(summary: &Value) -> String {
     }
 }
 
-fn usage(of: &Value) -> Option<Value> {
+fn cpu_and_memory_usage(of: &Value) -> Option<Value> {
     let number = |path: &[&str]| meta::at(of, path).and_then(Value::as_u64);
     let cpu = number(&["cpu", "usageNanoCores"])?;
     let memory = number(&["memory", "workingSetBytes"])?;
@@ -314,7 +315,7 @@ mod tests {
         assert_eq!(it["containers"][0]["usage"], json!({"cpu": "1500123n", "memory": "12092Ki"}));
         assert_eq!((&it["window"], &it["timestamp"]), (&json!("15s"), &json!("t")));
         assert_eq!(it["metadata"]["labels"], json!({"a": "b"}));
-        assert_eq!(usage(&of(0, 0)).unwrap(), json!({"cpu": "0", "memory": "0"}));
-        assert_eq!(window(&json!({"window": 59.99999})), "1m0s");
+        assert_eq!(cpu_and_memory_usage(&of(0, 0)).unwrap(), json!({"cpu": "0", "memory": "0"}));
+        assert_eq!(sampling_window(&json!({"window": 59.99999})), "1m0s");
     }
 }

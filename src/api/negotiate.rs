@@ -43,7 +43,7 @@ pub enum Shape {
 
 /// The result of content negotiation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Negotiated {
+pub struct NegotiatedFormat {
     /// The serialization format.
     pub format: Format,
     /// The representation of objects.
@@ -52,7 +52,7 @@ pub struct Negotiated {
     pub pretty: bool,
 }
 
-impl Default for Negotiated {
+impl Default for NegotiatedFormat {
     fn default() -> Self {
         Self { format: Format::Json, shape: Shape::Whole, pretty: false }
     }
@@ -80,12 +80,12 @@ impl Clause<'_> {
 pub fn clauses(headers: &HeaderMap) -> Vec<Clause<'_>> {
     let texts = headers.get_all(ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
     let mut clauses: Vec<Clause<'_>> =
-        texts.flat_map(|text| text.split(',')).filter_map(clause).collect();
+        texts.flat_map(|text| text.split(',')).filter_map(parse_accept_clause).collect();
     clauses.sort_by(|a, b| b.q.total_cmp(&a.q));
     clauses
 }
 
-fn clause(text: &str) -> Option<Clause<'_>> {
+fn parse_accept_clause(text: &str) -> Option<Clause<'_>> {
     let mut parts = text.split(';').map(str::trim);
     let (kind, subtype) = parts.next()?.split_once('/')?;
     let mut clause = Clause { kind, subtype, params: Vec::new(), q: 1.0 };
@@ -101,7 +101,7 @@ fn clause(text: &str) -> Option<Clause<'_>> {
 
 /// Negotiates the response among the `served` formats. JSON is preferred over protobuf if both are
 /// accepted, because objects are stored as JSON.
-pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<Negotiated> {
+pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<NegotiatedFormat> {
     accepted_in(headers, pretty, served, |_| true)
 }
 
@@ -111,20 +111,20 @@ pub fn accepted_in(
     pretty: bool,
     served: &[Format],
     has_shape: impl Fn(&Shape) -> bool,
-) -> Result<Negotiated> {
+) -> Result<NegotiatedFormat> {
     if !headers.contains_key(ACCEPT) {
-        return Ok(Negotiated { pretty, ..Negotiated::default() });
+        return Ok(NegotiatedFormat { pretty, ..NegotiatedFormat::default() });
     }
     let mut fallback = None;
     for clause in clauses(headers) {
-        let Some(shape) = shape(&clause).filter(&has_shape) else { continue };
+        let Some(shape) = requested_shape(&clause).filter(&has_shape) else { continue };
         for format in served.iter().copied() {
             let has_no_encoding = format == Format::Protobuf && matches!(shape, Shape::Table(_));
-            if has_no_encoding || !matches(&clause, format) {
+            if has_no_encoding || !clause_accepts_format(&clause, format) {
                 continue;
             }
             let pretty = pretty || clause.param("pretty") == "1";
-            let negotiated = Negotiated { format, shape: shape.clone(), pretty };
+            let negotiated = NegotiatedFormat { format, shape: shape.clone(), pretty };
             if format == Format::Json || clause.kind != "application" || clause.subtype == "yaml" {
                 return Ok(negotiated);
             }
@@ -138,7 +138,7 @@ pub fn accepted_in(
 /// Whether the client accepts protobuf and not JSON.
 pub(crate) fn needs_protobuf(headers: &HeaderMap) -> bool {
     let clauses = clauses(headers);
-    let accepts = |format| clauses.iter().any(|clause| matches(clause, format));
+    let accepts = |format| clauses.iter().any(|clause| clause_accepts_format(clause, format));
     accepts(Format::Protobuf) && !accepts(Format::Json)
 }
 
@@ -151,7 +151,7 @@ pub fn not_acceptable(served: &[Format]) -> Status {
     ))
 }
 
-fn matches(clause: &Clause<'_>, format: Format) -> bool {
+fn clause_accepts_format(clause: &Clause<'_>, format: Format) -> bool {
     let (kind, subtype) = format.content_type().split_once('/').unwrap_or_default();
     match (clause.kind, clause.subtype) {
         ("*", "*") => true,
@@ -161,7 +161,7 @@ fn matches(clause: &Clause<'_>, format: Format) -> bool {
 }
 
 /// Returns `None` for an unknown `as` parameter, so that the clause is skipped.
-fn shape(clause: &Clause<'_>) -> Option<Shape> {
+fn requested_shape(clause: &Clause<'_>) -> Option<Shape> {
     let version = clause.param("v").to_owned();
     let known = clause.param("g") == "meta.k8s.io" && ["v1", "v1beta1"].contains(&&*version);
     match clause.param("as") {
@@ -200,7 +200,7 @@ pub fn unsupported(known: &[&str]) -> Status {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::Negotiated as Wish;
+pub use self::NegotiatedFormat as Wish;
 
 #[cfg(test)]
 mod tests {
@@ -208,7 +208,7 @@ mod tests {
 
     const ALL: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-    fn negotiated(accept: &str) -> Result<Negotiated> {
+    fn negotiate_accept_header(accept: &str) -> Result<NegotiatedFormat> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().unwrap());
         accepted(&headers, false, ALL)
@@ -218,22 +218,23 @@ mod tests {
     fn kubectl_gets_a_table_and_generated_clients_get_json() {
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,\
                        application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
-        assert_eq!(negotiated(kubectl).unwrap().shape, Shape::Table("v1".to_owned()));
-        let go = negotiated("application/vnd.kubernetes.protobuf,application/json").unwrap();
+        assert_eq!(negotiate_accept_header(kubectl).unwrap().shape, Shape::Table("v1".to_owned()));
+        let go = negotiate_accept_header("application/vnd.kubernetes.protobuf,application/json")
+            .unwrap();
         assert_eq!((go.format, go.shape), (Format::Json, Shape::Whole));
-        let only = negotiated("application/vnd.kubernetes.protobuf").unwrap();
+        let only = negotiate_accept_header("application/vnd.kubernetes.protobuf").unwrap();
         assert_eq!(only.format, Format::Protobuf);
-        assert_eq!(negotiated("*/*").unwrap(), Negotiated::default());
-        assert_eq!(negotiated("application/yaml").unwrap().format, Format::Yaml);
+        assert_eq!(negotiate_accept_header("*/*").unwrap(), NegotiatedFormat::default());
+        assert_eq!(negotiate_accept_header("application/yaml").unwrap().format, Format::Yaml);
     }
 
     #[test]
     fn unknown_media_types_are_skipped_or_rejected() {
         assert_eq!(
-            negotiated("application/json;as=Foo,application/json").unwrap(),
-            Negotiated::default()
+            negotiate_accept_header("application/json;as=Foo,application/json").unwrap(),
+            NegotiatedFormat::default()
         );
-        let error = negotiated("text/plain").unwrap_err();
+        let error = negotiate_accept_header("text/plain").unwrap_err();
         assert_eq!(error.code, 406);
         assert_eq!(
             error.message,

@@ -268,7 +268,7 @@ pub fn failure(error: Error) -> Status {
         Error::Compacted { requested, oldest } => {
             Status::expired(format!("too old resource version: {requested} ({oldest})"))
         }
-        Error::Future { requested, current } => too_new(requested, current),
+        Error::Future { requested, current } => revision_too_new_error(requested, current),
         Error::Timeout | Error::Unknown => {
             let mut status = Status::timeout(format!("the request timed out: {error}"));
             status.details =
@@ -289,7 +289,7 @@ pub fn failure(error: Error) -> Status {
 }
 
 /// Builds the 504 for a resourceVersion that this master has not reached yet.
-fn too_new(requested: u64, current: u64) -> Status {
+fn revision_too_new_error(requested: u64, current: u64) -> Status {
     let text = format!("Too large resource version: {requested}, current: {current}");
     let mut status = Status::timeout(format!("Timeout: {text}"));
     let cause = Cause {

@@ -149,7 +149,7 @@ impl ResourceWatch {
             match watcher.next().await? {
                 Ok(events) => {
                     let new = events.iter().filter(|event| event.revision > self.reset_revision);
-                    return Some(new.filter_map(change_of).collect());
+                    return Some(new.filter_map(event_to_change).collect());
                 }
                 Err(crate::store::Error::Compacted { .. }) => self.watcher = None,
                 Err(_) => return None,
@@ -158,7 +158,7 @@ impl ResourceWatch {
     }
 }
 
-fn change_of(event: &Event) -> Option<Change> {
+fn event_to_change(event: &Event) -> Option<Change> {
     match event.kind {
         EventKind::Put => decode(&event.entry).map(Change::Put),
         EventKind::Delete => {
@@ -214,7 +214,7 @@ impl MemoryObjects {
     }
 }
 
-fn with_prefix(state: &BTreeMap<Bytes, Arc<Value>>, prefix: &str) -> Vec<Arc<Value>> {
+fn objects_with_key_prefix(state: &BTreeMap<Bytes, Arc<Value>>, prefix: &str) -> Vec<Arc<Value>> {
     state
         .range(Bytes::copy_from_slice(prefix.as_bytes())..)
         .take_while(|(key, _)| key.starts_with(prefix.as_bytes()))
@@ -232,7 +232,7 @@ impl Objects for MemoryObjects {
             "" => storage::prefix(resource, group),
             _ => storage::namespace_prefix(resource, group, namespace),
         };
-        with_prefix(&self.state.read(), &prefix)
+        objects_with_key_prefix(&self.state.read(), &prefix)
     }
 
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change> {
@@ -240,13 +240,15 @@ impl Objects for MemoryObjects {
         // Subscribe under the lock, so that no change is lost between the list and the watch.
         let guard = self.state.read();
         let changes = BroadcastStream::new(self.changes.subscribe());
-        let first = Change::Reset(with_prefix(&guard, &prefix));
+        let first = Change::Reset(objects_with_key_prefix(&guard, &prefix));
         drop(guard);
         let state = self.state.clone();
         let rest = changes.filter_map(move |change| {
             let change = match change {
                 Ok((key, change)) => key.starts_with(prefix.as_bytes()).then_some(change),
-                Err(_lagged) => Some(Change::Reset(with_prefix(&state.read(), &prefix))),
+                Err(_lagged) => {
+                    Some(Change::Reset(objects_with_key_prefix(&state.read(), &prefix)))
+                }
             };
             async move { change }
         });

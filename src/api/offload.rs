@@ -24,7 +24,7 @@ tokio::task_local! {
     static LARGE: Cell<bool>;
 }
 
-/// Runs a request's handler to completion. After [`if_large`] has flagged the request, the handler is
+/// Runs a request's handler to completion. After [`offload_if_large`] has flagged the request, the handler is
 /// polled in `block_in_place`.
 pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>) -> T {
     let driver = async {
@@ -49,7 +49,7 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
 
 /// Moves the rest of the current request off the async worker threads if `bytes` exceeds
 /// `INLINE_BYTES_MAX`.
-pub(crate) async fn if_large(bytes: usize) {
+pub(crate) async fn offload_if_large(bytes: usize) {
     if bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
         && LARGE.try_with(|large| large.set(true)).is_ok()

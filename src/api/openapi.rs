@@ -18,13 +18,13 @@ use sha2::{Digest, Sha256};
 
 use super::body::{self, Reply};
 use super::context::Incoming;
-use super::custom::openapi::{self as custom, Style};
+use super::custom::openapi::{self as custom, OpenApiVersion};
 use super::kind::Subresource;
 use super::negotiate;
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::state::Api;
-use crate::object::schema::encode::openapi_v2;
+use crate::object::schema::encode::encode_openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
@@ -54,7 +54,7 @@ struct PathEntry {
 
 /// Runs [`handle`] on a blocking thread.
 pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let guard = api.extension::<OpenApi>().build_lock.clone().lock_owned().await;
+    let guard = api.get_or_init_extension::<OpenApi>().build_lock.clone().lock_owned().await;
     let span = tracing::Span::current();
     let work = move || {
         let _entered = span.enter();
@@ -69,28 +69,28 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     let path = incoming.parts.uri.path().trim_end_matches('/');
     let registry = api.registry.load_full();
     if path == "/openapi/v3" {
-        return Some(Ok(body::json(StatusCode::OK, &index(api, &registry))));
+        return Some(Ok(body::json(StatusCode::OK, &v3_discovery_index(api, &registry))));
     }
     let (name, hash) = if path == "/openapi/v2" {
-        (V2, hash(api, &registry, None))
+        (V2, document_hash(api, &registry, None))
     } else {
         let name = path.strip_prefix("/openapi/v3/")?;
         let version =
             parse_group_version(name).filter(|version| is_served(api, &registry, version));
         let Some(version) = version else { return Some(Err(Status::no_such_path())) };
-        let hash = hash(api, &registry, Some(&version));
+        let hash = document_hash(api, &registry, Some(&version));
         if let Some(reply) = redirect_outdated(incoming, name, &hash) {
             return Some(Ok(reply));
         }
         (name, hash)
     };
     if name == V2 && prefers_protobuf(&incoming.parts.headers) {
-        return Some(document(api, &registry, V2_PROTOBUF, &format!("{hash}-pb"), incoming));
+        return Some(serve_document(api, &registry, V2_PROTOBUF, &format!("{hash}-pb"), incoming));
     }
     if !accepts_json(&incoming.parts.headers) {
         return Some(Err(negotiate::not_acceptable(&[negotiate::Format::Json])));
     }
-    Some(document(api, &registry, name, &hash, incoming))
+    Some(serve_document(api, &registry, name, &hash, incoming))
 }
 
 /// Parses a document name such as "api/v1" or "apis/apps/v1".
@@ -109,7 +109,7 @@ fn document_name(version: &GroupVersion) -> String {
     }
 }
 
-fn versions(api: &Api, registry: &Registry) -> Vec<GroupVersion> {
+fn served_group_versions(api: &Api, registry: &Registry) -> Vec<GroupVersion> {
     let virtuals = api.virtuals.iter().map(|one| GroupVersion::new(one.gvk.0, one.gvk.1));
     let mut all: Vec<GroupVersion> = registry.versions().chain(virtuals).collect();
     all.sort();
@@ -118,13 +118,13 @@ fn versions(api: &Api, registry: &Registry) -> Vec<GroupVersion> {
 }
 
 fn is_served(api: &Api, registry: &Registry, version: &GroupVersion) -> bool {
-    versions(api, registry).contains(version)
+    served_group_versions(api, registry).contains(version)
 }
 
-fn index(api: &Api, registry: &Registry) -> Value {
-    let paths = versions(api, registry).into_iter().map(|version| {
+fn v3_discovery_index(api: &Api, registry: &Registry) -> Value {
+    let paths = served_group_versions(api, registry).into_iter().map(|version| {
         let name = document_name(&version);
-        let hash = hash(api, registry, Some(&version));
+        let hash = document_hash(api, registry, Some(&version));
         let url = format!("/openapi/v3/{name}?hash={hash}");
         (name, json!({ "serverRelativeURL": url }))
     });
@@ -133,7 +133,7 @@ fn index(api: &Api, registry: &Registry) -> Value {
 
 /// Returns a document's hash. It is computed from the served resources and the clusterd version, which is
 /// cheaper than building the document.
-fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
+fn document_hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
     let mut hasher = Sha256::new();
     hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 r2 "));
     hasher.update(option_env!("CLUSTERD_COMMIT").unwrap_or(""));
@@ -142,12 +142,12 @@ fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> Strin
             hasher.update(format!("{version} {} {} {:?};", entry.path, entry.kind, entry.verbs));
         }
         for kind in registry.in_version(&version.group, &version.version) {
-            hasher.update(kind.custom().map_or("", |custom| custom.identity()));
+            hasher.update(kind.crd_version().map_or("", |custom| custom.openapi_cache_key()));
         }
     };
     match version {
         Some(version) => add(version),
-        None => versions(api, registry).iter().for_each(add),
+        None => served_group_versions(api, registry).iter().for_each(add),
     }
     hasher.finalize().iter().map(|byte| format!("{byte:02X}")).collect()
 }
@@ -230,7 +230,7 @@ fn with_resources<T>(path_entries: &[PathEntry], build: impl FnOnce(&[Resource<'
     build(&resources)
 }
 
-fn build(api: &Api, registry: &Registry, name: &str) -> Value {
+fn build_document(api: &Api, registry: &Registry, name: &str) -> Value {
     let release = super::server_info::version();
     let release = release["gitVersion"].as_str().unwrap_or("");
     if let Some(version) = parse_group_version(name) {
@@ -239,22 +239,24 @@ fn build(api: &Api, registry: &Registry, name: &str) -> Value {
             openapi::v3_document(&version.group, &version.version, release, served)
         });
         for kind in registry.in_version(&version.group, &version.version) {
-            custom::complete_paths(&mut document["paths"], kind);
-            custom::add_schemas(&mut document["components"]["schemas"], kind, Style::V3);
+            custom::complete_v3_operations(&mut document["paths"], kind);
+            custom::add_schemas(&mut document["components"]["schemas"], kind, OpenApiVersion::V3);
         }
         return document;
     }
     let (mut paths, mut definitions) = (serde_json::Map::new(), openapi::v2_definitions());
-    for version in versions(api, registry) {
+    for version in served_group_versions(api, registry) {
         let prefix = format!("/{}", document_name(&version));
         let entries = path_entries(api, registry, &version);
         let mut found = with_resources(&entries, |served| openapi::paths(&prefix, served));
         for kind in registry.in_version(&version.group, &version.version) {
-            custom::complete_paths(&mut found, kind);
-            custom::add_schemas(&mut definitions, kind, Style::V2);
+            custom::complete_v3_operations(&mut found, kind);
+            custom::add_schemas(&mut definitions, kind, OpenApiVersion::V2);
         }
         if let Value::Object(found) = found {
-            paths.extend(found.into_iter().map(|(path, item)| (path, openapi::v2_path(item))));
+            paths.extend(
+                found.into_iter().map(|(path, item)| (path, openapi::path_item_to_v2(item))),
+            );
         }
     }
     let mut document = json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": release},
@@ -266,7 +268,7 @@ fn build(api: &Api, registry: &Registry, name: &str) -> Value {
     document
 }
 
-fn document(
+fn serve_document(
     api: &Api,
     registry: &Arc<Registry>,
     name: &str,
@@ -282,7 +284,7 @@ fn document(
         reply
     } else {
         let content_type = if name == V2_PROTOBUF { PROTOBUF_TYPE } else { "application/json" };
-        let zipped = zipped(api, registry, name, hash)?;
+        let zipped = cached_gzip_document(api, registry, name, hash)?;
         let requested = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
         if requested.is_some_and(|text| text.contains("gzip")) {
             let mut reply = body::reply(StatusCode::OK, content_type, zipped);
@@ -305,19 +307,19 @@ fn document(
     Ok(reply)
 }
 
-fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
-    let cache = api.extension::<OpenApi>();
+fn cached_gzip_document(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
+    let cache = api.get_or_init_extension::<OpenApi>();
     if let Some((_, bytes)) = cache.documents.lock().get(name).filter(|(of, _)| of == hash) {
         return Ok(bytes.clone());
     }
-    let value = build(api, registry, name);
+    let value = build_document(api, registry, name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     let uncompressed =
-        if name == V2_PROTOBUF { openapi_v2(&value) } else { body::to_bytes(&value) };
+        if name == V2_PROTOBUF { encode_openapi_v2(&value) } else { body::to_bytes(&value) };
     encoder.write_all(&uncompressed).map_err(Status::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
     let mut documents = cache.documents.lock();
-    let served = versions(api, registry);
+    let served = served_group_versions(api, registry);
     documents.retain(|name, _| {
         parse_group_version(name).is_none_or(|version| served.contains(&version))
     });

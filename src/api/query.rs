@@ -47,7 +47,7 @@ impl Query {
         self.all(name).next().is_some()
     }
 
-    fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>> {
+    fn parse_number_param<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>> {
         match self.get(name) {
             "" => Ok(None),
             text => text.parse().map(Some).map_err(|_| {
@@ -58,7 +58,7 @@ impl Query {
 
     /// Parses a number. Negative values are treated as zero, as upstream.
     fn non_negative_number(&self, name: &str) -> Result<u64> {
-        let given = self.number::<i64>(name)?.unwrap_or(0);
+        let given = self.parse_number_param::<i64>(name)?.unwrap_or(0);
         Ok(given.max(0).unsigned_abs())
     }
 
@@ -70,12 +70,12 @@ impl Query {
         Some(named.value)
     }
 
-    fn dry_run(&self, options: &str) -> Result<bool> {
+    fn parse_dry_run(&self, options: &str) -> Result<bool> {
         let mut found = false;
         for value in self.all("dryRun") {
             if value != "All" {
                 let error = FieldError::not_supported("dryRun", value, &["All"]);
-                return Err(invalid(options, &[error]));
+                return Err(invalid_options_error(options, &[error]));
             }
             found = true;
         }
@@ -95,10 +95,10 @@ impl Query {
             errors.push(FieldError::too_long("fieldManager", FIELD_MANAGER_BYTES_MAX));
         }
         if !errors.is_empty() {
-            return Err(invalid(options, &errors));
+            return Err(invalid_options_error(options, &errors));
         }
         Ok(WriteOptions {
-            dry_run: self.dry_run(options)?,
+            dry_run: self.parse_dry_run(options)?,
             field_manager: manager.to_owned(),
             force: self.flag("force"),
             field_validation: validation.to_owned(),
@@ -118,11 +118,11 @@ impl Query {
             allow_bookmarks: self.flag("allowWatchBookmarks"),
             timeout_seconds: self.non_negative_number("timeoutSeconds")?,
         };
-        self.check_list(&options)?;
+        self.validate_list_options(&options)?;
         Ok(options)
     }
 
-    fn check_list(&self, options: &ListOptions) -> Result<()> {
+    fn validate_list_options(&self, options: &ListOptions) -> Result<()> {
         let (version, matching) =
             (options.resource_version.as_str(), options.resource_version_match.as_str());
         let watch = self.flag("watch");
@@ -162,21 +162,21 @@ impl Query {
                 ));
             }
         }
-        if errors.is_empty() { Ok(()) } else { Err(invalid("ListOptions", &errors)) }
+        if errors.is_empty() { Ok(()) } else { Err(invalid_options_error("ListOptions", &errors)) }
     }
 
     /// Parses the options of a delete or deletecollection. A `DeleteOptions` body overrides the query.
     pub fn delete(&self, body: Option<&Value>) -> Result<DeleteOptions> {
         let Some(body) = body else {
             return Ok(DeleteOptions {
-                grace_period_seconds: self.number("gracePeriodSeconds")?,
-                propagation: propagation(
+                grace_period_seconds: self.parse_number_param("gracePeriodSeconds")?,
+                propagation: parse_propagation_policy(
                     Some(self.get("propagationPolicy")),
                     self.has("orphanDependents").then(|| self.flag("orphanDependents")),
                 )?,
                 uid: None,
                 resource_version: None,
-                dry_run: self.dry_run("DeleteOptions")?,
+                dry_run: self.parse_dry_run("DeleteOptions")?,
             });
         };
         let precondition = |field| {
@@ -187,17 +187,17 @@ impl Query {
         let dry_run: Vec<&str> = dry_run.into_iter().flatten().filter_map(Value::as_str).collect();
         if dry_run.iter().any(|text| *text != "All") {
             let error = FieldError::not_supported("dryRun", dry_run[0], &["All"]);
-            return Err(invalid("DeleteOptions", &[error]));
+            return Err(invalid_options_error("DeleteOptions", &[error]));
         }
         Ok(DeleteOptions {
             grace_period_seconds: body.get("gracePeriodSeconds").and_then(Value::as_i64),
-            propagation: propagation(
+            propagation: parse_propagation_policy(
                 body.get("propagationPolicy").and_then(Value::as_str),
                 body.get("orphanDependents").and_then(Value::as_bool),
             )?,
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),
-            dry_run: !dry_run.is_empty() || self.dry_run("DeleteOptions")?,
+            dry_run: !dry_run.is_empty() || self.parse_dry_run("DeleteOptions")?,
         })
     }
 }
@@ -205,16 +205,19 @@ impl Query {
 /// Longest name of a field manager in bytes (upstream's `FieldManagerMaxLength`).
 const FIELD_MANAGER_BYTES_MAX: usize = 128;
 
-fn invalid(options: &str, errors: &[FieldError]) -> Status {
+fn invalid_options_error(options: &str, errors: &[FieldError]) -> Status {
     Status::invalid("meta.k8s.io", options, "", errors)
 }
 
-fn propagation(policy: Option<&str>, orphan: Option<bool>) -> Result<Option<Propagation>> {
+fn parse_propagation_policy(
+    policy: Option<&str>,
+    orphan: Option<bool>,
+) -> Result<Option<Propagation>> {
     let policy = policy.unwrap_or("");
     if !policy.is_empty() && orphan.is_some() {
         let reason = "orphanDependents and deletionPropagation cannot be both set";
         let error = FieldError::invalid("propagationPolicy", policy, reason);
-        return Err(invalid("DeleteOptions", &[error]));
+        return Err(invalid_options_error("DeleteOptions", &[error]));
     }
     Ok(match (policy, orphan) {
         ("", None) => None,
@@ -224,7 +227,7 @@ fn propagation(policy: Option<&str>, orphan: Option<bool>) -> Result<Option<Prop
         (other, _) => {
             let known = ["Background", "Foreground", "Orphan", "nil"];
             let error = FieldError::not_supported("propagationPolicy", other, &known);
-            return Err(invalid("DeleteOptions", &[error]));
+            return Err(invalid_options_error("DeleteOptions", &[error]));
         }
     })
 }

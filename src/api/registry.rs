@@ -32,15 +32,15 @@ impl Registry {
     }
 
     /// Returns a new registry with the same built-in kinds, plus the kinds that these CRDs serve.
-    pub(super) fn with_definitions(&self, definitions: Definitions) -> Self {
-        let custom = definitions.values().flat_map(|definition| definition.served());
-        let kinds = Self::from_kinds(self.built_in().chain(custom).cloned().collect());
+    pub(super) fn with_crds(&self, definitions: Definitions) -> Self {
+        let custom = definitions.values().flat_map(|definition| definition.served_kinds());
+        let kinds = Self::from_kinds(self.built_in_kinds().chain(custom).cloned().collect());
         Self { definitions, swap_lock: self.swap_lock.clone(), ..kinds }
     }
 
     /// Every kind that is not custom.
-    pub(super) fn built_in(&self) -> impl Iterator<Item = &Arc<Kind>> {
-        self.all().filter(|kind| kind.custom().is_none())
+    pub(super) fn built_in_kinds(&self) -> impl Iterator<Item = &Arc<Kind>> {
+        self.all().filter(|kind| kind.crd_version().is_none())
     }
 
     fn from_kinds(kinds: Vec<Arc<Kind>>) -> Self {

@@ -19,7 +19,7 @@ use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 
 #[derive(Clone, Copy, Debug)]
-enum Review {
+enum AuthReviewKind {
     Token,
     SelfSubject,
     SubjectAccess,
@@ -29,40 +29,42 @@ enum Review {
 }
 
 /// (group, resource) of each review.
-const REVIEWS: [(&str, &str, Review); 6] = [
-    ("authentication.k8s.io", "tokenreviews", Review::Token),
-    ("authentication.k8s.io", "selfsubjectreviews", Review::SelfSubject),
-    (review::GROUP, "subjectaccessreviews", Review::SubjectAccess),
-    (review::GROUP, "selfsubjectaccessreviews", Review::SelfSubjectAccess),
-    (review::GROUP, "localsubjectaccessreviews", Review::LocalSubjectAccess),
-    (review::GROUP, "selfsubjectrulesreviews", Review::SelfSubjectRules),
+const REVIEWS: [(&str, &str, AuthReviewKind); 6] = [
+    ("authentication.k8s.io", "tokenreviews", AuthReviewKind::Token),
+    ("authentication.k8s.io", "selfsubjectreviews", AuthReviewKind::SelfSubject),
+    (review::GROUP, "subjectaccessreviews", AuthReviewKind::SubjectAccess),
+    (review::GROUP, "selfsubjectaccessreviews", AuthReviewKind::SelfSubjectAccess),
+    (review::GROUP, "localsubjectaccessreviews", AuthReviewKind::LocalSubjectAccess),
+    (review::GROUP, "selfsubjectrulesreviews", AuthReviewKind::SelfSubjectRules),
 ];
 
-struct Reviewer {
-    review: Review,
+struct AuthReviewHandler {
+    review: AuthReviewKind,
     authentication: Arc<Authentication>,
     authorization: Arc<Authorization>,
 }
 
 #[async_trait]
-impl CreateOnly for Reviewer {
+impl CreateOnly for AuthReviewHandler {
     async fn create(&self, hook_request: &HookRequest<'_>, object: Value) -> Result<Value> {
         let authorization = &*self.authorization;
         let (user, namespace) = (&hook_request.attributes.user, &hook_request.attributes.namespace);
         match self.review {
-            Review::Token => {
+            AuthReviewKind::Token => {
                 let accounts = self.authentication.service_accounts();
                 token_review(&self.authentication, accounts.issuer(), object)
             }
-            Review::SelfSubject => Ok(self_subject_review(user, hook_request.now)),
-            Review::SubjectAccess => review::subject_access_review(authorization, object).await,
-            Review::SelfSubjectAccess => {
+            AuthReviewKind::SelfSubject => Ok(self_subject_review(user, hook_request.now)),
+            AuthReviewKind::SubjectAccess => {
+                review::subject_access_review(authorization, object).await
+            }
+            AuthReviewKind::SelfSubjectAccess => {
                 review::self_subject_access_review(authorization, user, object).await
             }
-            Review::LocalSubjectAccess => {
+            AuthReviewKind::LocalSubjectAccess => {
                 review::local_subject_access_review(authorization, namespace, object).await
             }
-            Review::SelfSubjectRules => {
+            AuthReviewKind::SelfSubjectRules => {
                 review::self_subject_rules_review(authorization, user, object)
             }
         }
@@ -74,10 +76,10 @@ pub fn create_only(
     authentication: &Arc<Authentication>,
     authorization: &Arc<Authorization>,
 ) -> HashMap<(String, String), Arc<dyn CreateOnly>> {
-    let hook = |(group, resource, review): (&str, &str, Review)| {
+    let hook = |(group, resource, review): (&str, &str, AuthReviewKind)| {
         let (authentication, authorization) = (authentication.clone(), authorization.clone());
         let reviewer: Arc<dyn CreateOnly> =
-            Arc::new(Reviewer { review, authentication, authorization });
+            Arc::new(AuthReviewHandler { review, authentication, authorization });
         ((group.to_owned(), resource.to_owned()), reviewer)
     };
     REVIEWS.into_iter().map(hook).collect()
@@ -101,13 +103,13 @@ pub fn documents(authentication: &Authentication, server: &str) -> HashMap<Strin
 }
 
 /// The handler of the `serviceaccounts/token` subresource.
-struct TokenRequests {
+struct TokenRequestHandler {
     accounts: Arc<ServiceAccounts>,
     admission: Vec<Arc<dyn Plugin>>,
 }
 
 #[async_trait]
-impl PostOnly for TokenRequests {
+impl PostOnly for TokenRequestHandler {
     async fn post(
         &self,
         hook_request: &HookRequest<'_>,
@@ -143,7 +145,7 @@ pub fn post_only(
     admission: Vec<Arc<dyn Plugin>>,
 ) -> HashMap<(String, String, String), Arc<dyn PostOnly>> {
     let accounts = authentication.service_accounts();
-    let tokens: Arc<dyn PostOnly> = Arc::new(TokenRequests { accounts, admission });
+    let tokens: Arc<dyn PostOnly> = Arc::new(TokenRequestHandler { accounts, admission });
     let at = (String::new(), "serviceaccounts".to_owned(), "token".to_owned());
     HashMap::from([(at, tokens)])
 }
@@ -158,7 +160,7 @@ mod tests {
     use crate::api::authz::tests::{resource, user};
     use crate::api::context::RequestContext;
     use crate::api::objects::{MemoryObjects, SharedObjects};
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use crate::api::storage::Lookup;
     use crate::stdx::tasks::Tasks;
     use bytes::Bytes;
@@ -184,7 +186,7 @@ mod tests {
             ("serviceaccounts", "", account.clone()),
             ("pods", "", pod),
         ]));
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let tasks = Tasks::new();
         let authn = Authentication::new(&pki, "cluster.local", objects.clone(), clock).unwrap();
         let authn = Arc::new(authn);

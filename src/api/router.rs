@@ -42,7 +42,7 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
     if by_path {
         parts = &parts[1..];
     }
-    let mut route = Route { verb: verb(method).to_owned(), ..Route::default() };
+    let mut route = Route { verb: verb_for_method(method).to_owned(), ..Route::default() };
     if parts[0] == "namespaces" && parts.len() > 1 {
         decode(parts[1]).clone_into(&mut route.namespace);
         if parts.len() > 2 && !NAMESPACE_SUBRESOURCES.contains(&parts[2]) {
@@ -53,7 +53,7 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
     route.name = parts.get(1).map(|part| decode(part)).unwrap_or_default();
     route.subresource = parts.get(2).map(|part| (*part).to_owned()).unwrap_or_default();
     if parts.len() >= 3 {
-        path_after(path, all - parts.len() + 3).clone_into(&mut route.rest);
+        path_after_segments(path, all - parts.len() + 3).clone_into(&mut route.rest);
     }
     if by_path {
         "watch".clone_into(&mut route.verb);
@@ -70,7 +70,7 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
     route
 }
 
-fn verb(method: &Method) -> &'static str {
+fn verb_for_method(method: &Method) -> &'static str {
     match *method {
         Method::POST => "create",
         Method::GET | Method::HEAD => "get",
@@ -82,7 +82,7 @@ fn verb(method: &Method) -> &'static str {
 }
 
 /// Returns the path after its first `segments`, unmodified: a trailing slash matters to a proxy target.
-fn path_after(path: &str, segments: usize) -> &str {
+fn path_after_segments(path: &str, segments: usize) -> &str {
     let start = path.len() - path.trim_start_matches('/').len();
     let mut slashes = path[start..].match_indices('/').map(|(at, _)| start + at);
     slashes.nth(segments - 1).map_or("", |at| &path[at..])
@@ -102,7 +102,7 @@ pub fn percent_decode(text: &str, query: bool) -> String {
 mod tests {
     use super::*;
 
-    fn read(method: Method, path: &str) -> (String, String, String, String, String) {
+    fn parse_route_fields(method: Method, path: &str) -> (String, String, String, String, String) {
         let route = route(&method, path, false, None);
         let resource = route.gvr.map(|gvr| gvr.group_resource()).unwrap_or_default();
         (route.verb, resource, route.namespace, route.name, route.subresource)
@@ -136,7 +136,7 @@ mod tests {
         ] {
             let (verb, resource, namespace, name, subresource) = want;
             let want = (verb, resource, namespace, name, subresource);
-            let got = read(method, path);
+            let got = parse_route_fields(method, path);
             let got = (&*got.0, &*got.1, &*got.2, &*got.3, &*got.4);
             assert_eq!(got, want, "{path}");
         }

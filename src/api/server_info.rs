@@ -21,7 +21,8 @@ pub use crate::object::version::{MINOR, git_version};
 pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
     let path = parts.uri.path().trim_end_matches('/');
     if let Some(found) = api.documents.get(path).filter(|_| parts.method == http::Method::GET) {
-        return document(found).map(|body| body.map_err(|never| match never {}).boxed_unsync());
+        return static_document_response(found)
+            .map(|body| body.map_err(|never| match never {}).boxed_unsync());
     }
     let request = http::Request::from_parts(parts, Empty::<Bytes>::new());
     let service = warp::service(routes(api.clone()));
@@ -32,7 +33,7 @@ pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
 }
 
 /// Serves a static document, which clients may cache for an hour.
-fn document(found: &Document) -> Response<Full<Bytes>> {
+fn static_document_response(found: &Document) -> Response<Full<Bytes>> {
     let mut reply = Response::new(Full::new(found.bytes.clone()));
     let headers = reply.headers_mut();
     let kind = http::HeaderValue::from_static(found.content_type);
@@ -47,22 +48,22 @@ type Text = Response<Bytes>;
 fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
     let state = warp::any().map(move || api.clone());
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
-    let version = warp::path!("version").and(warp::get()).map(|| json(&version()));
+    let version = warp::path!("version").and(warp::get()).map(|| json_response(&version()));
     let health = warp::path::param::<String>()
         .and(warp::path::tail())
         .and(warp::get())
         .and(query)
         .and(state.clone())
-        .and_then(health);
-    let metrics = warp::path!("metrics").and(warp::get()).and(state.clone()).map(metrics);
-    let index = |api: Arc<Api>| json(&paths(&api));
+        .and_then(serve_health_checks);
+    let metrics = warp::path!("metrics").and(warp::get()).and(state.clone()).map(serve_metrics);
+    let index = |api: Arc<Api>| json_response(&list_root_paths(&api));
     let paths = warp::path::end().and(warp::get()).and(state).map(index);
     let not_found =
-        warp::any().map(|| text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()));
+        warp::any().map(|| text_response(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()));
     version.or(metrics).unify().or(paths).unify().or(health).unify().or(not_found).unify().boxed()
 }
 
-fn text(code: StatusCode, text: String) -> Text {
+fn text_response(code: StatusCode, text: String) -> Text {
     let mut reply = Response::new(Bytes::from(text));
     *reply.status_mut() = code;
     let kind = http::HeaderValue::from_static("text/plain; charset=utf-8");
@@ -72,7 +73,7 @@ fn text(code: StatusCode, text: String) -> Text {
     reply
 }
 
-fn json(value: &Value) -> Text {
+fn json_response(value: &Value) -> Text {
     let mut bytes = serde_json::to_vec_pretty(value).unwrap_or_default();
     bytes.push(b'\n');
     let mut reply = Response::new(Bytes::from(bytes));
@@ -99,7 +100,7 @@ pub fn version() -> Value {
     })
 }
 
-fn paths(api: &Api) -> Value {
+fn list_root_paths(api: &Api) -> Value {
     let mut paths = vec!["/api".to_owned(), "/apis".to_owned()];
     for version in api.registry.load().versions() {
         paths.push(match version.group.as_str() {
@@ -115,20 +116,20 @@ fn paths(api: &Api) -> Value {
     json!({ "paths": paths })
 }
 
-fn metrics(api: Arc<Api>) -> Text {
+fn serve_metrics(api: Arc<Api>) -> Text {
     let mut out = String::new();
     Metrics::write(&api.request_metrics, &mut out);
     for part in &api.metrics {
         part.write(&mut out);
     }
-    let mut reply = text(StatusCode::OK, out);
+    let mut reply = text_response(StatusCode::OK, out);
     let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     reply.headers_mut().insert(http::header::CONTENT_TYPE, kind);
     reply
 }
 
 /// Serves `/healthz`, `/livez` and `/readyz`, and their subpaths for single checks.
-async fn health(
+async fn serve_health_checks(
     route: String,
     tail: warp::path::Tail,
     query: String,
@@ -148,7 +149,11 @@ async fn health(
         }
     }
     if route != "livez" {
-        let state = if api.is_held() { Err("the master is starting".to_owned()) } else { Ok(()) };
+        let state = if api.is_holding_requests() {
+            Err("the master is starting".to_owned())
+        } else {
+            Ok(())
+        };
         lines.push(("startup".to_owned(), state));
     }
     if route == "readyz" {
@@ -160,26 +165,26 @@ async fn health(
     lines.retain(
         |(name, _)| if one.is_empty() { !excluded.contains(&name.as_str()) } else { name == one },
     );
-    log_failures(&api, &route, &lines);
+    log_failed_health_checks(&api, &route, &lines);
     if !one.is_empty() {
         return match lines.first() {
-            Some((_, Ok(()))) => Ok(text(StatusCode::OK, "ok".to_owned())),
+            Some((_, Ok(()))) => Ok(text_response(StatusCode::OK, "ok".to_owned())),
             Some((_, Err(_))) => {
                 let message = "internal server error: reason withheld\n".to_owned();
-                Ok(text(StatusCode::INTERNAL_SERVER_ERROR, message))
+                Ok(text_response(StatusCode::INTERNAL_SERVER_ERROR, message))
             }
             None => Err(warp::reject::not_found()),
         };
     }
-    Ok(summary(&route, &lines, query.has("verbose")))
+    Ok(health_check_response(&route, &lines, query.has("verbose")))
 }
 
 /// Logs the reasons of failed checks. The response withholds them, because anonymous users can read it.
-fn log_failures(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) {
+fn log_failed_health_checks(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) {
     for (check, state) in lines {
         let Err(reason) = state else { continue };
         // Probes are expected to fail during startup and shutdown.
-        if check == "startup" || api.is_held() || api.is_draining() {
+        if check == "startup" || api.is_holding_requests() || api.is_draining() {
             tracing::debug!(route, check, reason, "health check failed");
         } else {
             tracing::warn!(route, check, reason, "health check failed");
@@ -187,7 +192,11 @@ fn log_failures(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) 
     }
 }
 
-fn summary(route: &str, lines: &[(String, Result<(), String>)], verbose: bool) -> Text {
+fn health_check_response(
+    route: &str,
+    lines: &[(String, Result<(), String>)],
+    verbose: bool,
+) -> Text {
     let mut all = String::new();
     let mut healthy = true;
     for (name, state) in lines {
@@ -201,13 +210,13 @@ fn summary(route: &str, lines: &[(String, Result<(), String>)], verbose: bool) -
     }
     if !healthy {
         all.push_str(&format!("{route} check failed\n"));
-        return text(StatusCode::INTERNAL_SERVER_ERROR, all);
+        return text_response(StatusCode::INTERNAL_SERVER_ERROR, all);
     }
     if !verbose {
-        return text(StatusCode::OK, "ok".to_owned());
+        return text_response(StatusCode::OK, "ok".to_owned());
     }
     all.push_str(&format!("{route} check passed\n"));
-    text(StatusCode::OK, all)
+    text_response(StatusCode::OK, all)
 }
 
 #[cfg(test)]
@@ -218,10 +227,10 @@ mod tests {
     fn a_failing_check_is_named_and_its_reason_is_not() {
         let lines =
             vec![("ping".to_owned(), Ok(())), ("store".to_owned(), Err("secret path".to_owned()))];
-        let reply = summary("readyz", &lines, false);
+        let reply = health_check_response("readyz", &lines, false);
         assert_eq!(reply.status(), StatusCode::INTERNAL_SERVER_ERROR);
         let body = String::from_utf8(reply.into_body().to_vec()).unwrap();
         assert_eq!(body, "[+]ping ok\n[-]store failed: reason withheld\nreadyz check failed\n");
-        assert_eq!(summary("livez", &lines[..1], false).into_body(), "ok");
+        assert_eq!(health_check_response("livez", &lines[..1], false).into_body(), "ok");
     }
 }

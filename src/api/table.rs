@@ -50,7 +50,7 @@ fn has_own_name(kind: &Kind) -> bool {
 pub fn columns(kind: &Kind) -> Value {
     let name = json!({"name": "Name", "type": "string", "format": "name", "description": NAME_DESCRIPTION,
         "priority": 0});
-    if let Some(version) = kind.custom() {
+    if let Some(version) = kind.crd_version() {
         return std::iter::once(name).chain(version.columns.definitions()).collect();
     }
     let name = (!has_own_name(kind)).then_some(name);

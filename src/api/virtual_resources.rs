@@ -33,7 +33,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
         return metrics::handle(api, incoming).await;
     }
     let Incoming { parts, body, query, attributes, context, .. } = incoming;
-    let one = find(api, &attributes).ok_or_else(Status::no_such_path)?;
+    let one = find_virtual_resource(api, &attributes).ok_or_else(Status::no_such_path)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
     // A create-only resource has no Table columns.
     let has_rows = one.verbs.contains(&"list");
@@ -79,7 +79,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     }
 }
 
-fn find<'a>(api: &'a Api, attributes: &Attributes) -> Option<&'a Virtual> {
+fn find_virtual_resource<'a>(api: &'a Api, attributes: &Attributes) -> Option<&'a Virtual> {
     let gvr = attributes.gvr.as_ref()?;
     api.virtuals.iter().find(|one| {
         (one.gvk.0, one.gvk.1, one.resource) == (&gvr.group, &gvr.version, &gvr.resource)
@@ -101,7 +101,7 @@ pub async fn create(
         let status = binding::bind_by_name(api, attributes, request, object, dry_run).await?;
         return Ok((Gvk::new("", "v1", "Status"), status.to_value()));
     }
-    let one = find(api, attributes).ok_or_else(Status::no_such_path)?;
+    let one = find_virtual_resource(api, attributes).ok_or_else(Status::no_such_path)?;
     let at = (gvr.group.clone(), gvr.resource.clone());
     let hook = api.create_only.get(&at).ok_or_else(|| {
         Status::failure(

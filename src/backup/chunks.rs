@@ -58,7 +58,7 @@ impl Write for ChunkWriter {
 mod tests {
     use super::*;
 
-    async fn all(produce: Producer) -> (Vec<usize>, Option<String>) {
+    async fn collect_chunk_lengths(produce: Producer) -> (Vec<usize>, Option<String>) {
         let (mut chunks, mut lengths) = (spawn_producer(produce, 10), Vec::new());
         while let Some(chunk) = chunks.recv().await {
             match chunk {
@@ -73,15 +73,15 @@ mod tests {
     async fn chunks_have_a_fixed_size_and_an_error_comes_last() {
         let write =
             |count: usize| -> Producer { Box::new(move |out| Ok(out.write_all(&vec![1; count])?)) };
-        assert_eq!(all(write(0)).await, (vec![0], None));
-        assert_eq!(all(write(10)).await, (vec![10], None));
-        assert_eq!(all(write(25)).await, (vec![10, 10, 5], None));
+        assert_eq!(collect_chunk_lengths(write(0)).await, (vec![0], None));
+        assert_eq!(collect_chunk_lengths(write(10)).await, (vec![10], None));
+        assert_eq!(collect_chunk_lengths(write(25)).await, (vec![10, 10, 5], None));
         let failing: Producer = Box::new(|out| {
             out.write_all(&[1; 15])?;
             anyhow::bail!("no more")
         });
-        assert_eq!(all(failing).await, (vec![10], Some("no more".to_owned())));
+        assert_eq!(collect_chunk_lengths(failing).await, (vec![10], Some("no more".to_owned())));
         let panicking: Producer = Box::new(|_| panic!("in the middle"));
-        assert!(all(panicking).await.1.is_some());
+        assert!(collect_chunk_lengths(panicking).await.1.is_some());
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::stdx::aead::{Key, SALT_BYTES, Secret, random};
-use crate::stdx::format::newer_release;
+use crate::stdx::format::newer_release_message;
 use crate::stdx::ids;
 
 const FIRST_LINE: &str = "clusterd snapshot, format 1\n";
@@ -73,7 +73,7 @@ pub struct KeyDerivation {
 
 /// One record of a snapshot's content.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Part {
+pub enum SnapshotPart {
     /// The name and content of a small file.
     File(String, String),
     /// A chunk of the store's export.
@@ -87,13 +87,13 @@ pub struct Passphrase(Vec<u8>);
 
 impl Passphrase {
     /// Takes the content of a passphrase file, without the trailing newline.
-    pub fn of_text(text: &str) -> anyhow::Result<Self> {
+    pub fn from_file_content(text: &str) -> anyhow::Result<Self> {
         let text = text.trim_end_matches(['\r', '\n']);
         ensure!(!text.is_empty(), "the passphrase is empty");
         Ok(Self(text.as_bytes().to_vec()))
     }
 
-    fn key(&self, derivation: &KeyDerivation) -> anyhow::Result<Key> {
+    fn derive_key(&self, derivation: &KeyDerivation) -> anyhow::Result<Key> {
         let salt =
             decode_salt(&derivation.salt).context("the snapshot's header has an invalid salt")?;
         let rounds = NonZeroU32::new(derivation.rounds.min(ROUNDS_MAX)).unwrap_or(NonZeroU32::MIN);
@@ -104,11 +104,11 @@ impl Passphrase {
 }
 
 /// Reads a passphrase file, if one is given.
-pub fn passphrase(file: Option<&Path>) -> anyhow::Result<Option<Passphrase>> {
+pub fn read_passphrase_file(file: Option<&Path>) -> anyhow::Result<Option<Passphrase>> {
     let Some(file) = file else { return Ok(None) };
     let text = std::fs::read_to_string(file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-    Passphrase::of_text(&text).with_context(|| file.display().to_string()).map(Some)
+    Passphrase::from_file_content(&text).with_context(|| file.display().to_string()).map(Some)
 }
 
 fn decode_salt(text: &str) -> Option<[u8; SALT_BYTES]> {
@@ -120,18 +120,18 @@ fn decode_salt(text: &str) -> Option<[u8; SALT_BYTES]> {
 }
 
 /// Encrypts the parts. The header's hash is the associated data, so the header is authenticated too.
-struct Cipher {
+struct SnapshotCipher {
     key: Key,
     header: Vec<u8>,
     parts: u64,
 }
 
-impl Cipher {
+impl SnapshotCipher {
     fn new(key: Key, header: &[u8]) -> Self {
         Self { key, header: Sha256::digest(header).to_vec(), parts: 0 }
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_part_number(&mut self) -> u64 {
         self.parts += 1;
         self.parts
     }
@@ -141,7 +141,7 @@ impl Cipher {
 pub struct Writer<W> {
     out: W,
     checksum: Sha256,
-    cipher: Option<Cipher>,
+    cipher: Option<SnapshotCipher>,
 }
 
 impl<W: Write> Writer<W> {
@@ -154,58 +154,58 @@ impl<W: Write> Writer<W> {
         line.push(b'\n');
         let mut cipher = None;
         if let (Some(passphrase), Some(derivation)) = (passphrase, &header.passphrase) {
-            cipher = Some(Cipher::new(passphrase.key(derivation)?, &line));
+            cipher = Some(SnapshotCipher::new(passphrase.derive_key(derivation)?, &line));
         }
         let mut writer = Self { out, checksum: Sha256::new(), cipher };
-        writer.write(FIRST_LINE.as_bytes())?;
-        writer.write(&line)?;
+        writer.write_and_checksum(FIRST_LINE.as_bytes())?;
+        writer.write_and_checksum(&line)?;
         Ok(writer)
     }
 
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_and_checksum(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.checksum.update(bytes);
         self.out.write_all(bytes)
     }
 
     /// Compresses and writes a part.
-    pub fn part(&mut self, part: &Part) -> anyhow::Result<()> {
+    pub fn part(&mut self, part: &SnapshotPart) -> anyhow::Result<()> {
         let mut compressed = DeflateEncoder::new(Vec::new(), LEVEL);
         match part {
-            Part::File(name, text) => {
+            SnapshotPart::File(name, text) => {
                 compressed.write_all(b"f")?;
                 compressed.write_all(name.as_bytes())?;
                 compressed.write_all(b"\n")?;
                 compressed.write_all(text.as_bytes())?;
             }
-            Part::Store(rows) => {
+            SnapshotPart::Store(rows) => {
                 compressed.write_all(b"s")?;
                 compressed.write_all(rows)?;
             }
-            Part::End => compressed.write_all(b"e")?,
+            SnapshotPart::End => compressed.write_all(b"e")?,
         }
-        self.compressed(&compressed.finish()?)
+        self.write_compressed_part(&compressed.finish()?)
     }
 
     /// Writes an already compressed part, as returned by [`Reader::compressed`].
-    pub fn compressed(&mut self, compressed: &[u8]) -> anyhow::Result<()> {
+    pub fn write_compressed_part(&mut self, compressed: &[u8]) -> anyhow::Result<()> {
         let mut encrypted = Vec::new();
         let written = match &mut self.cipher {
             None => compressed,
             Some(cipher) => {
-                let number = cipher.next();
+                let number = cipher.next_part_number();
                 cipher.key.seal(number, &cipher.header, compressed, &mut encrypted);
                 &encrypted
             }
         };
         let length = u32::try_from(written.len()).context("a snapshot part exceeds 4 GiB")?;
-        self.write(&length.to_be_bytes())?;
-        self.write(written)?;
+        self.write_and_checksum(&length.to_be_bytes())?;
+        self.write_and_checksum(written)?;
         Ok(())
     }
 
-    /// Writes the checksum. The last part must have been [`Part::End`].
+    /// Writes the checksum. The last part must have been [`SnapshotPart::End`].
     pub fn end(mut self) -> anyhow::Result<W> {
-        self.write(&[0; 4])?;
+        self.write_and_checksum(&[0; 4])?;
         let checksum = self.checksum.finalize();
         self.out.write_all(&checksum)?;
         self.out.flush()?;
@@ -219,7 +219,7 @@ pub struct Reader<R> {
     checksum: Sha256,
     header: Header,
     line: Vec<u8>,
-    cipher: Option<Cipher>,
+    cipher: Option<SnapshotCipher>,
 }
 
 impl<R: Read> Reader<R> {
@@ -229,7 +229,7 @@ impl<R: Read> Reader<R> {
         let known = input.read_exact(&mut first).is_ok() && first == FIRST_LINE.as_bytes();
         let format = first.strip_prefix(b"clusterd snapshot, format ");
         let is_newer = matches!(format, Some([b'2'..=b'9', b'\n'] | [b'1'..=b'9', b'0'..=b'9']));
-        ensure!(!is_newer, newer_release("the snapshot"));
+        ensure!(!is_newer, newer_release_message("the snapshot"));
         ensure!(known, "not a clusterd snapshot");
         let mut line = Vec::new();
         let mut byte = [0];
@@ -251,13 +251,13 @@ impl<R: Read> Reader<R> {
     /// snapshots.
     pub fn set_passphrase(&mut self, passphrase: &Passphrase) -> anyhow::Result<()> {
         if let Some(derivation) = &self.header.passphrase {
-            self.cipher = Some(Cipher::new(passphrase.key(derivation)?, &self.line));
+            self.cipher = Some(SnapshotCipher::new(passphrase.derive_key(derivation)?, &self.line));
         }
         Ok(())
     }
 
     /// Returns the next part as stored, or `None` at the end after verifying the checksum.
-    fn read_raw(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+    fn read_raw_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         const TRUNCATED: &str = "the snapshot is truncated";
         let mut length = [0; 4];
         self.input.read_exact(&mut length).context(TRUNCATED)?;
@@ -284,14 +284,14 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the next part decrypted but still compressed, or `None` at the end.
-    pub fn compressed(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(part) = self.read_raw()? else { return Ok(None) };
+    pub fn read_compressed_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(part) = self.read_raw_part()? else { return Ok(None) };
         if self.header.passphrase.is_none() {
             return Ok(Some(part));
         }
         let cipher = self.cipher.as_mut();
         let cipher = cipher.context("the snapshot is encrypted: use --passphrase-file")?;
-        let number = cipher.next();
+        let number = cipher.next_part_number();
         let opened = cipher.key.open(number, &cipher.header, &part);
         opened.map(Some).context(
             "wrong passphrase or corrupt snapshot (`clusterd snapshot inspect` verifies the \
@@ -300,8 +300,8 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the next part, or `None` at the end of a complete snapshot.
-    pub fn part(&mut self) -> anyhow::Result<Option<Part>> {
-        let compressed = self.compressed()?.context("the snapshot has no end marker")?;
+    pub fn part(&mut self) -> anyhow::Result<Option<SnapshotPart>> {
+        let compressed = self.read_compressed_part()?.context("the snapshot has no end marker")?;
         let mut plain = Vec::new();
         DeflateDecoder::new(&compressed[..])
             .take(PART_BYTES_MAX + 1)
@@ -313,27 +313,32 @@ impl<R: Read> Reader<R> {
             b'f' => {
                 let text = String::from_utf8(plain.split_off(1))?;
                 let (name, text) = text.split_once('\n').ok_or_else(unknown)?;
-                Ok(Some(Part::File(name.to_owned(), text.to_owned())))
+                Ok(Some(SnapshotPart::File(name.to_owned(), text.to_owned())))
             }
-            b's' => Ok(Some(Part::Store(plain.split_off(1)))),
+            b's' => Ok(Some(SnapshotPart::Store(plain.split_off(1)))),
             b'e' => {
-                ensure!(self.read_raw()?.is_none(), "the snapshot has parts after its end marker");
+                ensure!(
+                    self.read_raw_part()?.is_none(),
+                    "the snapshot has parts after its end marker"
+                );
                 Ok(None)
             }
-            _ => Err(self.unless_corrupt(anyhow::anyhow!(newer_release("a part of the snapshot")))),
+            _ => Err(self.prefer_corruption_error(anyhow::anyhow!(newer_release_message(
+                "a part of the snapshot"
+            )))),
         }
     }
 
     /// Reads to the end. Returns the corruption error if there is one, otherwise `error`.
-    pub(super) fn unless_corrupt(&mut self, error: anyhow::Error) -> anyhow::Error {
-        let mut rest = std::iter::from_fn(|| self.read_raw().transpose());
+    pub(super) fn prefer_corruption_error(&mut self, error: anyhow::Error) -> anyhow::Error {
+        let mut rest = std::iter::from_fn(|| self.read_raw_part().transpose());
         rest.find_map(Result::err).unwrap_or(error)
     }
 
     /// Verifies the checksum without decoding the parts, and returns their total size in bytes.
     pub fn verify(mut self) -> anyhow::Result<u64> {
         let mut bytes = 0;
-        while let Some(part) = self.read_raw()? {
+        while let Some(part) = self.read_raw_part()? {
             bytes += part.len() as u64;
         }
         Ok(bytes)
@@ -344,7 +349,7 @@ impl<R: Read> Reader<R> {
 mod tests {
     use super::*;
 
-    fn header() -> Header {
+    fn sample_header() -> Header {
         Header {
             cluster: "ab".repeat(32),
             cluster_id: Some("5f0c9a3c-1be0".to_owned()),
@@ -357,21 +362,24 @@ mod tests {
         }
     }
 
-    fn parts() -> [Part; 2] {
-        [Part::File("pki/ca.key".to_owned(), "KEY\n".to_owned()), Part::Store(vec![7; 100_000])]
+    fn sample_parts() -> [SnapshotPart; 2] {
+        [
+            SnapshotPart::File("pki/ca.key".to_owned(), "KEY\n".to_owned()),
+            SnapshotPart::Store(vec![7; 100_000]),
+        ]
     }
 
-    fn written(passphrase: Option<&Passphrase>) -> Vec<u8> {
-        let mut writer = Writer::begin(Vec::new(), &header(), passphrase).unwrap();
-        parts().iter().for_each(|part| writer.part(part).unwrap());
-        writer.part(&Part::End).unwrap();
+    fn write_sample_snapshot(passphrase: Option<&Passphrase>) -> Vec<u8> {
+        let mut writer = Writer::begin(Vec::new(), &sample_header(), passphrase).unwrap();
+        sample_parts().iter().for_each(|part| writer.part(part).unwrap());
+        writer.part(&SnapshotPart::End).unwrap();
         writer.end().unwrap()
     }
 
-    fn read(bytes: &[u8], passphrase: Option<&str>) -> anyhow::Result<Vec<Part>> {
+    fn read_all_parts(bytes: &[u8], passphrase: Option<&str>) -> anyhow::Result<Vec<SnapshotPart>> {
         let mut reader = Reader::open(bytes)?;
         if let Some(text) = passphrase {
-            reader.set_passphrase(&Passphrase::of_text(text)?)?;
+            reader.set_passphrase(&Passphrase::from_file_content(text)?)?;
         }
         let mut parts = Vec::new();
         while let Some(part) = reader.part()? {
@@ -382,17 +390,17 @@ mod tests {
 
     #[test]
     fn round_trips_and_detects_every_bit_flip_and_truncation() {
-        let bytes = written(None);
+        let bytes = write_sample_snapshot(None);
         assert!(bytes.len() < 2000, "not compressed: {}", bytes.len());
-        assert_eq!(read(&bytes, None).unwrap(), parts());
-        assert_eq!(Reader::open(&bytes[..]).unwrap().header(), &header());
+        assert_eq!(read_all_parts(&bytes, None).unwrap(), sample_parts());
+        assert_eq!(Reader::open(&bytes[..]).unwrap().header(), &sample_header());
         for at in 0..bytes.len() {
-            assert!(read(&bytes[..at], None).is_err(), "cut at {at}");
+            assert!(read_all_parts(&bytes[..at], None).is_err(), "cut at {at}");
             let mut bad = bytes.clone();
             bad[at] ^= 1 << (at % 8);
-            assert!(read(&bad, None).is_err(), "flipped in byte {at}");
+            assert!(read_all_parts(&bad, None).is_err(), "flipped in byte {at}");
         }
-        assert!(read(&[&bytes[..], b"x"].concat(), None).is_err());
+        assert!(read_all_parts(&[&bytes[..], b"x"].concat(), None).is_err());
     }
 
     #[test]
@@ -401,17 +409,20 @@ mod tests {
             "objects":{"pods":3}}"#;
         let read: Header = serde_json::from_str(old).unwrap();
         let names = BTreeSet::new();
-        assert_eq!(read, Header { cluster: "ab".to_owned(), cluster_id: None, names, ..header() });
+        assert_eq!(
+            read,
+            Header { cluster: "ab".to_owned(), cluster_id: None, names, ..sample_header() }
+        );
     }
 
     #[test]
     fn a_passphrase_encrypts_the_parts_and_authenticates_the_header() {
-        let passphrase = Passphrase::of_text("open sesame\n").unwrap();
-        let bytes = written(Some(&passphrase));
-        assert_eq!(read(&bytes, Some("open sesame")).unwrap(), parts());
-        let missing = read(&bytes, None).unwrap_err().to_string();
+        let passphrase = Passphrase::from_file_content("open sesame\n").unwrap();
+        let bytes = write_sample_snapshot(Some(&passphrase));
+        assert_eq!(read_all_parts(&bytes, Some("open sesame")).unwrap(), sample_parts());
+        let missing = read_all_parts(&bytes, None).unwrap_err().to_string();
         assert!(missing.contains("--passphrase-file"), "{missing}");
-        let invalid = read(&bytes, Some("open barley")).unwrap_err().to_string();
+        let invalid = read_all_parts(&bytes, Some("open barley")).unwrap_err().to_string();
         assert!(invalid.contains("passphrase"), "{invalid}");
         Reader::open(&bytes[..]).unwrap().verify().unwrap();
         // After tampering with the header, the checksum can be fixed up but decryption still fails.
@@ -420,18 +431,19 @@ mod tests {
         forged[at + 11] = b'8';
         forged.extend_from_slice(&Sha256::digest(&forged));
         Reader::open(&forged[..]).unwrap().verify().unwrap();
-        assert!(read(&forged, Some("open sesame")).is_err());
-        assert!(Passphrase::of_text("\n").is_err());
+        assert!(read_all_parts(&forged, Some("open sesame")).is_err());
+        assert!(Passphrase::from_file_content("\n").is_err());
     }
 
     #[test]
     fn a_snapshot_can_be_encrypted_without_decompressing_it() {
-        let (plain, passphrase) = (written(None), Passphrase::of_text("p").unwrap());
+        let (plain, passphrase) =
+            (write_sample_snapshot(None), Passphrase::from_file_content("p").unwrap());
         let mut reader = Reader::open(&plain[..]).unwrap();
         let mut writer = Writer::begin(Vec::new(), reader.header(), Some(&passphrase)).unwrap();
-        while let Some(compressed) = reader.compressed().unwrap() {
-            writer.compressed(&compressed).unwrap();
+        while let Some(compressed) = reader.read_compressed_part().unwrap() {
+            writer.write_compressed_part(&compressed).unwrap();
         }
-        assert_eq!(read(&writer.end().unwrap(), Some("p")).unwrap(), parts());
+        assert_eq!(read_all_parts(&writer.end().unwrap(), Some("p")).unwrap(), sample_parts());
     }
 }

@@ -36,8 +36,8 @@ pub struct HttpClient {
     tasks: Tasks,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+trait TransportStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> TransportStream for T {}
 
 impl HttpClient {
     pub fn new(ca_file: Option<PathBuf>) -> Self {
@@ -76,7 +76,7 @@ impl HttpClient {
         }
     }
 
-    async fn connect(&self, uri: &Uri) -> anyhow::Result<TokioIo<Box<dyn Stream>>> {
+    async fn connect(&self, uri: &Uri) -> anyhow::Result<TokioIo<Box<dyn TransportStream>>> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let secure = uri.scheme() != Some(&http::uri::Scheme::HTTP);
         let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
@@ -85,17 +85,17 @@ impl HttpClient {
             tcp.set_nodelay(true)?;
             keep_alive(&tcp)?;
             if !secure {
-                return Ok(Box::new(tcp) as Box<dyn Stream>);
+                return Ok(Box::new(tcp) as Box<dyn TransportStream>);
             }
-            let connector = TlsConnector::from(Arc::new(self.tls()?));
+            let connector = TlsConnector::from(Arc::new(self.tls_client_config()?));
             let stream = connector.connect(ServerName::try_from(host.clone())?, tcp).await?;
-            anyhow::Ok(Box::new(stream) as Box<dyn Stream>)
+            anyhow::Ok(Box::new(stream) as Box<dyn TransportStream>)
         };
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
         Ok(TokioIo::new(connected.context("connection timed out")??))
     }
 
-    fn tls(&self) -> anyhow::Result<ClientConfig> {
+    fn tls_client_config(&self) -> anyhow::Result<ClientConfig> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
             Some(path) => {

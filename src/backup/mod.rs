@@ -24,7 +24,7 @@ pub mod storage;
 
 use std::path::Path;
 
-pub use restore::{RESTORING, finish_pending_restore, restored_names};
+pub use restore::{RESTORING, finish_pending_restore, restored_master_names};
 pub use schedule::{ScheduleConfig, start};
 pub use source::{PATH, Source};
 pub use storage::non_empty_dir_in;
@@ -33,6 +33,6 @@ pub use storage::non_empty_dir_in;
 const DEFAULT_DIR: &str = "snapshots";
 
 /// Returns the configured snapshot location, or the default in the data directory.
-pub fn location(configured: Option<String>, data: &Path) -> String {
+pub fn snapshot_location(configured: Option<String>, data: &Path) -> String {
     configured.unwrap_or_else(|| data.join(DEFAULT_DIR).display().to_string())
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 
-use super::format::{Header, Part, Passphrase, Reader};
+use super::format::{Header, Passphrase, Reader, SnapshotPart};
 use crate::api::masters::files::{self, STORE};
 use crate::api::masters::{ENCRYPTION_PREFIX, records};
 use crate::api::pki::{Shared, make_dir, read_secret, write_secret};
@@ -39,7 +39,7 @@ const RESTORED: &str = "restored";
 
 /// The content of a snapshot other than the store.
 #[derive(Default)]
-struct Files {
+struct SnapshotFiles {
     keys: Option<Shared>,
     settings: Option<Value>,
     config: Option<String>,
@@ -48,7 +48,7 @@ struct Files {
 /// Runs before startup. Completes a committed restore, and fails if a restore was interrupted before its
 /// commit.
 pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
-    install_committed(data)?;
+    install_committed_restore(data)?;
     let staging = data.join(RESTORING);
     if data.join(STORE).exists() {
         // The operator went back to the old store. Remove the partial restore, which contains secrets.
@@ -66,7 +66,7 @@ pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
 
 /// Returns the names and addresses of the old masters if this cluster was restored. They are added to the
 /// serving certificate, so that clients keep working when one of them is pointed at this machine.
-pub fn restored_names(data: &Path) -> anyhow::Result<Vec<String>> {
+pub fn restored_master_names(data: &Path) -> anyhow::Result<Vec<String>> {
     let text = read_secret(&data.join(OLD_NAMES))?.unwrap_or_default();
     Ok(text.lines().map(str::to_owned).collect())
 }
@@ -79,7 +79,7 @@ pub fn restore(
     data: &Path,
     validate_settings: fn(&Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<(Header, Option<PathBuf>)> {
-    format::check(data)?;
+    format::check_format_version(data)?;
 
     let store = data.join(STORE);
     // Remove an empty store directory. A mount point cannot be removed and is rejected below.
@@ -95,7 +95,7 @@ pub fn restore(
     if let Some(passphrase) = passphrase {
         reader.set_passphrase(passphrase)?;
     }
-    let (import, files) = read(&mut reader)?;
+    let (import, files) = read_snapshot_content(&mut reader)?;
     let (Some(keys), Some(settings)) = (files.keys, files.settings) else {
         bail!("the snapshot lacks the cluster's keys or settings");
     };
@@ -105,20 +105,21 @@ pub fn restore(
     let (staging, committed) = (data.join(RESTORING), data.join(RESTORED));
     remove_dir(&committed)?;
     remove_dir(&staging)?;
-    let built = build(data, &staging, import, &settings, reader.header(), files.config.as_deref())
-        // `install` fails if `pki` holds another cluster's keys. It checks all files before writing any.
-        .and_then(|()| Ok(keys.install(&data.join("pki"))?));
+    let built =
+        stage_data_dir(data, &staging, import, &settings, reader.header(), files.config.as_deref())
+            // `install` fails if `pki` holds another cluster's keys. It checks all files before writing any.
+            .and_then(|()| Ok(keys.install(&data.join("pki"))?));
     if built.is_err() {
         remove_dir(&staging)?;
     }
     built?;
     std::fs::rename(&staging, &committed).context("failed to commit the restore")?;
-    install_committed(data)?;
+    install_committed_restore(data)?;
     Ok((reader.header().clone(), files.config.map(|_| data.join(OLD_CONFIG))))
 }
 
 /// Builds the content of `data`, except the keys, in the staging directory `staging`.
-fn build(
+fn stage_data_dir(
     data: &Path,
     staging: &Path,
     import: Import,
@@ -142,7 +143,7 @@ fn build(
 }
 
 /// Moves a committed restore into the data directory. Idempotent.
-fn install_committed(data: &Path) -> anyhow::Result<()> {
+fn install_committed_restore(data: &Path) -> anyhow::Result<()> {
     let committed = data.join(RESTORED);
     if !committed.exists() {
         return Ok(());
@@ -181,23 +182,26 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-fn read(reader: &mut Reader<Box<dyn Read + Send>>) -> anyhow::Result<(Import, Files)> {
-    let (mut import, mut files) = (Import::default(), Files::default());
+fn read_snapshot_content(
+    reader: &mut Reader<Box<dyn Read + Send>>,
+) -> anyhow::Result<(Import, SnapshotFiles)> {
+    let (mut import, mut files) = (Import::default(), SnapshotFiles::default());
     while let Some(part) = reader.part()? {
         match part {
-            Part::Store(rows) => {
-                import.add_chunk(&rows).map_err(|error| reader.unless_corrupt(error.into()))?
-            }
-            Part::File(name, text) => match name.as_str() {
+            SnapshotPart::Store(rows) => import
+                .add_chunk(&rows)
+                .map_err(|error| reader.prefer_corruption_error(error.into()))?,
+            SnapshotPart::File(name, text) => match name.as_str() {
                 KEYS => files.keys = Some(serde_json::from_str(&text)?),
                 SETTINGS => files.settings = Some(serde_json::from_str(&text)?),
                 CONFIG => files.config = Some(text),
                 other => {
-                    let error = format::newer_release(&format!("the snapshot's file {other:?}"));
-                    return Err(reader.unless_corrupt(anyhow::anyhow!(error)));
+                    let error =
+                        format::newer_release_message(&format!("the snapshot's file {other:?}"));
+                    return Err(reader.prefer_corruption_error(anyhow::anyhow!(error)));
                 }
             },
-            Part::End => {}
+            SnapshotPart::End => {}
         }
     }
     Ok((import, files))
@@ -209,14 +213,14 @@ mod tests {
     use super::super::source::Source;
     use super::*;
     use crate::api::masters::records::MemberRecord;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use crate::stdx::tasks::Tasks;
     use crate::store::Store;
     use std::sync::Arc;
 
     /// Returns a snapshot of an empty cluster.
-    async fn snapshot() -> Vec<u8> {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
+    async fn empty_cluster_snapshot() -> Vec<u8> {
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
         let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.path().join("s")) };
         let store = Store::open(config, &tasks).await.unwrap();
         let settings = serde_json::json!({});
@@ -235,25 +239,25 @@ mod tests {
     }
 
     /// Removes the store's parts from a snapshot, which is only detected when the store is built.
-    fn without_store(complete: &[u8]) -> Vec<u8> {
+    fn snapshot_without_store(complete: &[u8]) -> Vec<u8> {
         let mut reader = Reader::open(complete).unwrap();
         let mut writer = Writer::begin(Vec::new(), reader.header(), None).unwrap();
         while let Some(part) = reader.part().unwrap() {
-            if !matches!(part, Part::Store(_)) {
+            if !matches!(part, SnapshotPart::Store(_)) {
                 writer.part(&part).unwrap();
             }
         }
-        writer.part(&Part::End).unwrap();
+        writer.part(&SnapshotPart::End).unwrap();
         writer.end().unwrap()
     }
 
-    fn input(bytes: Vec<u8>) -> Box<dyn Read + Send> {
+    fn reader_from_bytes(bytes: Vec<u8>) -> Box<dyn Read + Send> {
         Box::new(std::io::Cursor::new(bytes))
     }
 
     #[tokio::test]
     async fn a_restore_is_atomic() {
-        let complete = snapshot().await;
+        let complete = empty_cluster_snapshot().await;
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         let read = |name: &str| std::fs::read_to_string(data.join(name)).ok();
@@ -264,7 +268,8 @@ mod tests {
         // An empty directory, as left by an unmounted disk.
         std::fs::create_dir(data.join(STORE)).unwrap();
         let rejected =
-            restore(input(without_store(&complete)), None, data, |_| Ok(())).unwrap_err();
+            restore(reader_from_bytes(snapshot_without_store(&complete)), None, data, |_| Ok(()))
+                .unwrap_err();
         assert!(rejected.to_string().contains("snapshot is incomplete"), "{rejected}");
         assert!(old.into_iter().all(|name| read(name).as_deref() == Some("old")));
         assert_eq!(
@@ -273,15 +278,18 @@ mod tests {
             "the failed restore left files behind"
         );
 
-        restore(input(complete.clone()), None, data, |_| Ok(())).unwrap();
+        restore(reader_from_bytes(complete.clone()), None, data, |_| Ok(())).unwrap();
         let new = old.map(read);
         assert!(new[..3].iter().all(|text| text.as_deref().is_some_and(|text| text != "old")));
         assert_eq!(new[3], None);
         let former = read("former-cluster-ids").unwrap();
         assert!(former.lines().any(|id| id == "old"), "{former}");
         assert!(data.join("pki/ca.key").exists() && data.join(STORE).exists());
-        assert_eq!(restored_names(data).unwrap(), ["192.0.2.1", "cluster.example.org", "m1"]);
-        let again = restore(input(complete), None, data, |_| Ok(())).unwrap_err();
+        assert_eq!(
+            restored_master_names(data).unwrap(),
+            ["192.0.2.1", "cluster.example.org", "m1"]
+        );
+        let again = restore(reader_from_bytes(complete), None, data, |_| Ok(())).unwrap_err();
         assert!(again.to_string().contains("already contains a cluster"), "{again}");
     }
 

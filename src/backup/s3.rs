@@ -24,7 +24,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::chunks::{self, Chunk};
 use super::http_client::HttpClient;
-use super::storage::{Input, Producer};
+use super::storage::{OpenedSnapshot, Producer};
 use crate::api::query::Query;
 
 /// Size of an upload part. This is S3's minimum; an upload has at most 10,000 parts.
@@ -128,12 +128,12 @@ impl Bucket {
         })
     }
 
-    fn key(&self, name: &str) -> String {
+    fn object_key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
     /// Sends a signed request. A non-success status becomes an error with S3's code and message.
-    async fn send_action<'a>(
+    async fn send_signed_request<'a>(
         &self,
         method: Method,
         action: impl S3Action<'a> + Send,
@@ -153,7 +153,7 @@ impl Bucket {
         if code.is_success() {
             return Ok(response);
         }
-        let text = text(response).await.unwrap_or_default();
+        let text = read_body_text(response).await.unwrap_or_default();
         let part = |name: &str| {
             let (_, rest) = text.split_once(&format!("<{name}>"))?;
             Some(rest.split_once('<')?.0.to_owned())
@@ -172,7 +172,8 @@ impl Bucket {
             if let Some(token) = next.take() {
                 action.with_continuation_token(token);
             }
-            let text = text(self.send_action(Method::GET, action, "").await?).await?;
+            let text =
+                read_body_text(self.send_signed_request(Method::GET, action, "").await?).await?;
             let page = ListObjectsV2::parse_response(&text)
                 .map_err(|error| anyhow::anyhow!("invalid response from {self}: {error}"))?;
             found.extend(page.contents.into_iter().filter_map(|object| {
@@ -188,28 +189,28 @@ impl Bucket {
 
     /// Deletes an object.
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
-        let (credentials, key) = (self.credentials()?, self.key(name));
+        let (credentials, key) = (self.credentials()?, self.object_key(name));
         let action = self.bucket.delete_object(Some(&credentials), &key);
-        self.send_action(Method::DELETE, action, "").await.map(drop)
+        self.send_signed_request(Method::DELETE, action, "").await.map(drop)
     }
 
     /// Opens an object. Reading from the result blocks.
-    pub async fn open(&self, name: &str) -> anyhow::Result<Input> {
-        let (credentials, key) = (self.credentials()?, self.key(name));
+    pub async fn open(&self, name: &str) -> anyhow::Result<OpenedSnapshot> {
+        let (credentials, key) = (self.credentials()?, self.object_key(name));
         let action = self.bucket.get_object(Some(&credentials), &key);
-        let response = self.send_action(Method::GET, action, "").await?;
+        let response = self.send_signed_request(Method::GET, action, "").await?;
         let size = http_body::Body::size_hint(response.body()).exact();
-        Ok(Input { reader: Box::new(reader(response)), size })
+        Ok(OpenedSnapshot { reader: Box::new(blocking_body_reader(response)), size })
     }
 
     /// Uploads the output of `produce`.
     pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
-        let (credentials, key) = (self.credentials()?, self.key(name));
+        let (credentials, key) = (self.credentials()?, self.object_key(name));
         let mut chunks = chunks::spawn_producer(produce, CHUNK_BYTES);
         let first = chunks.recv().await.context("the snapshot writer produced no output")??;
         let Some(second) = chunks.recv().await else {
             let action = self.bucket.put_object(Some(&credentials), &key);
-            return self.send_action(Method::PUT, action, first).await.map(drop);
+            return self.send_signed_request(Method::PUT, action, first).await.map(drop);
         };
         // Sign the URL here, because the S3 crate's action sends `uploads=1` and some servers reject a
         // value for that parameter.
@@ -226,10 +227,11 @@ impl Bucket {
             std::iter::empty(),
         );
         let response = self.send(Method::POST, url.as_str(), Bytes::new()).await?;
-        let response = text(response).await?;
+        let response = read_body_text(response).await?;
         let upload = CreateMultipartUpload::parse_response(&response)
             .map_err(|error| anyhow::anyhow!("invalid response from {self}: {error}"))?;
-        let upload = Upload { bucket: self, credentials, key, id: upload.upload_id().to_owned() };
+        let upload =
+            MultipartUpload { bucket: self, credentials, key, id: upload.upload_id().to_owned() };
         let done = upload.run([Ok(first), second], chunks).await;
         if done.is_err() {
             upload.abort().await;
@@ -239,14 +241,14 @@ impl Bucket {
 }
 
 /// A multipart upload.
-struct Upload<'a> {
+struct MultipartUpload<'a> {
     bucket: &'a Bucket,
     credentials: Credentials,
     key: String,
     id: String,
 }
 
-impl Upload<'_> {
+impl MultipartUpload<'_> {
     async fn run(
         &self,
         first: [Chunk; 2],
@@ -263,7 +265,7 @@ impl Upload<'_> {
             let Some(chunk) = chunk.transpose()? else { break };
             let number = u16::try_from(tags.len() + 1)?;
             let action = to.bucket.upload_part(credentials, &self.key, number, &self.id);
-            let response = to.send_action(Method::PUT, action, chunk).await?;
+            let response = to.send_signed_request(Method::PUT, action, chunk).await?;
             let tag = response.headers().get(http::header::ETAG);
             let tag = tag
                 .and_then(|tag| tag.to_str().ok())
@@ -273,9 +275,10 @@ impl Upload<'_> {
         let tags = || tags.iter().map(String::as_str);
         let multipart =
             || to.bucket.complete_multipart_upload(credentials, &self.key, &self.id, tags());
-        let response = to.send_action(Method::POST, multipart(), multipart().body()).await?;
+        let response =
+            to.send_signed_request(Method::POST, multipart(), multipart().body()).await?;
         // S3 may report an error in the body of a 200 response.
-        let text = text(response).await?;
+        let text = read_body_text(response).await?;
         ensure!(!text.contains("<Error>"), "{to} failed to complete the multipart upload");
         Ok(())
     }
@@ -283,20 +286,20 @@ impl Upload<'_> {
     async fn abort(&self) {
         let (to, credentials) = (self.bucket, Some(&self.credentials));
         let action = to.bucket.abort_multipart_upload(credentials, &self.key, &self.id);
-        if let Err(error) = to.send_action(Method::DELETE, action, "").await {
+        if let Err(error) = to.send_signed_request(Method::DELETE, action, "").await {
             tracing::warn!("failed to abort the multipart upload: {error:#}");
         }
     }
 }
 
-async fn text(response: Response<Incoming>) -> anyhow::Result<String> {
+async fn read_body_text(response: Response<Incoming>) -> anyhow::Result<String> {
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
     let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
     Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }
 
 /// Returns a blocking reader for a response body.
-pub fn reader(response: Response<Incoming>) -> impl Read + Send {
+pub fn blocking_body_reader(response: Response<Incoming>) -> impl Read + Send {
     let body = response.into_body().into_data_stream().map_err(io::Error::other);
     SyncIoBridge::new(StreamReader::new(Box::pin(body)))
 }
@@ -311,7 +314,7 @@ mod tests {
         let bucket = parse("s3://keep/a/b/?endpoint=http://127.0.0.1:9000&region=here").unwrap();
         assert_eq!(bucket.to_string(), "s3://keep/a/b");
         assert_eq!(bucket.bucket.base_url().as_str(), "http://127.0.0.1:9000/keep/");
-        assert_eq!((bucket.bucket.region(), &*bucket.key("x")), ("here", "a/b/x"));
+        assert_eq!((bucket.bucket.region(), &*bucket.object_key("x")), ("here", "a/b/x"));
         for invalid in ["s3:/keep", "s3://", "s3://keep?secret=1", "s3://keep?endpoint=ftp://x"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::format::passphrase;
+use super::format::read_passphrase_file;
 use super::source::Source;
 use super::storage::Storage;
 use crate::api::pki::member::id_text;
@@ -60,7 +60,10 @@ async fn run(source: &Source, plan: &ScheduleConfig, term: u64) -> anyhow::Resul
     let (mut last_taken, mut failures) = (None, 0);
     loop {
         let now = source.clock.now();
-        let last = newest(recorded_time(&source.store, plan).into_iter().chain(last_taken), now);
+        let last = latest_plausible_time(
+            last_snapshot_time(&source.store, plan).into_iter().chain(last_taken),
+            now,
+        );
         match time_until_due(last, &plan.schedule, now) {
             Some(Duration::ZERO) => match ensure_snapshot(source, plan, term).await {
                 Ok(taken_at) => (last_taken, failures) = (Some(taken_at), 0),
@@ -89,18 +92,21 @@ fn location_id(store: &Store, plan: &ScheduleConfig) -> String {
 }
 
 /// Returns the recorded time of the last snapshot to the configured location.
-fn recorded_time(store: &Store, plan: &ScheduleConfig) -> Option<Timestamp> {
+fn last_snapshot_time(store: &Store, plan: &ScheduleConfig) -> Option<Timestamp> {
     let entry = store.view(Keyspace::Internal).get(LAST_SNAPSHOT_KEY.as_bytes())?;
-    parse_record(std::str::from_utf8(&entry.value).ok()?, &location_id(store, plan))
+    parse_last_snapshot_time(std::str::from_utf8(&entry.value).ok()?, &location_id(store, plan))
 }
 
-fn parse_record(record: &str, storage: &str) -> Option<Timestamp> {
+fn parse_last_snapshot_time(record: &str, storage: &str) -> Option<Timestamp> {
     let (taken_at, at) = record.split_once(' ')?;
     time::parse(taken_at).filter(|_| at == storage)
 }
 
 /// Returns the latest of `times`, ignoring those too far in the future.
-fn newest(times: impl IntoIterator<Item = Timestamp>, now: Timestamp) -> Option<Timestamp> {
+fn latest_plausible_time(
+    times: impl IntoIterator<Item = Timestamp>,
+    now: Timestamp,
+) -> Option<Timestamp> {
     times.into_iter().filter(|time| *time <= now + CLOCK_SKEW_MAX).max()
 }
 
@@ -130,19 +136,24 @@ async fn ensure_snapshot(
         Vec::new()
     });
     let existing = existing.into_iter().map(|(name, _)| name);
-    let existing = existing.filter(|name| name.is_of(cluster) && !name.manual);
-    match newest(existing.map(|name| name.taken_at), now) {
+    let existing = existing.filter(|name| name.belongs_to_cluster(cluster) && !name.manual);
+    match latest_plausible_time(existing.map(|name| name.taken_at), now) {
         Some(last) if time_until_due(Some(last), &plan.schedule, now) != Some(Duration::ZERO) => {
             tracing::info!(storage = %plan.storage, taken_at = %last, "skipping the scheduled snapshot because the storage has a recent one");
             Ok(last)
         }
-        _ => take(source, plan, term).await,
+        _ => take_and_save_snapshot(source, plan, term).await,
     }
 }
 
-async fn take(source: &Source, plan: &ScheduleConfig, term: u64) -> anyhow::Result<Timestamp> {
+async fn take_and_save_snapshot(
+    source: &Source,
+    plan: &ScheduleConfig,
+    term: u64,
+) -> anyhow::Result<Timestamp> {
     let taken = source.take(false).await?;
-    let (name, passphrase) = (taken.name.clone(), passphrase(plan.passphrase_file.as_deref())?);
+    let (name, passphrase) =
+        (taken.name.clone(), read_passphrase_file(plan.passphrase_file.as_deref())?);
     let write = move |out: &mut dyn std::io::Write| taken.write(out, passphrase.as_ref());
     plan.storage.save(&name, Box::new(write)).await?;
     let record = format!("{} {}", time::seconds(name.taken_at), location_id(&source.store, plan));
@@ -165,7 +176,7 @@ async fn take(source: &Source, plan: &ScheduleConfig, term: u64) -> anyhow::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::{Pki, tests::temporary};
+    use crate::api::pki::{Pki, tests::temporary_pki};
     use crate::stdx::clock::SharedClock;
     use crate::store;
     use bytes::Bytes;
@@ -179,37 +190,47 @@ mod tests {
     use std::sync::Arc;
     use tokio::net::TcpListener;
 
-    fn at(text: &str) -> Timestamp {
+    fn parse_timestamp(text: &str) -> Timestamp {
         text.parse().unwrap()
     }
 
     #[test]
     fn the_due_time_is_computed_from_the_last_snapshot() {
         let schedule = Schedule::parse("@every 12h").unwrap();
-        let now = at("2026-01-02T00:00:00Z");
+        let now = parse_timestamp("2026-01-02T00:00:00Z");
         let hours = |hours: u64| Some(Duration::from_secs(hours * 3600));
         assert_eq!(time_until_due(None, &schedule, now), hours(0));
-        assert_eq!(time_until_due(Some(at("2026-01-01T14:00:00Z")), &schedule, now), hours(2));
-        assert_eq!(time_until_due(Some(at("2026-01-01T02:00:00Z")), &schedule, now), hours(0));
+        assert_eq!(
+            time_until_due(Some(parse_timestamp("2026-01-01T14:00:00Z")), &schedule, now),
+            hours(2)
+        );
+        assert_eq!(
+            time_until_due(Some(parse_timestamp("2026-01-01T02:00:00Z")), &schedule, now),
+            hours(0)
+        );
         let never = Schedule::parse("0 0 30 2 *").unwrap();
         assert_eq!(time_until_due(Some(now), &never, now), None);
-        let (before, invalid) = (at("2026-01-01T14:00:00Z"), at("2027-01-01T00:00:00Z"));
-        assert_eq!(newest([before, invalid], now), Some(before));
-        assert_eq!(newest([invalid], now), None);
+        let (before, invalid) =
+            (parse_timestamp("2026-01-01T14:00:00Z"), parse_timestamp("2027-01-01T00:00:00Z"));
+        assert_eq!(latest_plausible_time([before, invalid], now), Some(before));
+        assert_eq!(latest_plausible_time([invalid], now), None);
     }
 
     #[test]
     fn a_record_for_another_location_is_ignored() {
         let time = "2026-01-01T14:00:00Z";
         let record = format!("{time} s3://backups/a b");
-        assert_eq!(parse_record(&record, "s3://backups/a b"), Some(at(time)));
-        assert_eq!(parse_record(&record, "s3://bakcups/a b"), None);
-        assert_eq!(parse_record(time, "s3://backups/a b"), None);
+        assert_eq!(
+            parse_last_snapshot_time(&record, "s3://backups/a b"),
+            Some(parse_timestamp(time))
+        );
+        assert_eq!(parse_last_snapshot_time(&record, "s3://bakcups/a b"), None);
+        assert_eq!(parse_last_snapshot_time(time, "s3://backups/a b"), None);
     }
 
     /// Returns a source and a schedule that retains one snapshot, taken every 12 hours. Without
     /// `has_free_space`, the store rejects all writes.
-    async fn master(
+    async fn test_source_and_schedule(
         dir: &Path,
         clock: SharedClock,
         pki: Pki,
@@ -238,11 +259,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_store_does_not_cause_duplicate_snapshots() {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
-        let (source, plan) = master(dir.path(), clock.clone(), pki, false, &tasks).await;
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (source, plan) =
+            test_source_and_schedule(dir.path(), clock.clone(), pki, false, &tasks).await;
         let term = source.store.leadership().borrow().term;
         let first = ensure_snapshot(&source, &plan, term).await.unwrap();
-        assert_eq!(recorded_time(&source.store, &plan), None);
+        assert_eq!(last_snapshot_time(&source.store, &plan), None);
         clock.advance(Duration::from_secs(3600));
         assert_eq!(ensure_snapshot(&source, &plan, term).await.unwrap(), first);
         clock.advance(Duration::from_secs(12 * 3600));
@@ -278,31 +300,37 @@ mod tests {
 
     #[tokio::test]
     async fn snapshots_are_saved_to_a_write_only_bucket() {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
-        let (source, mut plan) = master(dir.path(), clock, pki, true, &tasks).await;
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (source, mut plan) =
+            test_source_and_schedule(dir.path(), clock, pki, true, &tasks).await;
         plan.location = write_only_bucket(dir.path(), &tasks).await;
         plan.storage = Storage::parse(&plan.location).unwrap();
         assert!(plan.storage.list().await.is_err());
         let term = source.store.leadership().borrow().term;
         let taken_at = ensure_snapshot(&source, &plan, term).await.unwrap();
-        assert_eq!(recorded_time(&source.store, &plan), Some(taken_at));
+        assert_eq!(last_snapshot_time(&source.store, &plan), Some(taken_at));
         tasks.shutdown().await;
     }
 
     #[tokio::test]
     async fn the_store_records_the_time_and_location() {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
-        let (source, plan) = master(dir.path(), clock, pki, true, &tasks).await;
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (source, plan) = test_source_and_schedule(dir.path(), clock, pki, true, &tasks).await;
         let term = source.store.leadership().borrow().term;
         let taken_at = ensure_snapshot(&source, &plan, term).await.unwrap();
-        assert_eq!(recorded_time(&source.store, &plan), Some(taken_at));
+        assert_eq!(last_snapshot_time(&source.store, &plan), Some(taken_at));
         let elsewhere = ScheduleConfig { location: "elsewhere".to_owned(), ..plan };
-        assert_eq!(recorded_time(&source.store, &elsewhere), None);
+        assert_eq!(last_snapshot_time(&source.store, &elsewhere), None);
         tasks.shutdown().await;
     }
 
     /// Opens another master's store, with a copy of the first store's last-snapshot record.
-    async fn another(dir: &Path, first: &Store, cluster: &str, tasks: &Tasks) -> Store {
+    async fn open_other_master_store(
+        dir: &Path,
+        first: &Store,
+        cluster: &str,
+        tasks: &Tasks,
+    ) -> Store {
         let config = store::Config {
             node_id: first.member_id() + 1,
             cluster_id: cluster.to_owned(),
@@ -322,14 +350,15 @@ mod tests {
 
     #[tokio::test]
     async fn directories_are_per_master_and_buckets_are_shared() {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
-        let (source, mut plan) = master(dir.path(), clock, pki, true, &tasks).await;
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (source, mut plan) =
+            test_source_and_schedule(dir.path(), clock, pki, true, &tasks).await;
         let (first, cluster) = (&source.store, source.store.cluster_id());
         let term = first.leadership().borrow().term;
         ensure_snapshot(&source, &plan, term).await.unwrap();
-        let second = another(dir.path(), first, cluster, &tasks).await;
-        assert!(recorded_time(first, &plan).is_some());
-        assert_eq!(recorded_time(&second, &plan), None);
+        let second = open_other_master_store(dir.path(), first, cluster, &tasks).await;
+        assert!(last_snapshot_time(first, &plan).is_some());
+        assert_eq!(last_snapshot_time(&second, &plan), None);
         plan.storage = Storage::parse("s3://keep").unwrap();
         assert_eq!(location_id(first, &plan), location_id(&second, &plan));
         tasks.shutdown().await;
@@ -337,14 +366,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_restored_copy_and_the_original_do_not_prune_each_other() {
-        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
-        let (original, plan) = master(dir.path(), clock.clone(), pki, true, &tasks).await;
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (original, plan) =
+            test_source_and_schedule(dir.path(), clock.clone(), pki, true, &tasks).await;
         let term = |source: &Source| source.store.leadership().borrow().term;
         let first = ensure_snapshot(&original, &plan, term(&original)).await.unwrap();
         // The copy has the same keys, settings and location, but its own cluster ID.
-        let store = another(dir.path(), &original.store, "copy", &tasks).await;
+        let store = open_other_master_store(dir.path(), &original.store, "copy", &tasks).await;
         let copy = Source { store, ..original.clone() };
-        assert_eq!(recorded_time(&copy.store, &plan), None);
+        assert_eq!(last_snapshot_time(&copy.store, &plan), None);
         clock.advance(Duration::from_secs(3600));
         let second = ensure_snapshot(&copy, &plan, term(&copy)).await.unwrap();
         assert!(second > first, "the original's snapshot must not count for the copy");

@@ -17,7 +17,7 @@ use http::Method;
 use jiff::Timestamp;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{Header, Part, Passphrase, Writer};
+use super::format::{Header, Passphrase, SnapshotPart, Writer};
 use super::storage::Name;
 use super::{chunks, restore};
 use crate::api::authn::MASTERS;
@@ -64,7 +64,7 @@ pub struct Snapshot {
 
 impl Source {
     /// Returns the names and addresses by which clients may reach the masters.
-    fn names(&self) -> BTreeSet<String> {
+    fn master_names_and_addresses(&self) -> BTreeSet<String> {
         let mut names: BTreeSet<String> = self.tls_san.iter().cloned().collect();
         for master in records::list(&self.store).into_values().filter(|master| !master.removed) {
             names.extend(master.host_port().map(|(host, _)| host));
@@ -107,7 +107,7 @@ impl Source {
         let header = Header {
             cluster: ca_cert_hash(self.pki.ca().certificate()),
             cluster_id: Some(self.store.cluster_id().to_owned()),
-            names: self.names(),
+            names: self.master_names_and_addresses(),
             taken_at: time::seconds(now),
             version: git_version(),
             revision: view.revision(),
@@ -127,12 +127,12 @@ impl Snapshot {
     ) -> anyhow::Result<()> {
         let mut writer = Writer::begin(out, &self.header, passphrase)?;
         for (name, text) in self.files {
-            writer.part(&Part::File(name.to_owned(), text))?;
+            writer.part(&SnapshotPart::File(name.to_owned(), text))?;
         }
         while let Some(rows) = self.export.next_chunk(PART_BYTES)? {
-            writer.part(&Part::Store(rows))?;
+            writer.part(&SnapshotPart::Store(rows))?;
         }
-        writer.part(&Part::End)?;
+        writer.part(&SnapshotPart::End)?;
         writer.end().map(drop)
     }
 }

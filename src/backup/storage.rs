@@ -67,7 +67,7 @@ impl Name {
     }
 
     /// Returns whether the snapshot belongs to the cluster with this ID.
-    pub fn is_of(&self, cluster: &str) -> bool {
+    pub fn belongs_to_cluster(&self, cluster: &str) -> bool {
         cluster.starts_with(&self.cluster)
     }
 
@@ -102,7 +102,7 @@ impl fmt::Display for Name {
 pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
 /// An opened snapshot.
-pub struct Input {
+pub struct OpenedSnapshot {
     pub reader: Box<dyn Read + Send>,
     /// The size in bytes, if it is known.
     pub size: Option<u64>,
@@ -128,7 +128,7 @@ impl Storage {
     /// Returns the sorted snapshots with their sizes in bytes.
     pub async fn list(&self) -> anyhow::Result<Vec<(Name, u64)>> {
         let files = match self {
-            Self::Directory(dir) => files(dir)?,
+            Self::Directory(dir) => list_files_with_sizes(dir)?,
             Self::Bucket(bucket) => bucket.list().await?,
         };
         let known = |(name, size): (String, u64)| Some((Name::parse(&name)?, size));
@@ -150,7 +150,7 @@ impl Storage {
     }
 
     /// Opens a snapshot. Reading from the result blocks.
-    pub async fn open(&self, name: &Name) -> anyhow::Result<Input> {
+    pub async fn open(&self, name: &Name) -> anyhow::Result<OpenedSnapshot> {
         match self {
             Self::Directory(dir) => open_file(&dir.join(name.to_string())),
             Self::Bucket(bucket) => bucket.open(&name.to_string()).await,
@@ -249,21 +249,24 @@ impl Write for FreeSpaceGuard {
 }
 
 /// Opens a snapshot file at any path.
-pub fn open_file(path: &Path) -> anyhow::Result<Input> {
+pub fn open_file(path: &Path) -> anyhow::Result<OpenedSnapshot> {
     let file = std::fs::File::open(path).with_context(|| format!("cannot read {path:?}"))?;
     let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
     let size = metadata.map(|metadata| metadata.len());
-    Ok(Input { reader: Box::new(std::io::BufReader::new(file)), size })
+    Ok(OpenedSnapshot { reader: Box::new(std::io::BufReader::new(file)), size })
 }
 
 /// Returns the snapshot directory in `data` if it contains snapshots or cannot be read.
 pub fn non_empty_dir_in(data: &Path) -> Option<PathBuf> {
     let dir = data.join(super::DEFAULT_DIR);
     let is_snapshot = |(name, _): &(String, u64)| Name::parse(name).is_some();
-    files(&dir).ok().is_none_or(|files| files.iter().any(is_snapshot)).then_some(dir)
+    list_files_with_sizes(&dir)
+        .ok()
+        .is_none_or(|files| files.iter().any(is_snapshot))
+        .then_some(dir)
 }
 
-fn files(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
+fn list_files_with_sizes(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot read {dir:?}"))?,
@@ -281,17 +284,19 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    fn name(cluster: &str, second: i64) -> Name {
+    fn snapshot_name_at(cluster: &str, second: i64) -> Name {
         Name::new(cluster, Timestamp::from_second(1_800_000_000 + second).unwrap(), 7)
     }
 
     #[test]
     fn names_round_trip_and_other_file_names_are_ignored() {
-        let name = name("0123456789abcdef", 0);
+        let name = snapshot_name_at("0123456789abcdef", 0);
         let text = name.to_string();
         assert_eq!(text, "clusterd-01234567-20270115T080000Z-r7.snapshot");
         assert_eq!(Name::parse(&text), Some(name.clone()));
-        assert!(name.is_of("0123456789abcdef") && !name.is_of("11234567"));
+        assert!(
+            name.belongs_to_cluster("0123456789abcdef") && !name.belongs_to_cluster("11234567")
+        );
         let manual = Name { manual: true, ..name };
         let text = manual.to_string();
         assert_eq!(text, "clusterd-01234567-20270115T080000Z-r7-manual.snapshot");
@@ -316,24 +321,27 @@ mod tests {
             Box::new(move |out| Ok(out.write_all(text.as_bytes())?))
         };
         for second in 0..3 {
-            storage.save(&name("aaaaaaaa", second), write("12345")).await.unwrap();
+            storage.save(&snapshot_name_at("aaaaaaaa", second), write("12345")).await.unwrap();
         }
-        storage.save(&name("bbbbbbbb", 0), write("1")).await.unwrap();
+        storage.save(&snapshot_name_at("bbbbbbbb", 0), write("1")).await.unwrap();
         let failing: Producer = Box::new(|out| {
             out.write_all(b"half")?;
             anyhow::bail!("the master went away")
         });
-        assert!(storage.save(&name("bbbbbbbb", 1), failing).await.is_err());
+        assert!(storage.save(&snapshot_name_at("bbbbbbbb", 1), failing).await.is_err());
         assert_eq!(storage.list().await.unwrap().len(), 4);
         assert_eq!(std::fs::read_dir(dir.path().join("snapshots")).unwrap().count(), 4);
-        let path = dir.path().join("snapshots").join(name("aaaaaaaa", 0).to_string());
+        let path = dir.path().join("snapshots").join(snapshot_name_at("aaaaaaaa", 0).to_string());
         assert_eq!(std::fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
 
-        assert_eq!(storage.prune(1, Some(&name("bbbbbbbb", 0))).await.unwrap(), []);
+        assert_eq!(storage.prune(1, Some(&snapshot_name_at("bbbbbbbb", 0))).await.unwrap(), []);
         let deleted = storage.prune(1, None).await.unwrap();
-        assert_eq!(deleted, [name("aaaaaaaa", 0), name("aaaaaaaa", 1)]);
+        assert_eq!(deleted, [snapshot_name_at("aaaaaaaa", 0), snapshot_name_at("aaaaaaaa", 1)]);
         let left = storage.list().await.unwrap();
-        assert_eq!(left, [(name("aaaaaaaa", 2), 5), (name("bbbbbbbb", 0), 1)]);
+        assert_eq!(
+            left,
+            [(snapshot_name_at("aaaaaaaa", 2), 5), (snapshot_name_at("bbbbbbbb", 0), 1)]
+        );
         let mut text = String::new();
         storage.open(&left[0].0).await.unwrap().reader.read_to_string(&mut text).unwrap();
         assert_eq!(text, "12345");
@@ -343,8 +351,8 @@ mod tests {
     async fn automatic_pruning_skips_manual_snapshots() {
         let dir = tempfile::tempdir().unwrap();
         let storage = Storage::Directory(dir.path().to_owned());
-        let manual = Name { manual: true, ..name("aaaaaaaa", 0) };
-        let (old, new) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
+        let manual = Name { manual: true, ..snapshot_name_at("aaaaaaaa", 0) };
+        let (old, new) = (snapshot_name_at("aaaaaaaa", 1), snapshot_name_at("aaaaaaaa", 2));
         for name in [&manual, &old, &new] {
             storage.save(name, Box::new(|_| Ok(()))).await.unwrap();
         }
@@ -357,7 +365,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let storage = Storage::Directory(dir.path().to_owned());
         let year = 365 * 86_400;
-        let with = |revision: u64, second: i64| Name { revision, ..name("aaaaaaaa", second) };
+        let with =
+            |revision: u64, second: i64| Name { revision, ..snapshot_name_at("aaaaaaaa", second) };
         let (ahead, correct, back) = (with(10, year), with(20, 0), with(5, 60));
         for name in [&ahead, &correct] {
             storage.save(name, Box::new(|_| Ok(()))).await.unwrap();
@@ -373,10 +382,10 @@ mod tests {
     fn saving_checks_free_space_and_removes_stale_partial_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &Name| dir.path().join(name.to_string());
-        let killed = dir.path().join(format!("{}.new", name("aaaaaaaa", 0)));
+        let killed = dir.path().join(format!("{}.new", snapshot_name_at("aaaaaaaa", 0)));
         let long_ago = std::time::SystemTime::now() - PARTIAL_FILE_MAX_AGE * 2;
         std::fs::File::create(&killed).unwrap().set_modified(long_ago).unwrap();
-        let (full, complete) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
+        let (full, complete) = (snapshot_name_at("aaaaaaaa", 1), snapshot_name_at("aaaaaaaa", 2));
         let save = |name: &Name, free_bytes_min: u64| {
             let produce: Producer = Box::new(|out| Ok(out.write_all(b"12345")?));
             write_file(dir.path(), &name.to_string(), free_bytes_min, produce)

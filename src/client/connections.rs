@@ -29,7 +29,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio_rustls::TlsConnector;
 
 use super::error::{ConnectError, ServerError, transport_error};
-use super::servers::{Server, Servers, hedge};
+use super::servers::{Server, Servers, run_hedged_attempts};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
 
@@ -72,7 +72,7 @@ enum AttemptError {
 }
 
 /// Returns the first 503 or 504 response, or else a transport error that lists all failures.
-fn final_result(failures: Vec<AttemptError>) -> Result<HttpResponse> {
+fn result_from_failures(failures: Vec<AttemptError>) -> Result<HttpResponse> {
     let mut messages = Vec::new();
     for failure in failures {
         match failure {
@@ -86,7 +86,7 @@ fn final_result(failures: Vec<AttemptError>) -> Result<HttpResponse> {
 
 /// Returns whether a request is safe to send twice. Proxied GETs are not, because the application behind
 /// the proxy may have side effects.
-fn is_read(request: &Request<Full<Bytes>>) -> bool {
+fn is_safe_to_resend(request: &Request<Full<Bytes>>) -> bool {
     matches!(*request.method(), Method::GET | Method::HEAD)
         && !request.headers().contains_key(header::UPGRADE)
         && !request.uri().path().contains("/proxy/")
@@ -138,73 +138,88 @@ impl Connections {
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(self: &Arc<Self>, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
         tracing::debug!("{} {}", request.method(), request.uri());
-        match is_read(&request) {
-            true => self.read(&request).await,
-            false => self.write(&request).await,
+        match is_safe_to_resend(&request) {
+            true => self.send_read_request(&request).await,
+            false => self.send_write_request(&request).await,
         }
     }
 
-    async fn read(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<HttpResponse> {
-        let attempt = hedge(self.servers.all(), READ_HEDGE_DELAY, |server| async move {
-            let response =
-                self.read_from(&server, request).await.map_err(AttemptError::Transport)?;
-            match is_unavailable(&response) {
-                true => Err(AttemptError::Unavailable(response)),
-                false if self.is_superseded(&server, &response) => Err(AttemptError::Transport(
-                    ServerError::new(&server, ConnectError::Superseded),
-                )),
-                false => Ok((server, response)),
-            }
-        });
+    async fn send_read_request(
+        self: &Arc<Self>,
+        request: &Request<Full<Bytes>>,
+    ) -> Result<HttpResponse> {
+        let attempt =
+            run_hedged_attempts(self.servers.all(), READ_HEDGE_DELAY, |server| async move {
+                let response = self
+                    .send_read_to_server(&server, request)
+                    .await
+                    .map_err(AttemptError::Transport)?;
+                match is_unavailable(&response) {
+                    true => Err(AttemptError::Unavailable(response)),
+                    false if self.is_superseded(&server, &response) => {
+                        Err(AttemptError::Transport(ServerError::new(
+                            &server,
+                            ConnectError::Superseded,
+                        )))
+                    }
+                    false => Ok((server, response)),
+                }
+            });
         match attempt.await {
             Ok((server, response)) => {
-                self.prefer(&server);
+                self.prefer_server(&server);
                 Ok(response)
             }
-            Err(failures) => final_result(failures),
+            Err(failures) => result_from_failures(failures),
         }
     }
 
     /// Sends a read to one server, on an idle connection or a new one.
-    async fn read_from(
+    async fn send_read_to_server(
         &self,
         server: &Arc<Server>,
         request: &Request<Full<Bytes>>,
     ) -> std::result::Result<HttpResponse, ServerError> {
-        while let Some(mut pooled) = self.take_idle(server) {
+        while let Some(mut pooled) = self.take_idle_connection(server) {
             // The server may have closed an idle connection, which does not mean that it is down.
-            if let Ok(response) = pooled.sender.send_request(self.prepare(server, request)).await {
-                self.release(pooled);
+            if let Ok(response) =
+                pooled.sender.send_request(self.request_for_server(server, request)).await
+            {
+                self.return_to_pool(pooled);
                 return Ok(response);
             }
         }
         let mut pooled = self.connect(server).await?;
-        let sent = pooled.sender.send_request(self.prepare(server, request)).await;
+        let sent = pooled.sender.send_request(self.request_for_server(server, request)).await;
         let response = sent.map_err(|error| ServerError::new(server, error))?;
-        self.release(pooled);
+        self.return_to_pool(pooled);
         Ok(response)
     }
 
-    async fn write(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<HttpResponse> {
+    async fn send_write_request(
+        self: &Arc<Self>,
+        request: &Request<Full<Bytes>>,
+    ) -> Result<HttpResponse> {
         let mut candidates = self.servers.all();
         let mut failures = Vec::new();
         while !candidates.is_empty() {
-            let opened = hedge(candidates.clone(), CONNECT_HEDGE_DELAY, |server| async move {
-                match self.take_idle(&server) {
-                    Some(pooled) => Ok((pooled, false)),
-                    None => self.connect(&server).await.map(|pooled| (pooled, true)),
-                }
-            });
+            let opened =
+                run_hedged_attempts(candidates.clone(), CONNECT_HEDGE_DELAY, |server| async move {
+                    match self.take_idle_connection(&server) {
+                        Some(pooled) => Ok((pooled, false)),
+                        None => self.connect(&server).await.map(|pooled| (pooled, true)),
+                    }
+                });
             let (mut pooled, is_new) = match opened.await {
                 Ok(opened) => opened,
                 Err(errors) => {
                     failures.extend(errors.into_iter().map(AttemptError::Transport));
-                    return final_result(failures);
+                    return result_from_failures(failures);
                 }
             };
             let server = pooled.server.clone();
             let _guard = server.monitor_guard();
-            let sending = pooled.sender.try_send_request(self.prepare(&server, request));
+            let sending = pooled.sender.try_send_request(self.request_for_server(&server, request));
             match self.wait_while_healthy(&server, sending).await {
                 // Even if the superseded master executed the write, the current cluster did not.
                 Ok(response)
@@ -217,9 +232,9 @@ impl Connections {
                     )));
                 }
                 Ok(response) => {
-                    self.release(pooled);
+                    self.return_to_pool(pooled);
                     if !is_unavailable(&response) {
-                        self.prefer(&server);
+                        self.prefer_server(&server);
                         return Ok(response);
                     }
                     self.servers.demote(&server);
@@ -237,12 +252,15 @@ impl Connections {
                     )));
                 }
                 Err(error) => {
-                    return Err(unknown_outcome(&ServerError::new(&server, error.into_error())));
+                    return Err(unknown_outcome_error(&ServerError::new(
+                        &server,
+                        error.into_error(),
+                    )));
                 }
             }
             candidates.retain(|other| !Arc::ptr_eq(other, &server));
         }
-        final_result(failures)
+        result_from_failures(failures)
     }
 
     /// Waits for the request `sending` to complete, and health-checks its server meanwhile. The checks
@@ -283,11 +301,11 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
 
     /// Makes `server` the first one to try, and starts background health checks of the other servers that
     /// still have open connections.
-    fn prefer(self: &Arc<Self>, server: &Arc<Server>) {
+    fn prefer_server(self: &Arc<Self>, server: &Arc<Server>) {
         for (other, guard) in self.servers.prefer(server) {
             let (this, stop) = (self.clone(), self.tasks.stop_token());
             self.tasks.spawn_once("API server health check", async move {
-                stop.run_until_cancelled(this.monitor(&other)).await;
+                stop.run_until_cancelled(this.monitor_previous_server(&other)).await;
                 drop(guard);
             });
         }
@@ -295,7 +313,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
 
     /// Health-checks a server that the client has failed over from, and closes its connections if it is
     /// unhealthy.
-    async fn monitor(&self, server: &Arc<Server>) {
+    async fn monitor_previous_server(&self, server: &Arc<Server>) {
         // Drop the server's idle connections, so that only open streams cause further health checks.
         self.idle.lock().retain(|pooled| !Arc::ptr_eq(&pooled.server, server));
         self.disconnect_if_unhealthy(server).await;
@@ -316,7 +334,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         let attempt = async {
             let request = Request::builder().uri("/readyz").body(Full::default()).ok()?;
             let mut pooled = self.connect(server).await.ok()?;
-            pooled.sender.send_request(self.prepare(server, &request)).await.ok()
+            pooled.sender.send_request(self.request_for_server(server, &request)).await.ok()
         };
         let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
         let response = response.ok().flatten().filter(|response| response.status().is_success());
@@ -324,7 +342,11 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     }
 
     /// Clones `request` and adds the `Host` and authentication headers for `server`.
-    fn prepare(&self, server: &Server, request: &Request<Full<Bytes>>) -> Request<Full<Bytes>> {
+    fn request_for_server(
+        &self,
+        server: &Server,
+        request: &Request<Full<Bytes>>,
+    ) -> Request<Full<Bytes>> {
         let mut request = request.clone();
         let headers = request.headers_mut();
         headers.insert(header::HOST, server.authority.clone());
@@ -334,7 +356,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         request
     }
 
-    fn take_idle(&self, server: &Arc<Server>) -> Option<PooledConnection> {
+    fn take_idle_connection(&self, server: &Arc<Server>) -> Option<PooledConnection> {
         let mut idle = self.idle.lock();
         idle.retain(|pooled| !pooled.sender.is_closed());
         let is_usable = |pooled: &PooledConnection| {
@@ -344,7 +366,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         Some(idle.swap_remove(index))
     }
 
-    fn release(&self, pooled: PooledConnection) {
+    fn return_to_pool(&self, pooled: PooledConnection) {
         let mut idle = self.idle.lock();
         if pooled.tls_generation == self.tls.read().1 && idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(pooled);
@@ -388,7 +410,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
 }
 
 /// Returns the error for a write that may or may not have been executed.
-fn unknown_outcome(error: &ServerError) -> Status {
+fn unknown_outcome_error(error: &ServerError) -> Status {
     Status::timeout(format!(
         "connection lost before the server responded ({error}): the request may or may not have \
          been executed; check before retrying"

@@ -61,7 +61,7 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
-    pub(crate) fn of(status: &Status) -> Self {
+    pub(crate) fn from_status(status: &Status) -> Self {
         if status.message.starts_with(TRANSPORT_PREFIX) {
             Self::Transport
         } else if status.message == EMPTY_NAME_MESSAGE {
@@ -89,7 +89,7 @@ mod tests {
             (Status::unavailable("no leader"), ErrorKind::Api, true),
             (Status::expired("too old resource version"), ErrorKind::Api, false),
         ] {
-            assert_eq!((ErrorKind::of(&status), is_retryable(&status)), (kind, retryable));
+            assert_eq!((ErrorKind::from_status(&status), is_retryable(&status)), (kind, retryable));
         }
     }
 }

@@ -5,6 +5,7 @@
 //! they converge to, which call-recording mocks cannot show. Metadata follows upstream's rules, and
 //! `rules.rs` covers a few kinds. There is no authorization, validation or garbage collection.
 
+mod client;
 pub mod flaky;
 mod rules;
 mod snapshot;
@@ -30,6 +31,7 @@ use crate::object::status::{Cause, Result};
 use crate::object::{Gvr, Status, Value, meta, time};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ids;
+use client::FakeClient;
 
 /// Number of changes retained. A watch that is further behind gets a 410.
 const HISTORY_CHANGES_MAX: usize = 100_000;
@@ -53,25 +55,25 @@ pub type Gate = Arc<dyn Fn(&Request, &Value) -> Option<Status> + Send + Sync>;
 /// An in-memory API server. Clones share the same state.
 #[derive(Clone)]
 pub struct FakeServer {
-    inner: Arc<Inner>,
+    inner: Arc<FakeServerInner>,
 }
 
-struct Inner {
-    state: Mutex<State>,
+struct FakeServerInner {
+    state: Mutex<FakeServerState>,
     revision: watch::Sender<u64>,
     clock: SharedClock,
 }
 
 /// Objects of one resource by namespace and name.
-type Collection = BTreeMap<(String, String), Arc<Stored>>;
+type Collection = BTreeMap<(String, String), Arc<StoredObject>>;
 /// Group and resource. All versions of a resource share one collection.
 type Key = (String, String);
 
 #[derive(Default)]
-struct State {
+struct FakeServerState {
     revision: u64,
     collections: BTreeMap<Key, Collection>,
-    history: VecDeque<Change>,
+    history: VecDeque<ObjectChange>,
     /// History is compacted up to and including this revision.
     compacted: u64,
     log: VecDeque<Request>,
@@ -79,35 +81,35 @@ struct State {
     addresses: u32,
 }
 
-struct Stored {
+struct StoredObject {
     value: Value,
     bytes: Bytes,
 }
 
 #[derive(Clone)]
-struct Change {
+struct ObjectChange {
     revision: u64,
     key: Key,
     namespace: String,
-    before: Option<Arc<Stored>>,
+    before: Option<Arc<StoredObject>>,
     /// The object after the change. For a deletion, its last state with the revision of the deletion.
-    after: Arc<Stored>,
+    after: Arc<StoredObject>,
     deleted: bool,
 }
 
-fn key_of(gvr: &Gvr) -> Key {
+fn collection_key(gvr: &Gvr) -> Key {
     (gvr.group.clone(), gvr.resource.clone())
 }
 
 /// The namespace, name and selectors of a list or watch.
-struct Filter {
+struct ObjectFilter {
     namespace: Option<String>,
     name: String,
     labels: Selector,
     fields: Vec<FieldRequirement>,
 }
 
-impl Filter {
+impl ObjectFilter {
     fn new(target: &Target, options: &ListOptions) -> Result<Self> {
         Ok(Self {
             namespace: target.namespace.clone(),
@@ -127,7 +129,7 @@ impl Filter {
             })
     }
 
-    fn event(&self, change: &Change) -> Option<WatchEvent> {
+    fn watch_event_for(&self, change: &ObjectChange) -> Option<WatchEvent> {
         let before = change.before.as_ref().is_some_and(|old| self.matches(&old.value));
         let after = !change.deleted && self.matches(&change.after.value);
         let bytes = || change.after.bytes.clone();
@@ -144,7 +146,7 @@ impl FakeServer {
     /// Creates an empty server that takes timestamps from `clock`.
     pub fn new(clock: SharedClock) -> Self {
         let (revision, _) = watch::channel(0);
-        Self { inner: Arc::new(Inner { state: Mutex::default(), revision, clock }) }
+        Self { inner: Arc::new(FakeServerInner { state: Mutex::default(), revision, clock }) }
     }
 
     /// Returns a client for the user `system:admin`.
@@ -192,13 +194,13 @@ impl FakeServer {
     pub fn put(&self, gvr: &Gvr, mut object: Value) -> Value {
         let mut state = self.inner.state.lock();
         self.set_uid_and_timestamp(&mut object);
-        self.inner.store(&mut state, gvr, object)
+        self.inner.store_object(&mut state, gvr, object)
     }
 
     /// Returns all objects of a resource, sorted by namespace and name.
     pub fn all(&self, gvr: &Gvr) -> Vec<Value> {
         let state = self.inner.state.lock();
-        let collection = state.collections.get(&key_of(gvr));
+        let collection = state.collections.get(&collection_key(gvr));
         collection
             .into_iter()
             .flat_map(|all| all.values())
@@ -222,30 +224,36 @@ impl FakeServer {
     }
 }
 
-impl Inner {
-    fn store(&self, state: &mut State, gvr: &Gvr, object: Value) -> Value {
-        self.record(state, gvr, object, false)
+impl FakeServerInner {
+    fn store_object(&self, state: &mut FakeServerState, gvr: &Gvr, object: Value) -> Value {
+        self.commit_change(state, gvr, object, false)
     }
 
-    fn remove(&self, state: &mut State, gvr: &Gvr, object: Value) -> Value {
-        self.record(state, gvr, object, true)
+    fn remove(&self, state: &mut FakeServerState, gvr: &Gvr, object: Value) -> Value {
+        self.commit_change(state, gvr, object, true)
     }
 
-    fn record(&self, state: &mut State, gvr: &Gvr, mut object: Value, deleted: bool) -> Value {
+    fn commit_change(
+        &self,
+        state: &mut FakeServerState,
+        gvr: &Gvr,
+        mut object: Value,
+        deleted: bool,
+    ) -> Value {
         state.revision += 1;
         let revision = state.revision;
         meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string());
         let object_key = (meta::namespace(&object).to_owned(), meta::name(&object).to_owned());
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap_or_default());
-        let after = Arc::new(Stored { value: object.clone(), bytes });
-        let collection = state.collections.entry(key_of(gvr)).or_default();
+        let after = Arc::new(StoredObject { value: object.clone(), bytes });
+        let collection = state.collections.entry(collection_key(gvr)).or_default();
         let namespace = object_key.0.clone();
         let before = match deleted {
             true => collection.remove(&object_key),
             false => collection.insert(object_key, after.clone()),
         };
-        let key = key_of(gvr);
-        state.history.push_back(Change { revision, key, namespace, before, after, deleted });
+        let key = collection_key(gvr);
+        state.history.push_back(ObjectChange { revision, key, namespace, before, after, deleted });
         if state.history.len() > HISTORY_CHANGES_MAX
             && let Some(oldest) = state.history.pop_front()
         {
@@ -256,28 +264,29 @@ impl Inner {
     }
 
     /// Stores an updated object, or removes it if its deletion is complete.
-    fn store_or_remove(&self, state: &mut State, gvr: &Gvr, object: Value) -> Value {
+    fn store_or_remove(&self, state: &mut FakeServerState, gvr: &Gvr, object: Value) -> Value {
         match rules::is_deletion_complete(gvr, &object) {
             true => self.remove(state, gvr, object),
-            false => self.store(state, gvr, object),
+            false => self.store_object(state, gvr, object),
         }
     }
 }
 
-impl State {
-    fn find(&self, target: &Target) -> Result<Arc<Stored>> {
+impl FakeServerState {
+    fn find(&self, target: &Target) -> Result<Arc<StoredObject>> {
         let object_key = (target.namespace.clone().unwrap_or_default(), target.name.clone());
-        let found = self.collections.get(&key_of(&target.gvr)).and_then(|all| all.get(&object_key));
+        let found =
+            self.collections.get(&collection_key(&target.gvr)).and_then(|all| all.get(&object_key));
         found.cloned().ok_or_else(|| Status::not_found(&target.gvr, &target.name))
     }
 
     fn exists(&self, gvr: &Gvr, object: &Value) -> bool {
         let object_key = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
-        self.collections.get(&key_of(gvr)).is_some_and(|all| all.contains_key(&object_key))
+        self.collections.get(&collection_key(gvr)).is_some_and(|all| all.contains_key(&object_key))
     }
 
-    fn matching(&self, target: &Target, filter: &Filter) -> Vec<Arc<Stored>> {
-        let collection = self.collections.get(&key_of(&target.gvr));
+    fn matching_objects(&self, target: &Target, filter: &ObjectFilter) -> Vec<Arc<StoredObject>> {
+        let collection = self.collections.get(&collection_key(&target.gvr));
         let all = collection.into_iter().flat_map(|all| all.values());
         all.filter(|stored| filter.matches(&stored.value)).cloned().collect()
     }
@@ -302,311 +311,6 @@ impl State {
             });
         }
         Err(status)
-    }
-}
-
-struct FakeClient {
-    server: FakeServer,
-    user: String,
-}
-
-impl FakeClient {
-    /// Logs a write request and returns the error of the [`Gate`] hook, if that rejects it.
-    fn admit(&self, verb: &'static str, target: &Target, body: &Value) -> Result<()> {
-        let request = Request { user: self.user.clone(), verb, target: target.clone() };
-        let gate = {
-            let mut state = self.server.inner.state.lock();
-            if state.log.len() >= LOG_REQUESTS_MAX {
-                state.log.pop_front();
-            }
-            state.log.push_back(request.clone());
-            state.gate.clone()
-        };
-        match gate.and_then(|gate| gate(&request, body)) {
-            Some(status) => Err(status),
-            None => Ok(()),
-        }
-    }
-
-    fn post_subresource(&self, target: &Target, body: &Value) -> Result<Value> {
-        let inner = &self.server.inner;
-        let mut state = inner.state.lock();
-        let stored = state.find(target)?;
-        match (target.gvr.resource.as_str(), target.subresource.as_str()) {
-            ("pods", "binding") => {
-                let mut pod = stored.value.clone();
-                rules::bind(target, &mut pod, body, inner.clock.now())?;
-                inner.store(&mut state, &target.gvr, pod);
-                Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success", "code": 201}))
-            }
-            ("pods", "eviction") => {
-                let delete_options = body.get("deleteOptions");
-                let grace = delete_options.and_then(|options| options.get("gracePeriodSeconds"));
-                let options = DeleteOptions {
-                    grace_period_seconds: grace.and_then(Value::as_i64),
-                    ..DeleteOptions::default()
-                };
-                self.delete_stored(&mut state, &target.gvr, &stored, &options)?;
-                Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success", "code": 201}))
-            }
-            _ => Err(Status::no_such_path()),
-        }
-    }
-
-    /// Replaces an object, checking its resource version and UID preconditions.
-    fn replace(&self, target: &Target, new: Value, dry_run: bool) -> Result<Value> {
-        let inner = &self.server.inner;
-        let mut state = inner.state.lock();
-        let old = state.find(target)?;
-        let revision = meta::resource_version(&new);
-        if !revision.is_empty() && revision != meta::resource_version(&old.value) {
-            return Err(Status::stale(&target.gvr, &target.name));
-        }
-        let uid = meta::uid(&new);
-        if !uid.is_empty() && uid != meta::uid(&old.value) {
-            let actual = meta::uid(&old.value);
-            let message = format!(
-                "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
-            );
-            return Err(Status::conflict(&target.gvr, &target.name, &message));
-        }
-        let merged = rules::merge_update(&target.gvr, &target.subresource, &old.value, new)?;
-        if merged == old.value || dry_run {
-            return Ok(merged);
-        }
-        Ok(inner.store_or_remove(&mut state, &target.gvr, merged))
-    }
-
-    fn delete_stored(
-        &self,
-        state: &mut State,
-        gvr: &Gvr,
-        stored: &Stored,
-        options: &DeleteOptions,
-    ) -> Result<Value> {
-        let inner = &self.server.inner;
-        let object = &stored.value;
-        for (expected, actual, field) in [
-            (&options.uid, meta::uid(object), "UID"),
-            (&options.resource_version, meta::resource_version(object), "ResourceVersion"),
-        ] {
-            if let Some(expected) = expected
-                && expected != actual
-            {
-                let message = format!(
-                    "Precondition failed: {field} in precondition: {expected}, {field} in object meta: \
-                     {actual}"
-                );
-                return Err(Status::conflict(gvr, meta::name(object), &message));
-            }
-        }
-        let mut terminating = object.clone();
-        rules::begin_deletion(gvr, &mut terminating, options, inner.clock.now());
-        let is_removed = rules::is_deletion_complete(gvr, &terminating);
-        let deleted = Status::deleted(gvr, meta::name(object), meta::uid(object)).to_value();
-        if options.dry_run {
-            return Ok(if is_removed { deleted } else { terminating });
-        }
-        if terminating != *object || is_removed {
-            terminating = inner.store_or_remove(state, gvr, terminating);
-        }
-        Ok(if is_removed { deleted } else { terminating })
-    }
-}
-
-#[async_trait]
-impl Client for FakeClient {
-    async fn get(&self, target: &Target) -> Result<Value> {
-        Ok(self.server.inner.state.lock().find(target)?.value.clone())
-    }
-
-    async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let filter = Filter::new(target, options)?;
-        let state = self.server.inner.state.lock();
-        let mut found = state.matching(target, &filter);
-        let object_key = |stored: &Stored| {
-            format!("{}/{}", meta::namespace(&stored.value), meta::name(&stored.value))
-        };
-        if !options.continue_token.is_empty() {
-            let from = options.continue_token.as_str();
-            found.retain(|stored| object_key(stored).as_str() > from);
-        }
-        let limit = usize::try_from(options.limit).unwrap_or(usize::MAX);
-        let mut continue_token = String::new();
-        if limit > 0 && found.len() > limit {
-            found.truncate(limit);
-            continue_token = found.last().map(|stored| object_key(stored)).unwrap_or_default();
-        }
-        let items = found.iter().map(|stored| stored.bytes.clone()).collect();
-        Ok(List { resource_version: state.revision, continue_token, items })
-    }
-
-    async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let filter = Filter::new(target, options)?;
-        let mut first = Vec::new();
-        let from = match options.resource_version.as_str() {
-            "" | "0" => {
-                let state = self.server.inner.state.lock();
-                let present = state.matching(target, &filter);
-                first.extend(present.iter().map(|stored| WatchEvent::Added(stored.bytes.clone())));
-                state.revision
-            }
-            revision => revision
-                .parse()
-                .map_err(|_| Status::bad_request(format!("invalid revision {revision:?}")))?,
-        };
-        if options.send_initial_events {
-            let resource_version = from;
-            first.push(WatchEvent::Bookmark { resource_version, initial_events_end: true });
-        }
-        let watch_changes = watch_changes(self.server.clone(), key_of(&target.gvr), filter, from);
-        Ok(futures::stream::iter(first.into_iter().map(Ok)).chain(watch_changes).boxed())
-    }
-
-    async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.admit("create", target, &body)?;
-        if !target.subresource.is_empty() {
-            return self.post_subresource(target, &body);
-        }
-        let mut object = body;
-        let inner = &self.server.inner;
-        let mut state = inner.state.lock();
-        state.check_namespace(target)?;
-        if let Some(namespace) = &target.namespace {
-            meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
-        }
-        let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
-        if meta::name(&object).is_empty() && !prefix.is_empty() {
-            let name = format!("{prefix}{}", ids::suffix(ids::SUFFIX_LENGTH));
-            meta::set(&mut object, &["metadata", "name"], name);
-        }
-        if meta::name(&object).is_empty() {
-            return Err(Status::bad_request("name or generateName is required"));
-        }
-        if state.exists(&target.gvr, &object) {
-            return Err(Status::already_exists(&target.gvr, meta::name(&object)));
-        }
-        for server_owned in ["uid", "creationTimestamp", "resourceVersion", "deletionTimestamp"] {
-            meta::remove(&mut object, &["metadata", server_owned]);
-        }
-        self.server.set_uid_and_timestamp(&mut object);
-        rules::prepare_create(&target.gvr, &mut object, &mut state.addresses);
-        if options.dry_run {
-            return Ok(object);
-        }
-        Ok(inner.store(&mut state, &target.gvr, object))
-    }
-
-    async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.admit("update", target, &body)?;
-        self.replace(target, body, options.dry_run)
-    }
-
-    async fn patch(
-        &self,
-        target: &Target,
-        kind: PatchKind,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Value> {
-        self.admit("patch", target, &body)?;
-        let mut object = self.server.inner.state.lock().find(target)?.value.clone();
-        rules::patch(&mut object, kind, &body)?;
-        // Another thread may write between the read and the replace. The object keeps the resource
-        // version that was read, unless the patch sets one, so that case is a conflict.
-        self.replace(target, object, options.dry_run)
-    }
-
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        self.admit("delete", target, &Value::Null)?;
-        let mut state = self.server.inner.state.lock();
-        let stored = state.find(target)?;
-        self.delete_stored(&mut state, &target.gvr, &stored, options)
-    }
-
-    async fn delete_collection(
-        &self,
-        target: &Target,
-        options: &DeleteOptions,
-        list_options: &ListOptions,
-    ) -> Result<()> {
-        self.admit("deletecollection", target, &Value::Null)?;
-        let filter = Filter::new(target, list_options)?;
-        let mut state = self.server.inner.state.lock();
-        for stored in state.matching(target, &filter) {
-            self.delete_stored(&mut state, &target.gvr, &stored, options)?;
-        }
-        Ok(())
-    }
-}
-
-/// Streams the changes to one collection after revision `from`.
-fn watch_changes(
-    server: FakeServer,
-    key: Key,
-    filter: Filter,
-    from: u64,
-) -> impl futures::Stream<Item = Result<WatchEvent>> + Send + 'static {
-    struct Cursor {
-        server: FakeServer,
-        revisions: watch::Receiver<u64>,
-        key: Key,
-        filter: Filter,
-        revision: u64,
-        ready: VecDeque<WatchEvent>,
-        done: bool,
-    }
-    let revisions = server.inner.revision.subscribe();
-    let cursor = Cursor {
-        server,
-        revisions,
-        key,
-        filter,
-        revision: from,
-        ready: VecDeque::new(),
-        done: false,
-    };
-    futures::stream::unfold(cursor, |mut cursor| async move {
-        loop {
-            if cursor.done {
-                return None;
-            }
-            if let Some(event) = cursor.ready.pop_front() {
-                return Some((Ok(event), cursor));
-            }
-            cursor.revisions.borrow_and_update();
-            let expired = {
-                let state = cursor.server.inner.state.lock();
-                let start =
-                    state.history.partition_point(|change| change.revision <= cursor.revision);
-                for change in state.history.range(start..) {
-                    let inside = cursor.filter.namespace.as_ref();
-                    if change.key == cursor.key && inside.is_none_or(|ns| *ns == change.namespace) {
-                        cursor.ready.extend(cursor.filter.event(change));
-                    }
-                }
-                let expired = cursor.revision < state.compacted;
-                cursor.revision = state.revision;
-                expired
-            };
-            if expired {
-                cursor.done = true;
-                let text = "too old resource version";
-                return Some((Err(Status::expired(text)), cursor));
-            }
-            if cursor.ready.is_empty() && cursor.revisions.changed().await.is_err() {
-                return None;
-            }
-        }
-    })
-}
-
-/// Returns the finalizer that implements a propagation policy, if any.
-fn propagation_finalizer(propagation: Propagation) -> Option<&'static str> {
-    match propagation {
-        Propagation::Background => None,
-        Propagation::Foreground => Some("foregroundDeletion"),
-        Propagation::Orphan => Some("orphan"),
     }
 }
 

@@ -93,7 +93,7 @@ impl Http {
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
         let response = self.inner.send(request).await?;
         if let Some(on_warning) = self.on_warning {
-            warnings(response.headers()).for_each(|text| on_warning(&text));
+            parse_warning_headers(response.headers()).for_each(|text| on_warning(&text));
         }
         Ok(response)
     }
@@ -150,7 +150,7 @@ fn tls_config(access: &Access) -> anyhow::Result<rustls::ClientConfig> {
 }
 
 /// Extracts the text of each `Warning: 299 - "text"` header.
-fn warnings(headers: &HeaderMap) -> impl Iterator<Item = String> {
+fn parse_warning_headers(headers: &HeaderMap) -> impl Iterator<Item = String> {
     let all = headers.get_all(header::WARNING).iter().filter_map(|value| value.to_str().ok());
     let quoted = all.filter_map(|value| value.strip_prefix("299 ")?.split_once('"'));
     quoted.map(|(_, text)| {
@@ -174,11 +174,11 @@ pub fn status_from_response(code: u16, body: &[u8]) -> Status {
 pub fn object_path(target: &Target) -> Result<String> {
     match target.name.is_empty() {
         true => Err(Status::bad_request(EMPTY_NAME_MESSAGE)),
-        false => Ok(path(target)),
+        false => Ok(request_path(target)),
     }
 }
 
-fn path(target: &Target) -> String {
+fn request_path(target: &Target) -> String {
     let gvr = &target.gvr;
     let mut path = if gvr.group.is_empty() {
         format!("/api/{}", gvr.version)
@@ -227,10 +227,10 @@ pub fn list_path(target: &Target, options: &ListOptions, watch: bool) -> String 
         ("allowWatchBookmarks", flag(watch && options.allow_bookmarks)),
         ("sendInitialEvents", flag(watch && options.send_initial_events)),
     ];
-    with_query(path(target), &parameters)
+    with_query(request_path(target), &parameters)
 }
 
-pub(crate) fn write_path(path: String, options: &WriteOptions) -> String {
+pub(crate) fn path_with_write_options(path: String, options: &WriteOptions) -> String {
     let parameters = [
         ("dryRun", if options.dry_run { "All" } else { "" }),
         ("fieldManager", options.field_manager.as_str()),
@@ -295,20 +295,25 @@ impl Client for Http {
             .body(Full::default())
             .map_err(Status::internal)?;
         let lines = self.lines(request).await?;
-        Ok(lines.map(|line| line.and_then(|line| event(&line))).boxed())
+        Ok(lines.map(|line| line.and_then(|line| parse_watch_event(&line))).boxed())
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
         // Objects are posted to their collection, and subresources to their object.
         let path = match target.subresource.is_empty() {
-            true => path(&Target { name: String::new(), ..target.clone() }),
+            true => request_path(&Target { name: String::new(), ..target.clone() }),
             false => object_path(target)?,
         };
-        self.request_json(Method::POST, &write_path(path, options), Some((JSON, &body))).await
+        self.request_json(
+            Method::POST,
+            &path_with_write_options(path, options),
+            Some((JSON, &body)),
+        )
+        .await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let path = write_path(object_path(target)?, options);
+        let path = path_with_write_options(object_path(target)?, options);
         self.request_json(Method::PUT, &path, Some((JSON, &body))).await
     }
 
@@ -319,7 +324,7 @@ impl Client for Http {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        let path = write_path(object_path(target)?, options);
+        let path = path_with_write_options(object_path(target)?, options);
         self.request_json(Method::PATCH, &path, Some((kind.content_type(), &body))).await
     }
 
@@ -380,7 +385,7 @@ impl Http {
     }
 }
 
-pub(crate) fn event(line: &[u8]) -> Result<WatchEvent> {
+pub(crate) fn parse_watch_event(line: &[u8]) -> Result<WatchEvent> {
     let mut event: Value = serde_json::from_slice(line).map_err(Status::internal)?;
     let object = event["object"].take();
     let bytes = || serde_json::to_vec(&object).map(Bytes::from).map_err(Status::internal);
@@ -411,9 +416,9 @@ mod tests {
     #[test]
     fn builds_kubernetes_api_paths() {
         let pods = Gvr::new("", "v1", "pods");
-        assert_eq!(path(&Target::all(&pods, "")), "/api/v1/pods");
+        assert_eq!(request_path(&Target::all(&pods, "")), "/api/v1/pods");
         let log = Target::object(&pods, "a", "b").sub("log");
-        assert_eq!(path(&log), "/api/v1/namespaces/a/pods/b/log");
+        assert_eq!(request_path(&log), "/api/v1/namespaces/a/pods/b/log");
         let options =
             ListOptions { label_selector: "a in (b,c)".into(), limit: 5, ..Default::default() };
         let deployments = Gvr::new("apps", "v1", "deployments");
@@ -449,12 +454,12 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.append(header::WARNING, HeaderValue::from_static(r#"299 - "a \"b\" c""#));
         headers.append(header::WARNING, HeaderValue::from_static("199 - \"other\""));
-        assert_eq!(warnings(&headers).collect::<Vec<_>>(), ["a \"b\" c"]);
+        assert_eq!(parse_warning_headers(&headers).collect::<Vec<_>>(), ["a \"b\" c"]);
     }
 
     #[test]
     fn an_error_event_becomes_its_status() {
         let line = br#"{"type":"ERROR","object":{"kind":"Status","code":410,"reason":"Expired"}}"#;
-        assert!(event(line).unwrap_err().is_expired());
+        assert!(parse_watch_event(line).unwrap_err().is_expired());
     }
 }

@@ -61,10 +61,11 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
         .map_err(|status| invalid(status.message))?
         .value;
     let context = context.unwrap_or_else(|| text(&config, &["current-context"])).to_owned();
-    let context = entry(&config, "contexts", "context", &context).map_err(invalid)?;
-    let cluster =
-        entry(&config, "clusters", "cluster", text(context, &["cluster"])).map_err(invalid)?;
-    let user = entry(&config, "users", "user", text(context, &["user"])).map_err(invalid)?;
+    let context = find_named_entry(&config, "contexts", "context", &context).map_err(invalid)?;
+    let cluster = find_named_entry(&config, "clusters", "cluster", text(context, &["cluster"]))
+        .map_err(invalid)?;
+    let user =
+        find_named_entry(&config, "users", "user", text(context, &["user"])).map_err(invalid)?;
     for unsupported in ["exec", "auth-provider", "username"] {
         if user.get(unsupported).is_some() {
             return Err(invalid(format!("users: {unsupported} is not supported")));
@@ -82,7 +83,7 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
         ("", "") => None,
         ("", file) => {
             let file = base.join(file);
-            let read = std::fs::File::open(&file).and_then(crate::stdx::text::read);
+            let read = std::fs::File::open(&file).and_then(crate::stdx::text::read_utf8_or_utf16);
             Some(read.map_err(|error| Error::Read(file, error))?.trim().to_owned())
         }
         (token, _) => Some(token.to_owned()),
@@ -90,7 +91,7 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
     let or = |text: &str, default: &str| if text.is_empty() { default } else { text }.to_owned();
     Ok(Access {
         server: or(text(cluster, &["server"]), "https://127.0.0.1:6443"),
-        others: masters(cluster),
+        others: master_urls(cluster),
         authority: authority.unwrap_or_default(),
         tls_server_name: cluster.get("tls-server-name").and_then(Value::as_str).map(str::to_owned),
         identity: certificate.zip(key),
@@ -101,7 +102,7 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
 }
 
 /// Returns the server URLs in the [`MASTERS`] extension.
-fn masters(cluster: &Value) -> Vec<String> {
+fn master_urls(cluster: &Value) -> Vec<String> {
     let all = cluster.get("extensions").and_then(Value::as_array).into_iter().flatten();
     let matching = all.filter(|extension| text(extension, &["name"]) == MASTERS);
     let urls =
@@ -109,7 +110,12 @@ fn masters(cluster: &Value) -> Vec<String> {
     urls.flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn entry<'a>(config: &'a Value, list: &str, field: &str, name: &str) -> Result<&'a Value, String> {
+fn find_named_entry<'a>(
+    config: &'a Value,
+    list: &str,
+    field: &str,
+    name: &str,
+) -> Result<&'a Value, String> {
     let entries = config.get(list).and_then(Value::as_array);
     entries
         .into_iter()

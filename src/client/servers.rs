@@ -173,7 +173,7 @@ impl Servers {
 ///
 /// The next attempt starts when one fails or after `delay`, and earlier attempts keep running. A dead
 /// server therefore costs one delay, and a slow one can still win if the others are no faster.
-pub async fn hedge<S, T, E, F>(
+pub async fn run_hedged_attempts<S, T, E, F>(
     choices: Vec<S>,
     delay: Duration,
     mut attempt: impl FnMut(S) -> F,
@@ -210,18 +210,18 @@ pub fn keep_alive(tcp: &TcpStream) -> std::io::Result<()> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use hedge as in_turn;
+pub use run_hedged_attempts as in_turn;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::time::Instant;
 
-    fn servers(urls: &[&str]) -> Servers {
+    fn servers_from_urls(urls: &[&str]) -> Servers {
         Servers::new(urls.iter().map(|url| Server::parse(url, None).unwrap()).collect())
     }
 
-    fn urls(servers: &Servers) -> Vec<String> {
+    fn server_urls(servers: &Servers) -> Vec<String> {
         let all = servers.all();
         all.iter().map(|server| server.url.strip_suffix(":443").unwrap().to_owned()).collect()
     }
@@ -240,28 +240,28 @@ mod tests {
 
     #[test]
     fn preferred_server_comes_first_and_removed_servers_are_disconnected() {
-        let servers = servers(&["https://a", "https://b", "https://c/", "https://a"]);
-        let [a, b, c] = &servers.all()[..] else { panic!("{:?}", urls(&servers)) };
+        let servers = servers_from_urls(&["https://a", "https://b", "https://c/", "https://a"]);
+        let [a, b, c] = &servers.all()[..] else { panic!("{:?}", server_urls(&servers)) };
         servers.prefer(b);
-        assert_eq!(urls(&servers), ["https://b", "https://a", "https://c"]);
+        assert_eq!(server_urls(&servers), ["https://b", "https://a", "https://c"]);
         servers.demote(b);
         servers.prefer(c);
-        assert_eq!(urls(&servers), ["https://c", "https://a", "https://b"]);
+        assert_eq!(server_urls(&servers), ["https://c", "https://a", "https://b"]);
 
         let (token_a, token_c) = (a.disconnect_token(), c.disconnect_token());
         let named = ["https://d", "https://b", "https://c"].map(str::to_owned);
         servers.replace(&named).unwrap();
-        assert_eq!(urls(&servers), ["https://c", "https://d", "https://b"]);
+        assert_eq!(server_urls(&servers), ["https://c", "https://d", "https://b"]);
         assert!(token_a.is_cancelled() && !token_c.is_cancelled());
         assert!(servers.replace(&[]).is_err());
         // A late success on a removed server does not add it back.
         servers.prefer(a);
-        assert_eq!(urls(&servers), ["https://c", "https://d", "https://b"]);
+        assert_eq!(server_urls(&servers), ["https://c", "https://d", "https://b"]);
     }
 
     #[test]
     fn only_skipped_servers_with_open_streams_are_monitored() {
-        let servers = servers(&["https://a", "https://b"]);
+        let servers = servers_from_urls(&["https://a", "https://b"]);
         let [a, b] = &servers.all()[..] else { panic!() };
         assert!(servers.prefer(b).is_empty(), "the other server has no open streams");
         let stream = a.disconnect_token();
@@ -287,7 +287,7 @@ mod tests {
         let delay = Duration::from_secs(1);
         let run = |times: Vec<(u64, bool)>| async move {
             let start = Instant::now();
-            let result = hedge(times, delay, |(seconds, succeeds)| async move {
+            let result = run_hedged_attempts(times, delay, |(seconds, succeeds)| async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 if succeeds { Ok(seconds) } else { Err(seconds) }
             });

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::Args;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::{DATA_DIR, Error, LogFormat, ProxyMode, host_name, routed_address};
+use super::{DATA_DIR, Error, LogFormat, ProxyMode, host_name, route_source_address};
 use crate::api::admission::is_forbidden_label;
 use crate::client::servers::Server;
 use crate::object::selector::{is_label_value, is_qualified_name};
@@ -100,7 +100,7 @@ impl Agent {
     pub fn node_ip(&self) -> IpAddr {
         let route_to_master = || {
             let mut masters = self.join.iter().filter_map(|url| Server::parse(url, None).ok());
-            masters.find_map(|master| routed_address((&master.host, master.port)))
+            masters.find_map(|master| route_source_address((&master.host, master.port)))
         };
         self.node_ip.or_else(route_to_master).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }

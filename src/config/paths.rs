@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde_json::{Map, Value};
 
-use super::{DATA_DIR, Error, default_file, read_file};
+use super::{DATA_DIR, Error, default_config_file, read_file};
 
 /// The locations configured by the environment and the configuration file.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct LocalPaths {
 impl LocalPaths {
     /// Reads the environment and the default configuration file.
     pub fn find() -> Result<Self, Error> {
-        let file = default_file().map(|path| read_file(&path)).transpose()?;
+        let file = default_config_file().map(|path| read_file(&path)).transpose()?;
         let from_env = std::env::var_os("CLUSTERD_DATA_DIR").map(PathBuf::from);
         Ok(Self::from_config(&file.unwrap_or_default(), from_env))
     }

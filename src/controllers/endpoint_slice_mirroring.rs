@@ -62,7 +62,7 @@ fn ports_of(subset: &EndpointSubset) -> Vec<EndpointPort> {
         .collect()
 }
 
-fn endpoint(address: &EndpointAddress, ready: bool) -> Option<(IpAddr, Endpoint)> {
+fn endpoint_from_address(address: &EndpointAddress, ready: bool) -> Option<(IpAddr, Endpoint)> {
     let ip: IpAddr = address.ip.parse().ok()?;
     let conditions = EndpointConditions { ready: Some(ready), ..EndpointConditions::default() };
     let endpoint = Endpoint {
@@ -90,7 +90,7 @@ fn desired_slices(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, u
                 surplus += 1;
                 continue;
             }
-            let Some((ip, endpoint)) = endpoint(address, ready) else {
+            let Some((ip, endpoint)) = endpoint_from_address(address, ready) else {
                 invalid += 1;
                 continue;
             };
@@ -128,7 +128,7 @@ fn empty_slice(endpoints: &Endpoints, family: &str, ports: Vec<EndpointPort>) ->
     slice
 }
 
-fn is_same(old: &EndpointSlice, new: &EndpointSlice) -> bool {
+fn is_slice_up_to_date(old: &EndpointSlice, new: &EndpointSlice) -> bool {
     old.endpoints == new.endpoints
         && old.metadata.labels == new.metadata.labels
         && old.metadata.annotations.clone().filter(|all| !all.is_empty())
@@ -154,7 +154,7 @@ fn plan(
     for old in present {
         let ports = old.ports.as_deref().unwrap_or_default();
         match wanted.remove(&port_key(&old.address_type, ports)) {
-            Some(new) if is_same(old, &new) => {}
+            Some(new) if is_slice_up_to_date(old, &new) => {}
             Some(new) => changes.push(Change::update(&reuse_slice(old, new))),
             None => unused.push(old),
         }
@@ -193,7 +193,7 @@ impl EndpointSliceMirroring {
     }
 
     /// The Endpoints at `key`, if they should be mirrored.
-    fn source(&self, key: &ObjectKey) -> Option<Arc<Endpoints>> {
+    fn endpoints_to_mirror(&self, key: &ObjectKey) -> Option<Arc<Endpoints>> {
         let endpoints = self.endpoints.get_by_key(key).filter(|it| !it.is_deleting())?;
         let service = self.services.get_by_key(key)?;
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -243,7 +243,7 @@ impl Controller for EndpointSliceMirroring {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
-        let wanted = match self.source(key) {
+        let wanted = match self.endpoints_to_mirror(key) {
             None => BTreeMap::new(),
             Some(endpoints) => {
                 let (wanted, invalid, surplus) = desired_slices(&endpoints);

@@ -30,7 +30,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
-fn families(service: &Service) -> Vec<&'static str> {
+fn service_address_types(service: &Service) -> Vec<&'static str> {
     let spec = service.spec.as_ref();
     let given = spec.and_then(|spec| spec.ip_families.as_deref()).unwrap_or_default();
     let named = |family: &str| given.iter().any(|it| it == family);
@@ -42,7 +42,12 @@ fn families(service: &Service) -> Vec<&'static str> {
     families
 }
 
-fn endpoint(service: &Service, pod: &Pod, zone: Option<String>, family: &str) -> Option<Endpoint> {
+fn endpoint_for_pod(
+    service: &Service,
+    pod: &Pod,
+    zone: Option<String>,
+    family: &str,
+) -> Option<Endpoint> {
     let addresses: Vec<String> = service_pods::addresses(pod)
         .into_iter()
         .filter(|address| address.is_ipv6() == (family == "IPv6"))
@@ -66,7 +71,7 @@ fn endpoint(service: &Service, pod: &Pod, zone: Option<String>, family: &str) ->
 }
 
 /// The fields that identify an endpoint across changes of its conditions.
-fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>, Option<String>) {
+fn endpoint_identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>, Option<String>) {
     let uid = endpoint.target_ref.as_ref().and_then(|reference| reference.uid.clone());
     (endpoint.addresses.clone(), endpoint.node_name.clone(), uid)
 }
@@ -86,7 +91,7 @@ fn slice_ports(ports: &[Port]) -> Vec<EndpointPort> {
 }
 
 /// A slice's ports, sorted for comparison.
-fn port_key(slice: &EndpointSlice) -> Vec<Port> {
+fn sorted_slice_ports(slice: &EndpointSlice) -> Vec<Port> {
     let mut ports: Vec<Port> = slice
         .ports
         .iter()
@@ -102,7 +107,7 @@ fn port_key(slice: &EndpointSlice) -> Vec<Port> {
     ports
 }
 
-fn labels(service: &Service) -> BTreeMap<String, String> {
+fn slice_labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.retain(|key, _| key != SERVICE_NAME && key != MANAGED_BY && key != HEADLESS);
     if !service_pods::has_cluster_ip(service) {
@@ -140,7 +145,7 @@ impl Planner<'_> {
 
     /// Distributes endpoints that have the same ports over EndpointSlices. It first fills the slices that
     /// must be updated anyway, then one with capacity for all remaining endpoints, then new slices.
-    fn distribute(
+    fn distribute_endpoints(
         &mut self,
         present: Vec<Arc<EndpointSlice>>,
         wanted: Vec<Endpoint>,
@@ -148,11 +153,13 @@ impl Planner<'_> {
         family: &str,
     ) {
         let mut wanted: BTreeMap<_, _> =
-            wanted.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
+            wanted.into_iter().map(|endpoint| (endpoint_identity(&endpoint), endpoint)).collect();
         let (mut touched, mut untouched) = (Vec::new(), Vec::new());
         for old in present {
-            let retained: Vec<Endpoint> =
-                endpoints_of(&old).iter().filter_map(|it| wanted.remove(&identity(it))).collect();
+            let retained: Vec<Endpoint> = endpoints_of(&old)
+                .iter()
+                .filter_map(|it| wanted.remove(&endpoint_identity(it)))
+                .collect();
             let mut slice = (*old).clone();
             slice.metadata.labels = Some(self.labels.clone());
             let relabelled = slice.metadata.labels != old.metadata.labels;
@@ -195,7 +202,7 @@ impl Planner<'_> {
     }
 
     /// Returns the changes. A deletion and a creation are merged into an update where possible.
-    fn finish(mut self) -> Vec<Change> {
+    fn into_changes(mut self) -> Vec<Change> {
         let mut deletes = Vec::new();
         for old in std::mem::take(&mut self.delete) {
             let owned = old.controller().is_some_and(|owner| owner.uid == self.service.uid());
@@ -235,16 +242,16 @@ fn plan(
     present: &[Arc<EndpointSlice>],
     zone_of: impl Fn(&str) -> Option<Option<String>>,
 ) -> Vec<Change> {
-    let trigger = service_pods::trigger_time(service, pods.iter().map(|pod| &**pod));
+    let trigger = service_pods::last_change_trigger_time(service, pods.iter().map(|pod| &**pod));
     let mut planner = Planner {
         service,
-        labels: labels(service),
+        labels: slice_labels(service),
         trigger: trigger.map(|time| time.to_string()),
         create: Vec::new(),
         update: Vec::new(),
         delete: Vec::new(),
     };
-    let families = families(service);
+    let families = service_address_types(service);
     let wrong_family =
         present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
     planner.delete.extend(wrong_family.map(|slice| (**slice).clone()));
@@ -255,7 +262,7 @@ fn plan(
             if zone.is_none() && !service_pods::publishes_not_ready(service) {
                 continue;
             }
-            if let Some(endpoint) = endpoint(service, pod, zone.flatten(), family) {
+            if let Some(endpoint) = endpoint_for_pod(service, pod, zone.flatten(), family) {
                 wanted.entry(service_pods::ports(service, pod)).or_default().push(endpoint);
             }
         }
@@ -264,7 +271,7 @@ fn plan(
         let (mut retained, before) = (0, planner.create.len());
         for slice in of_family {
             if slice.controller().is_some_and(|owner| owner.uid == service.uid()) {
-                by_ports.entry(port_key(slice)).or_default().push(slice.clone());
+                by_ports.entry(sorted_slice_ports(slice)).or_default().push(slice.clone());
                 retained += 1;
             } else {
                 planner.delete.push((**slice).clone());
@@ -273,7 +280,7 @@ fn plan(
         let deleted = planner.delete.len();
         for (ports, endpoints) in wanted {
             let present = by_ports.remove(&ports).unwrap_or_default();
-            planner.distribute(present, endpoints, &ports, family);
+            planner.distribute_endpoints(present, endpoints, &ports, family);
         }
         // The remaining slices have ports that no pod serves. A Service without endpoints keeps one
         // placeholder slice, which has no endpoints and no ports.
@@ -297,7 +304,7 @@ fn plan(
         let obsolete = leftover.iter().enumerate().filter(|(at, _)| Some(*at) != placeholder_index);
         planner.delete.extend(obsolete.map(|(_, slice)| (**slice).clone()));
     }
-    planner.finish()
+    planner.into_changes()
 }
 
 fn is_placeholder(slice: &EndpointSlice) -> bool {
@@ -305,14 +312,14 @@ fn is_placeholder(slice: &EndpointSlice) -> bool {
 }
 
 /// The EndpointSlice controller.
-pub struct EndpointSlices {
+pub struct EndpointSliceController {
     services: Informer<Service>,
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
 }
 
-impl EndpointSlices {
+impl EndpointSliceController {
     pub fn new(informers: &Informers) -> Self {
         let slices: Informer<EndpointSlice> = informers.of();
         slices.add_index(&BY_SERVICE);
@@ -328,7 +335,7 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
 }
 
 #[async_trait]
-impl Controller for EndpointSlices {
+impl Controller for EndpointSliceController {
     fn name(&self) -> &'static str {
         "endpointslice"
     }
@@ -408,12 +415,15 @@ mod tests {
         Arc::new(serde_json::from_value(pod).unwrap())
     }
 
-    fn zone(_: &str) -> Option<Option<String>> {
+    fn fixed_zone_lookup(_: &str) -> Option<Option<String>> {
         Some(Some("z".to_owned()))
     }
 
     /// Applies the changes as the API server would.
-    fn apply(mut slices: Vec<Arc<EndpointSlice>>, changes: &[Change]) -> Vec<Arc<EndpointSlice>> {
+    fn apply_slice_changes(
+        mut slices: Vec<Arc<EndpointSlice>>,
+        changes: &[Change],
+    ) -> Vec<Arc<EndpointSlice>> {
         for (at, change) in changes.iter().enumerate() {
             let read =
                 |value: &Value| -> EndpointSlice { serde_json::from_value(value.clone()).unwrap() };
@@ -435,44 +445,45 @@ mod tests {
         slices
     }
 
-    fn sizes(slices: &[Arc<EndpointSlice>]) -> Vec<usize> {
+    fn endpoint_counts(slices: &[Arc<EndpointSlice>]) -> Vec<usize> {
         slices.iter().map(|slice| endpoints_of(slice).len()).collect()
     }
 
     #[test]
     fn a_service_without_pods_has_one_empty_slice_that_is_reused() {
         let service = service();
-        let none = apply(Vec::new(), &plan(&service, &[], &[], zone));
-        assert_eq!(sizes(&none), [0]);
+        let none = apply_slice_changes(Vec::new(), &plan(&service, &[], &[], fixed_zone_lookup));
+        assert_eq!(endpoint_counts(&none), [0]);
         assert_eq!(none[0].label(SERVICE_NAME), Some("web"));
-        assert_eq!(plan(&service, &[], &none, zone), []);
-        let changes = plan(&service, &[pod(1, true)], &none, zone);
-        let one = apply(none, &changes);
-        assert_eq!((changes.len(), sizes(&one)), (1, vec![1]));
+        assert_eq!(plan(&service, &[], &none, fixed_zone_lookup), []);
+        let changes = plan(&service, &[pod(1, true)], &none, fixed_zone_lookup);
+        let one = apply_slice_changes(none, &changes);
+        assert_eq!((changes.len(), endpoint_counts(&one)), (1, vec![1]));
         let endpoint = &endpoints_of(&one[0])[0];
         assert_eq!(endpoint.zone.as_deref(), Some("z"));
         assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
         assert_eq!(one[0].ports.as_ref().unwrap()[0].port, Some(8080));
-        let changes = plan(&service, &[], &one, zone);
-        assert_eq!(sizes(&apply(one, &changes)), [0]);
+        let changes = plan(&service, &[], &one, fixed_zone_lookup);
+        assert_eq!(endpoint_counts(&apply_slice_changes(one, &changes)), [0]);
     }
 
     #[test]
     fn a_change_of_one_pod_touches_one_slice() {
         let service = service();
         let mut pods: Vec<_> = (0..250).map(|number| pod(number, true)).collect();
-        let slices = apply(Vec::new(), &plan(&service, &pods, &[], zone));
-        assert_eq!(sizes(&slices), [100, 100, 50]);
-        assert_eq!(plan(&service, &pods, &slices, zone), []);
+        let slices =
+            apply_slice_changes(Vec::new(), &plan(&service, &pods, &[], fixed_zone_lookup));
+        assert_eq!(endpoint_counts(&slices), [100, 100, 50]);
+        assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup), []);
         pods[7] = pod(7, false);
-        let changes = plan(&service, &pods, &slices, zone);
+        let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
         assert_eq!(changes.len(), 1);
-        let slices = apply(slices, &changes);
+        let slices = apply_slice_changes(slices, &changes);
         pods.remove(8);
         pods.push(pod(999, true));
-        let changes = plan(&service, &pods, &slices, zone);
+        let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
         assert_eq!(changes.len(), 1, "the new endpoint fills the same slice");
-        assert_eq!(sizes(&apply(slices, &changes)), [100, 100, 50]);
+        assert_eq!(endpoint_counts(&apply_slice_changes(slices, &changes)), [100, 100, 50]);
     }
 
     #[test]
@@ -480,7 +491,10 @@ mod tests {
         let mut terminating = (*pod(1, true)).clone();
         terminating.metadata.deletion_timestamp =
             serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
-        let slices = apply(Vec::new(), &plan(&service(), &[Arc::new(terminating)], &[], zone));
+        let slices = apply_slice_changes(
+            Vec::new(),
+            &plan(&service(), &[Arc::new(terminating)], &[], fixed_zone_lookup),
+        );
         let conditions = endpoints_of(&slices[0])[0].conditions.clone().unwrap();
         assert_eq!(conditions.ready, Some(false));
         assert_eq!(conditions.serving, Some(true));

@@ -29,11 +29,11 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpoint-controller";
 
 /// Groups a Service's addresses into subsets by their ports. Also returns whether they were truncated.
-fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
+fn build_endpoint_subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
     let publish_not_ready = service_pods::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<Port>, [Vec<EndpointAddress>; 2]> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, publish_not_ready)) {
-        let Some(ip) = address(service, pod) else { continue };
+        let Some(ip) = pod_ip_for_service(service, pod) else { continue };
         let ports = service_pods::ports(service, pod);
         let service_ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
         let portless = service_ports.is_none_or(Vec::is_empty);
@@ -86,7 +86,7 @@ fn endpoint_port(port: Port) -> EndpointPort {
 }
 
 /// The pod's IP in the Service's primary IP family.
-fn address(service: &Service, pod: &Pod) -> Option<String> {
+fn pod_ip_for_service(service: &Service, pod: &Pod) -> Option<String> {
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
     let is_ipv6 = families.and_then(|list| list.first()).is_some_and(|family| family == "IPv6");
     let addresses = service_pods::addresses(pod);
@@ -95,7 +95,7 @@ fn address(service: &Service, pod: &Pod) -> Option<String> {
 
 /// Returns the desired Endpoints, or `None` if the existing object is up to date.
 fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Option<Endpoints> {
-    let (subsets, truncated) = subsets(service, pods);
+    let (subsets, truncated) = build_endpoint_subsets(service, pods);
     let subsets = non_empty(subsets);
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
@@ -118,7 +118,9 @@ fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Op
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     }
-    if let Some(time) = service_pods::trigger_time(service, pods.iter().map(|pod| &**pod)) {
+    if let Some(time) =
+        service_pods::last_change_trigger_time(service, pods.iter().map(|pod| &**pod))
+    {
         annotations.insert(TRIGGER_TIME.to_owned(), time.to_string());
     }
     Some(wanted)

@@ -72,7 +72,7 @@ impl ApiServers {
             "subsets": [{"addresses": addresses, "ports": [port]}]})
     }
 
-    fn slice(&self) -> Value {
+    fn build_endpoint_slice(&self) -> Value {
         let endpoints: Vec<Value> = self
             .endpoint_addresses()
             .into_iter()
@@ -101,7 +101,7 @@ impl KubernetesService {
 }
 
 /// Creates the object if it is missing, or else updates its top-level `fields`.
-async fn ensure<T: Object>(pass: &Pass, wanted: Value, fields: &[&str]) -> Result<()> {
+async fn create_or_update<T: Object>(pass: &Pass, wanted: Value, fields: &[&str]) -> Result<()> {
     let object: T = T::from_value(wanted.clone()).map_err(Status::internal)?;
     let mut present = match pass.client().get(&object.target()).await {
         Ok(present) => present,
@@ -168,14 +168,19 @@ impl Controller for KubernetesService {
         for name in NAMESPACES {
             let wanted = json!({"apiVersion": "v1", "kind": "Namespace",
                 "metadata": {"name": name}});
-            ensure::<Namespace>(pass, wanted, &[]).await?;
+            create_or_update::<Namespace>(pass, wanted, &[]).await?;
         }
-        ensure::<Service>(pass, self.servers.service(), &[]).await?;
+        create_or_update::<Service>(pass, self.servers.service(), &[]).await?;
         if self.servers.endpoint_addresses().is_empty() {
             return Ok(Action::Await);
         }
-        ensure::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;
-        ensure::<EndpointSlice>(pass, self.servers.slice(), &["endpoints", "ports"]).await?;
+        create_or_update::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;
+        create_or_update::<EndpointSlice>(
+            pass,
+            self.servers.build_endpoint_slice(),
+            &["endpoints", "ports"],
+        )
+        .await?;
         Ok(Action::Await)
     }
 }

@@ -51,7 +51,7 @@ struct IngressNode {
     kubelet: Option<i32>,
 }
 
-fn host(node: &Node) -> Option<IngressNode> {
+fn to_ingress_node(node: &Node) -> Option<IngressNode> {
     let excluded = node.label(EXCLUDED).is_some_and(|value| !FALSE_VALUES.contains(&value));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).into_iter().flatten();
     let leaving = node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED);
@@ -156,14 +156,14 @@ fn current_ingress(service: &Service) -> Vec<String> {
 }
 
 /// The built-in load balancer controller.
-pub struct LoadBalancers {
+pub struct LoadBalancerController {
     services: Informer<Service>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
     api_port: u16,
 }
 
-impl LoadBalancers {
+impl LoadBalancerController {
     /// Creates the controller. `api_port` is the API server's port, which no Service may use on node
     /// addresses.
     pub fn new(informers: &Informers, api_port: u16) -> Self {
@@ -179,7 +179,7 @@ fn managed_services(services: &Informer<Service>) -> Vec<Arc<Service>> {
 }
 
 #[async_trait]
-impl Controller for LoadBalancers {
+impl Controller for LoadBalancerController {
     fn name(&self) -> &'static str {
         "service"
     }
@@ -220,7 +220,7 @@ impl Controller for LoadBalancers {
                 }
             }),
             self.nodes.subscribe(move |event| {
-                let relevant_fields = |node: &Arc<Node>| host(node);
+                let relevant_fields = |node: &Arc<Node>| to_ingress_node(node);
                 if event.old.and_then(relevant_fields) != event.new.and_then(relevant_fields) {
                     enqueue_all_for_node();
                 }
@@ -242,7 +242,8 @@ impl Controller for LoadBalancers {
         if foreign || service.is_deleting() || (!wants && current.is_empty()) {
             return Ok(Action::Await);
         }
-        let addresses = if wants { self.addresses(&service, key) } else { Ok(Vec::new()) };
+        let addresses =
+            if wants { self.plan_ingress_addresses(&service, key) } else { Ok(Vec::new()) };
         let addresses = addresses.unwrap_or_else(|problem| {
             let message = format!("Error syncing load balancer: {problem}");
             pass.event(&*service, EventType::Warning, "SyncLoadBalancerFailed", message);
@@ -267,14 +268,14 @@ impl Controller for LoadBalancers {
     }
 }
 
-impl LoadBalancers {
-    fn addresses(
+impl LoadBalancerController {
+    fn plan_ingress_addresses(
         &self,
         service: &Service,
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
         let hosts: Vec<IngressNode> =
-            self.nodes.list("").iter().filter_map(|node| host(node)).collect();
+            self.nodes.list("").iter().filter_map(|node| to_ingress_node(node)).collect();
         plan(&PlanInput {
             service,
             others: &managed_services(&self.services),
@@ -306,7 +307,10 @@ mod tests {
         .unwrap()
     }
 
-    fn planned(service: &Service, others: &[Arc<Service>]) -> std::result::Result<String, String> {
+    fn planned_addresses(
+        service: &Service,
+        others: &[Arc<Service>],
+    ) -> std::result::Result<String, String> {
         let labels = json!({"labels": {EXCLUDED: ""}});
         let nodes = [
             node("a", "192.168.0.1", "True", json!({})),
@@ -314,7 +318,7 @@ mod tests {
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
         ];
-        let hosts: Vec<IngressNode> = nodes.iter().filter_map(host).collect();
+        let hosts: Vec<IngressNode> = nodes.iter().filter_map(to_ingress_node).collect();
         let serving = BTreeSet::from(["b".to_owned()]);
         let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443 };
         plan(&input).map(|addresses| addresses.join(" "))
@@ -324,12 +328,13 @@ mod tests {
     fn ingress_has_ready_nodes_and_honors_the_local_policy() {
         let plain = service("web", 80, json!({}));
         assert_eq!(
-            planned(&plain, std::slice::from_ref(&plain)).unwrap(),
+            planned_addresses(&plain, std::slice::from_ref(&plain)).unwrap(),
             "192.168.0.1 192.168.0.2"
         );
         let local = service("web", 80, json!({"externalTrafficPolicy": "Local"}));
-        assert_eq!(planned(&local, &[]).unwrap(), "192.168.0.2");
-        let requested = |ip: &str| planned(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
+        assert_eq!(planned_addresses(&local, &[]).unwrap(), "192.168.0.2");
+        let requested =
+            |ip: &str| planned_addresses(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
         assert_eq!(requested("192.168.0.1").unwrap(), "192.168.0.1");
         assert!(requested("8.8.8.8").unwrap_err().contains("not the address of a node"));
         assert!(!is_managed(&service("web", 80, json!({"loadBalancerClass": "example.org/lb"}))));
@@ -339,17 +344,23 @@ mod tests {
     fn a_port_has_one_owner() {
         let (first, second) = (service("a", 80, json!({})), service("b", 80, json!({})));
         let all = [first.clone(), second.clone()];
-        assert!(planned(&first, &all).is_ok());
+        assert!(planned_addresses(&first, &all).is_ok());
         assert!(
-            planned(&second, &all).unwrap_err().contains("80/TCP is taken by the Service ns/a")
+            planned_addresses(&second, &all)
+                .unwrap_err()
+                .contains("80/TCP is taken by the Service ns/a")
         );
-        assert!(planned(&service("c", 6443, json!({})), &[]).is_err());
-        assert!(planned(&service("c", 10250, json!({})), &[]).is_err());
-        assert!(planned(&service("c", 22, json!({})), &[]).is_err());
-        assert!(planned(&service("c", 8472, json!({})), &[]).is_ok());
+        assert!(planned_addresses(&service("c", 6443, json!({})), &[]).is_err());
+        assert!(planned_addresses(&service("c", 10250, json!({})), &[]).is_err());
+        assert!(planned_addresses(&service("c", 22, json!({})), &[]).is_err());
+        assert!(planned_addresses(&service("c", 8472, json!({})), &[]).is_ok());
         let tunnel = service("c", 8472, json!({"ports": [{"port": 8472, "protocol": "UDP"}]}));
-        assert!(planned(&tunnel, &[]).unwrap_err().contains("8472/UDP is reserved by the nodes"));
+        assert!(
+            planned_addresses(&tunnel, &[])
+                .unwrap_err()
+                .contains("8472/UDP is reserved by the nodes")
+        );
         let git_server = service("c", 22, json!({"ports": [{"port": 22}, {"port": 443}]}));
-        assert!(planned(&git_server, &[]).is_ok());
+        assert!(planned_addresses(&git_server, &[]).is_ok());
     }
 }

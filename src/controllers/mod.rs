@@ -65,26 +65,26 @@ pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
 pub use kubernetes_service::ApiServers;
 
-use cronjob::CronJobs;
-use daemonset::DaemonSets;
-use deployment::Deployments;
-use disruption::{DisruptionController, StaleDisruptions};
+use cronjob::CronJobController;
+use daemonset::DaemonSetController;
+use deployment::DeploymentController;
+use disruption::{DisruptionController, StaleDisruptionController};
 use endpoint_slice_mirroring::EndpointSliceMirroring;
-use endpoint_slices::EndpointSlices;
+use endpoint_slices::EndpointSliceController;
 use endpoints::EndpointsController;
 use garbage_collector::GarbageCollector;
-use job::Jobs;
+use job::JobController;
 use job_ttl::JobTtl;
 use kubernetes_service::KubernetesService;
-use load_balancer::LoadBalancers;
-use namespace::Namespaces;
+use load_balancer::LoadBalancerController;
+use namespace::NamespaceController;
 use node_ipam::NodeIpam;
 use node_lifecycle::NodeLifecycle;
-use node_taints::NodeTaints;
+use node_taints::NodeTaintController;
 use podgc::PodGc;
-use replicas::Replicas;
-use resource_quota::Quotas;
-use statefulset::StatefulSets;
+use replicas::ReplicasController;
+use resource_quota::ResourceQuotaController;
+use statefulset::StatefulSetController;
 use taint_eviction::TaintEviction;
 use token_cleaner::TokenCleaner;
 
@@ -121,7 +121,11 @@ pub struct Entry {
 
 /// Pairs a controller with its service account and its event source `component`. An empty `component`
 /// defaults to the service account name.
-fn entry(account: &'static str, component: &'static str, controller: impl Controller) -> Entry {
+fn controller_entry(
+    account: &'static str,
+    component: &'static str,
+    controller: impl Controller,
+) -> Entry {
     let user = format!("{ACCOUNTS}{account}");
     let component = if component.is_empty() { account } else { component };
     Entry { user, component, controller: Arc::new(controller) }
@@ -136,10 +140,14 @@ const MIRRORING: &str = "endpointslicemirroring-controller";
 
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
-    entries(context, true, tasks)
+    controller_entries(context, true, tasks)
 }
 
-fn entries(context: &ControllerContext, local_storage: bool, tasks: &Tasks) -> Vec<Entry> {
+fn controller_entries(
+    context: &ControllerContext,
+    local_storage: bool,
+    tasks: &Tasks,
+) -> Vec<Entry> {
     let (informers, clock) = (&context.informers, || context.clock.clone());
     let (kinds, root_ca) = (|| context.kinds.clone(), context.root_ca.clone());
     let sign = context.sign.clone();
@@ -148,67 +156,123 @@ fn entries(context: &ControllerContext, local_storage: bool, tasks: &Tasks) -> V
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
     let mut all = vec![
         Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
-        entry("namespace-controller", "", Namespaces::new(informers, kinds(), clock())),
-        entry("service-account-controller", "", service_account::default_accounts(informers)),
-        entry("root-ca-cert-publisher", "", service_account::root_ca(informers, root_ca)),
-        entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
-        entry("resourcequota-controller", "", Quotas::new(informers, kinds(), clock())),
-        entry("endpoint-controller", "", EndpointsController::new(informers)),
-        entry(
+        controller_entry(
+            "namespace-controller",
+            "",
+            NamespaceController::new(informers, kinds(), clock()),
+        ),
+        controller_entry(
+            "service-account-controller",
+            "",
+            service_account::default_account_controller(informers),
+        ),
+        controller_entry(
+            "root-ca-cert-publisher",
+            "",
+            service_account::root_ca(informers, root_ca),
+        ),
+        controller_entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
+        controller_entry(
+            "resourcequota-controller",
+            "",
+            ResourceQuotaController::new(informers, kinds(), clock()),
+        ),
+        controller_entry("endpoint-controller", "", EndpointsController::new(informers)),
+        controller_entry(
             "endpointslice-controller",
             "endpoint-slice-controller",
-            EndpointSlices::new(informers),
+            EndpointSliceController::new(informers),
         ),
-        entry(
+        controller_entry(
             MIRRORING,
             "endpoint-slice-mirroring-controller",
             EndpointSliceMirroring::new(informers),
         ),
-        entry(
+        controller_entry(
             "replication-controller",
             "",
-            Replicas::<ReplicationController>::new(informers, clock()),
+            ReplicasController::<ReplicationController>::new(informers, clock()),
         ),
-        entry("replicaset-controller", "", Replicas::<ReplicaSet>::new(informers, clock())),
-        entry("deployment-controller", "", Deployments::new(informers, clock())),
-        entry("daemon-set-controller", "daemonset-controller", DaemonSets::new(informers, clock())),
-        entry("statefulset-controller", "", StatefulSets::new(informers, clock())),
-        entry("job-controller", "", Jobs::new(informers, clock())),
-        entry("cronjob-controller", "", CronJobs::new(informers, clock())),
-        entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
-        entry(
+        controller_entry(
+            "replicaset-controller",
+            "",
+            ReplicasController::<ReplicaSet>::new(informers, clock()),
+        ),
+        controller_entry(
+            "deployment-controller",
+            "",
+            DeploymentController::new(informers, clock()),
+        ),
+        controller_entry(
+            "daemon-set-controller",
+            "daemonset-controller",
+            DaemonSetController::new(informers, clock()),
+        ),
+        controller_entry(
+            "statefulset-controller",
+            "",
+            StatefulSetController::new(informers, clock()),
+        ),
+        controller_entry("job-controller", "", JobController::new(informers, clock())),
+        controller_entry("cronjob-controller", "", CronJobController::new(informers, clock())),
+        controller_entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
+        controller_entry(
             "disruption-controller",
             "controllermanager",
             DisruptionController::new(informers, kinds(), clock()),
         ),
-        entry("disruption-controller", "", StaleDisruptions::new(informers, clock())),
-        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
-        entry("service-controller", "", LoadBalancers::new(informers, context.servers.port)),
-        entry("node-controller", "", NodeTaints::new(informers, clock())),
-        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
-        entry(
+        controller_entry(
+            "disruption-controller",
+            "",
+            StaleDisruptionController::new(informers, clock()),
+        ),
+        controller_entry(
+            "node-controller",
+            "cidrAllocator",
+            NodeIpam::new(informers, context.cluster_cidr),
+        ),
+        controller_entry(
+            "service-controller",
+            "",
+            LoadBalancerController::new(informers, context.servers.port),
+        ),
+        controller_entry("node-controller", "", NodeTaintController::new(informers, clock())),
+        controller_entry("node-controller", "", NodeLifecycle::new(informers, clock())),
+        controller_entry(
             "node-controller",
             "taint-eviction-controller",
             TaintEviction::new(informers, clock()),
         ),
-        entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
-        entry("certificate-controller", "", certificates::Approver::new(informers)),
-        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
-        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
-        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
+        controller_entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
+        controller_entry("certificate-controller", "", certificates::Approver::new(informers)),
+        controller_entry(
+            "certificate-controller",
+            "",
+            certificates::Signer::new(informers, sign, clock()),
+        ),
+        controller_entry(
+            "certificate-controller",
+            "",
+            certificates::Cleaner::new(informers, clock()),
+        ),
+        controller_entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
     ];
-    all.extend(volumes::all(context, local_storage));
+    all.extend(volumes::all_volume_controllers(context, local_storage));
     all
 }
 
 /// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    run_with(context, true, tasks);
+    run_with_storage_option(context, true, tasks);
 }
 
 /// Like [`run`], but the built-in volume provisioner can be disabled.
-pub(crate) fn run_with(context: &ControllerContext, local_storage: bool, tasks: &Tasks) {
-    for Entry { user, component, controller } in entries(context, local_storage, tasks) {
+pub(crate) fn run_with_storage_option(
+    context: &ControllerContext,
+    local_storage: bool,
+    tasks: &Tasks,
+) {
+    for Entry { user, component, controller } in controller_entries(context, local_storage, tasks) {
         let client = (context.client_for)(&user);
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         driver::start(

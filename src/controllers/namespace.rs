@@ -98,7 +98,7 @@ impl RemainingContent {
     }
 
     /// Combines all errors into one, which is transient only if each of them is.
-    fn error(&self) -> Option<Status> {
+    fn combined_error(&self) -> Option<Status> {
         let worst = self.errors.iter().find(|it| !is_transient(it)).or(self.errors.first())?;
         let messages: Vec<&str> = self.errors.iter().map(|it| it.message.as_str()).collect();
         Some(Status { message: messages.join(", "), ..worst.clone() })
@@ -180,14 +180,14 @@ impl RemainingContent {
 }
 
 /// The namespace controller.
-pub struct Namespaces {
+pub struct NamespaceController {
     namespaces: Informer<Namespace>,
     pods: Informer<Pod>,
     kinds: Kinds,
     clock: SharedClock,
 }
 
-impl Namespaces {
+impl NamespaceController {
     /// `kinds` lists the resources to delete from a namespace.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { namespaces: informers.of(), pods: informers.of(), kinds, clock }
@@ -195,15 +195,15 @@ impl Namespaces {
 
     /// The longest grace period of the running pods, or 0 if that has elapsed since the namespace was
     /// deleted.
-    fn pod_grace(&self, namespace: &Namespace) -> i64 {
+    fn pod_grace_period_seconds(&self, namespace: &Namespace) -> i64 {
         let pods = self.pods.list(namespace.name());
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
         let graces = live.filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
         let grace = graces.max().unwrap_or(0);
-        if self.seconds_deleting(namespace) >= grace { 0 } else { grace }
+        if self.seconds_since_deletion(namespace) >= grace { 0 } else { grace }
     }
 
-    fn seconds_deleting(&self, namespace: &Namespace) -> i64 {
+    fn seconds_since_deletion(&self, namespace: &Namespace) -> i64 {
         let since = namespace.metadata.deletion_timestamp.as_ref().map(|time| time.0);
         since.map_or(0, |since| self.clock.now().duration_since(since).as_secs().max(0))
     }
@@ -216,7 +216,7 @@ impl Namespaces {
         let is_pods = |kind: &ServedKind| kind.gvr == Pod::gvr();
         kinds.sort_by_key(|kind| !is_pods(kind));
         for kind in kinds {
-            let grace = if is_pods(kind) { self.pod_grace(namespace) } else { 0 };
+            let grace = if is_pods(kind) { self.pod_grace_period_seconds(namespace) } else { 0 };
             match delete_all(pass, &kind.gvr, namespace.name()).await {
                 Ok(objects) => remaining.add(&kind.gvr, &objects, grace),
                 Err(status) => remaining.errors.push(status),
@@ -265,7 +265,7 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
 }
 
 #[async_trait]
-impl Controller for Namespaces {
+impl Controller for NamespaceController {
     fn name(&self) -> &'static str {
         "namespace"
     }
@@ -307,7 +307,7 @@ impl Controller for Namespaces {
         if !namespace.is_deleting() || finalizers.is_none_or(|list| list.is_empty()) {
             return Ok(Action::Await);
         }
-        let grace = GRACE_SECONDS - self.seconds_deleting(&namespace);
+        let grace = GRACE_SECONDS - self.seconds_since_deletion(&namespace);
         if grace > 0 {
             return Ok(Action::After(duration::from_seconds(grace)));
         }
@@ -325,12 +325,12 @@ impl Controller for Namespaces {
                 }
             }
         }
-        if let Some(status) = remaining.error() {
+        if let Some(status) = remaining.combined_error() {
             return Err(status);
         }
         if remaining.estimate > 0 {
             // Poll sooner while the deletion is recent, because most finalizers complete quickly.
-            let seconds = remaining.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
+            let seconds = remaining.estimate.min(self.seconds_since_deletion(&namespace)) / 2 + 1;
             return Ok(Action::After(duration::from_seconds(seconds)));
         }
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
@@ -363,13 +363,13 @@ mod tests {
     #[test]
     fn the_combined_error_is_transient_unless_a_deletion_really_failed() {
         let mut remaining = RemainingContent::default();
-        assert_eq!(remaining.error(), None);
+        assert_eq!(remaining.combined_error(), None);
         remaining.add(&Pod::gvr(), &[json!({"metadata": {"namespace": "ns"}})], 0);
         remaining.errors.push(Status::unavailable("leadership lost"));
-        let error = remaining.error().unwrap();
+        let error = remaining.combined_error().unwrap();
         assert!(is_transient(&error) && !error.message.contains("Internal error"), "{error}");
         remaining.errors.push(Status::forbidden(&Pod::gvr(), "p", "denied by a webhook"));
-        assert!(!is_transient(&remaining.error().unwrap()));
+        assert!(!is_transient(&remaining.combined_error().unwrap()));
     }
 
     #[test]

@@ -53,7 +53,11 @@ fn needs_cidr(node: &Node) -> bool {
 }
 
 /// Returns the first free pod CIDR after index `last`, with its index.
-fn next_free(cluster: Cidr, nodes: &[Arc<Node>], last: Option<u32>) -> Option<(u32, Cidr)> {
+fn next_free_pod_cidr(
+    cluster: Cidr,
+    nodes: &[Arc<Node>],
+    last: Option<u32>,
+) -> Option<(u32, Cidr)> {
     let subnets = 1_u32 << NODE_PREFIX_LENGTH.checked_sub(cluster.length())?;
     let mut taken = vec![false; usize::try_from(subnets).ok()?];
     for cidr in nodes.iter().flat_map(|node| pod_cidrs(node)) {
@@ -109,7 +113,8 @@ impl Controller for NodeIpam {
             return Ok(Action::Await);
         };
         let last = *self.last.lock();
-        let Some((number, cidr)) = next_free(self.cluster, &self.nodes.list(""), last) else {
+        let Some((number, cidr)) = next_free_pod_cidr(self.cluster, &self.nodes.list(""), last)
+        else {
             let message = format!("Node {} status is now: CIDRNotAvailable", node.name());
             pass.event(&*node, EventType::Normal, "CIDRNotAvailable", message);
             let message = "CIDR allocation failed; there are no remaining CIDRs left to \
@@ -142,7 +147,7 @@ mod tests {
         let cluster: Cidr = "10.42.0.0/22".parse().unwrap();
         let next = |nodes: &[&str], last| {
             let nodes: Vec<_> = nodes.iter().map(|cidr| node(cidr)).collect();
-            next_free(cluster, &nodes, last).map(|(_, cidr)| cidr.to_string())
+            next_free_pod_cidr(cluster, &nodes, last).map(|(_, cidr)| cidr.to_string())
         };
         assert_eq!(next(&["", "192.168.0.0/24"], None).unwrap(), "10.42.0.0/24");
         assert_eq!(next(&["10.42.0.0/23"], None).unwrap(), "10.42.2.0/24");

@@ -33,19 +33,19 @@ const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const EFFECT: &str = "NoSchedule";
 
 /// The controller of condition-based `NoSchedule` taints.
-pub struct NodeTaints {
+pub struct NodeTaintController {
     nodes: Informer<Node>,
     clock: SharedClock,
 }
 
-impl NodeTaints {
+impl NodeTaintController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { nodes: informers.of(), clock }
     }
 }
 
 /// The keys of the managed taints that the node should have.
-fn wanted(node: &Node) -> Vec<&'static str> {
+fn desired_taint_keys(node: &Node) -> Vec<&'static str> {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
     let conditions = conditions.unwrap_or_default();
     let has_condition = |kind: &str, status: &str| {
@@ -67,7 +67,7 @@ fn wanted(node: &Node) -> Vec<&'static str> {
 /// The node's desired taints, or `None` if it already has them. New taints get `now` as `timeAdded`.
 fn plan(node: &Node, now: Timestamp) -> Option<Vec<Taint>> {
     let present = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let wanted = wanted(node);
+    let wanted = desired_taint_keys(node);
     let is_managed = |taint: &Taint| {
         let known = CONDITIONS.iter().any(|(_, _, key)| *key == taint.key);
         taint.effect == EFFECT && (known || taint.key == UNSCHEDULABLE)
@@ -84,7 +84,7 @@ fn plan(node: &Node, now: Timestamp) -> Option<Vec<Taint>> {
 }
 
 #[async_trait]
-impl Controller for NodeTaints {
+impl Controller for NodeTaintController {
     fn name(&self) -> &'static str {
         "node-taints"
     }
@@ -131,7 +131,7 @@ mod tests {
         .unwrap()
     }
 
-    fn keys(node: &Node) -> Option<Vec<String>> {
+    fn planned_taint_keys(node: &Node) -> Option<Vec<String>> {
         Some(plan(node, Timestamp::UNIX_EPOCH)?.into_iter().map(|taint| taint.key).collect())
     }
 
@@ -141,10 +141,10 @@ mod tests {
         let foreign = json!({"key": "gpu", "effect": "NoSchedule"});
         let evicting = json!({"key": "node.kubernetes.io/not-ready", "effect": "NoExecute"});
         let ready = node("True", json!([not_ready, foreign, evicting]), false);
-        assert_eq!(keys(&ready).unwrap(), ["gpu", "node.kubernetes.io/not-ready"]);
-        assert_eq!(keys(&node("True", json!([foreign]), false)), None);
+        assert_eq!(planned_taint_keys(&ready).unwrap(), ["gpu", "node.kubernetes.io/not-ready"]);
+        assert_eq!(planned_taint_keys(&node("True", json!([foreign]), false)), None);
         assert_eq!(
-            keys(&node("Unknown", json!([]), true)).unwrap(),
+            planned_taint_keys(&node("Unknown", json!([]), true)).unwrap(),
             ["node.kubernetes.io/unreachable", UNSCHEDULABLE]
         );
     }

@@ -36,7 +36,7 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A pod to remove, with the message of its DisruptionTarget condition if it gets one.
 #[derive(Debug, PartialEq)]
-struct Removal {
+struct PodRemoval {
     pod: Arc<Pod>,
     disruption: Option<&'static str>,
 }
@@ -56,16 +56,16 @@ fn plan(
     deleted: &BTreeSet<String>,
     out_of_service: &BTreeSet<String>,
     threshold: usize,
-) -> Vec<Removal> {
+) -> Vec<PodRemoval> {
     let mut removals = Vec::new();
     let mut finished: Vec<&Arc<Pod>> = Vec::new();
     for pod in pods {
         let node = node_name(pod);
         if deleted.contains(node) {
             let disruption = (!is_terminal(pod)).then_some("PodGC: node no longer exists");
-            removals.push(Removal { pod: pod.clone(), disruption });
+            removals.push(PodRemoval { pod: pod.clone(), disruption });
         } else if pod.is_deleting() && (node.is_empty() || out_of_service.contains(node)) {
-            removals.push(Removal { pod: pod.clone(), disruption: None });
+            removals.push(PodRemoval { pod: pod.clone(), disruption: None });
         } else if is_terminal(pod) && !pod.is_deleting() {
             finished.push(pod);
         }
@@ -77,7 +77,7 @@ fn plan(
     });
     let surplus = finished.len().saturating_sub(threshold);
     removals.extend(
-        finished[..surplus].iter().map(|pod| Removal { pod: (*pod).clone(), disruption: None }),
+        finished[..surplus].iter().map(|pod| PodRemoval { pod: (*pod).clone(), disruption: None }),
     );
     removals
 }
@@ -124,12 +124,12 @@ impl PodGc {
         deleted
     }
 
-    async fn remove(&self, pass: &Pass, removal: &Removal, now: Timestamp) -> Result<()> {
+    async fn remove(&self, pass: &Pass, removal: &PodRemoval, now: Timestamp) -> Result<()> {
         let pod = &removal.pod;
         if !is_terminal(pod) {
-            let conditions = removal
-                .disruption
-                .map(|message| vec![pods::disruption("DeletionByPodGC", message, now)]);
+            let conditions = removal.disruption.map(|message| {
+                vec![pods::disruption_target_condition("DeletionByPodGC", message, now)]
+            });
             let body = json!({"metadata": {"uid": pod.uid()},
                 "status": {"phase": "Failed", "conditions": conditions.unwrap_or_default()}});
             let target = pod.target().sub("status");

@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::common::controller_ref::{claim, selector_of};
+use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
-use super::common::pods::{self, is_active, until_available};
+use super::common::pods::{self, is_active, time_until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -53,7 +53,7 @@ pub struct ReplicaStatus {
 }
 
 /// ReplicaSet or ReplicationController.
-pub trait Replicated: Object {
+pub trait ReplicatedWorkload: Object {
     /// The controller's name.
     const CONTROLLER: &'static str;
     /// `spec.replicas`.
@@ -119,7 +119,7 @@ macro_rules! fill_status {
     }};
 }
 
-impl Replicated for ReplicaSet {
+impl ReplicatedWorkload for ReplicaSet {
     const CONTROLLER: &'static str = "replicaset";
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
@@ -144,7 +144,7 @@ impl Replicated for ReplicaSet {
     }
 }
 
-impl Replicated for ReplicationController {
+impl ReplicatedWorkload for ReplicationController {
     const CONTROLLER: &'static str = "replication";
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
@@ -195,7 +195,7 @@ fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Times
 }
 
 /// Computes the status. `failure` is the error from creating or deleting pods, if any.
-fn compute_status<T: Replicated>(
+fn compute_status<T: ReplicatedWorkload>(
     set: &T,
     active: &[Arc<Pod>],
     failure: Option<String>,
@@ -223,7 +223,7 @@ fn compute_status<T: Replicated>(
         None => counts.conditions.retain(|it| it.kind != "ReplicaFailure"),
         Some(_) => {}
     }
-    let available = |pod: &Pod| until_available(pod, set.min_ready_seconds(), now);
+    let available = |pod: &Pod| time_until_available(pod, set.min_ready_seconds(), now);
     counts.replicas = number(&|_| true);
     counts.fully_labeled = number(&|pod| template.matches_labels(pod.metadata.labels.as_ref()));
     counts.ready = number(&pods::is_ready);
@@ -233,14 +233,14 @@ fn compute_status<T: Replicated>(
 }
 
 /// The controller for ReplicaSets or for ReplicationControllers.
-pub struct Replicas<T: Replicated> {
+pub struct ReplicasController<T: ReplicatedWorkload> {
     sets: Informer<T>,
     pods: Informer<Pod>,
     backoff: FailureBackoff,
     clock: SharedClock,
 }
 
-impl<T: Replicated> Replicas<T> {
+impl<T: ReplicatedWorkload> ReplicasController<T> {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -251,7 +251,7 @@ impl<T: Replicated> Replicas<T> {
     }
 
     /// The pods of all ReplicaSets that have the same controller as this one.
-    fn related(&self, set: &T) -> Vec<Arc<Pod>> {
+    fn pods_of_related_sets(&self, set: &T) -> Vec<Arc<Pod>> {
         let siblings = match set.controller() {
             Some(owner) => self.sets.owned_by(&owner.uid),
             None => self.sets.get_by_key(&set.key()).into_iter().collect(),
@@ -260,9 +260,15 @@ impl<T: Replicated> Replicas<T> {
         uids.flat_map(|uid| self.pods.owned_by(uid)).collect()
     }
 
-    async fn manage(&self, pass: &Pass, set: &T, active: &[Arc<Pod>], delayed: bool) -> Result<()> {
+    async fn manage_replicas(
+        &self,
+        pass: &Pass,
+        set: &T,
+        active: &[Arc<Pod>],
+        delayed: bool,
+    ) -> Result<()> {
         let now = self.clock.now();
-        let related = self.related(set);
+        let related = self.pods_of_related_sets(set);
         match plan(set.replicas(), active.to_vec(), &related, now) {
             Plan::Nothing => Ok(()),
             Plan::Create(_) if delayed => Ok(()),
@@ -281,7 +287,7 @@ impl<T: Replicated> Replicas<T> {
 }
 
 #[async_trait]
-impl<T: Replicated> Controller for Replicas<T> {
+impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
     fn name(&self) -> &'static str {
         T::CONTROLLER
     }
@@ -305,11 +311,11 @@ impl<T: Replicated> Controller for Replicas<T> {
         let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
         let mut candidates = self.pods.list(&key.namespace);
         candidates.retain(|pod| is_active(pod));
-        let active = claim(pass, &*set, &set.selector(), candidates, None).await?;
+        let active = claim_objects(pass, &*set, &set.selector(), candidates, None).await?;
         let delay = self.backoff.wait(pass, &*set);
         let managed = match set.is_deleting() {
             true => Ok(()),
-            false => self.manage(pass, &*set, &active, delay.is_some()).await,
+            false => self.manage_replicas(pass, &*set, &active, delay.is_some()).await,
         };
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
@@ -322,14 +328,14 @@ impl<T: Replicated> Controller for Replicas<T> {
             };
         }
         if !set.is_deleting() {
-            let failed = failure_backoff::surplus(&self.pods, set.uid());
+            let failed = failure_backoff::excess_terminated_pods(&self.pods, set.uid());
             let deletions =
                 failed.iter().take(BURST_PODS).map(|pod| Change::delete(&**pod)).collect();
             pass.apply_each(deletions).await.into_iter().try_for_each(|done| done.map(drop))?;
         }
         managed?;
         let waits = active.iter().filter_map(|pod| {
-            until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
+            time_until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
         });
         Ok(waits.chain(delay).min().map_or(Action::Await, Action::After))
     }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::{Kinds, ServedKind};
 use crate::client::{ListOptions, Target};
 use crate::object::quantity::Quantity;
-use crate::object::quota::{Amounts, consumes, in_scope, usage};
+use crate::object::quota::{Amounts, consumes_quota_resource, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
@@ -38,7 +38,7 @@ const LIST_RETRY: Duration = Duration::from_secs(30);
 type Hard = BTreeMap<String, ApiQuantity>;
 
 /// The ResourceQuota controller.
-pub struct Quotas {
+pub struct ResourceQuotaController {
     quotas: Informer<ResourceQuota>,
     kinds: Kinds,
     clock: SharedClock,
@@ -47,44 +47,44 @@ pub struct Quotas {
     counted: Mutex<HashMap<ObjectKey, (String, Hard, Duration)>>,
 }
 
-fn hard(quota: &ResourceQuota) -> Hard {
+fn hard_limits(quota: &ResourceQuota) -> Hard {
     quota.spec.as_ref().and_then(|spec| spec.hard.clone()).unwrap_or_default()
 }
 
 fn has_current_limits(quota: &ResourceQuota) -> bool {
     let published = quota.status.as_ref().and_then(|status| status.hard.as_ref());
-    published.is_some_and(|limits| *limits == hard(quota))
+    published.is_some_and(|limits| *limits == hard_limits(quota))
 }
 
-impl Quotas {
+impl ResourceQuotaController {
     /// `kinds` lists the resources that can be counted.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { quotas: informers.of(), kinds, clock, counted: Mutex::default() }
     }
 
-    fn is_counted(&self, key: &ObjectKey, quota: &ResourceQuota) -> bool {
+    fn has_recent_usage_count(&self, key: &ObjectKey, quota: &ResourceQuota) -> bool {
         let counted = self.counted.lock();
         let now = self.clock.monotonic();
         counted.get(key).is_some_and(|(uid, amounts, at)| {
-            uid == quota.uid() && *amounts == hard(quota) && now.saturating_sub(*at) < PERIOD
+            uid == quota.uid() && *amounts == hard_limits(quota) && now.saturating_sub(*at) < PERIOD
         })
     }
 
     /// Returns the current usage of each limited resource, and whether the count is complete. A resource
     /// that cannot be listed keeps its usage from `before`.
-    async fn count(
+    async fn compute_usage(
         &self,
         pass: &Pass,
         quota: &ResourceQuota,
         before: &Amounts,
     ) -> Result<(Amounts, bool)> {
         let mut complete = true;
-        let names = hard(quota);
+        let names = hard_limits(quota);
         let mut used: Amounts = names.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
         let as_value = quota.to_value();
         for ServedKind { gvr, namespaced, deletable, .. } in (self.kinds)() {
             let (group, resource) = (gvr.group.as_str(), gvr.resource.as_str());
-            let named = names.keys().any(|name| consumes(group, resource, name));
+            let named = names.keys().any(|name| consumes_quota_resource(group, resource, name));
             if !(namespaced && deletable && named) {
                 continue;
             }
@@ -97,8 +97,10 @@ impl Quotas {
                         let resource = gvr.group_resource();
                         tracing::warn!(resource, error = %status, "failed to count quota usage");
                     }
-                    used.retain(|name, _| !consumes(group, resource, name));
-                    let known = before.iter().filter(|(name, _)| consumes(group, resource, name));
+                    used.retain(|name, _| !consumes_quota_resource(group, resource, name));
+                    let known = before
+                        .iter()
+                        .filter(|(name, _)| consumes_quota_resource(group, resource, name));
                     used.extend(known.map(|(name, amount)| (name.clone(), *amount)));
                     complete = false;
                     continue;
@@ -121,7 +123,7 @@ impl Quotas {
 }
 
 #[async_trait]
-impl Controller for Quotas {
+impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {
         "resourcequota"
     }
@@ -155,7 +157,7 @@ impl Controller for Quotas {
             return Ok(Action::Await);
         };
         let limits_current = has_current_limits(&quota);
-        if limits_current && self.is_counted(key, &quota) {
+        if limits_current && self.has_recent_usage_count(key, &quota) {
             return Ok(Action::Await);
         }
         let before = quota.status.as_ref().and_then(|status| status.used.as_ref());
@@ -166,17 +168,18 @@ impl Controller for Quotas {
                 (name.clone(), Quantity::parse(&amount.0).unwrap_or(Quantity::ZERO))
             })
             .collect();
-        let (used, complete) = self.count(pass, &quota, &before).await?;
+        let (used, complete) = self.compute_usage(pass, &quota, &before).await?;
         if limits_current && before == used {
             if !complete {
                 return Ok(Action::After(LIST_RETRY));
             }
-            let entry = (quota.uid().to_owned(), hard(&quota), self.clock.monotonic());
+            let entry = (quota.uid().to_owned(), hard_limits(&quota), self.clock.monotonic());
             self.counted.lock().insert(key.clone(), entry);
             return Ok(Action::Await);
         }
         let used = used.into_iter().map(|(name, amount)| (name, ApiQuantity(amount.to_string())));
-        let status = ResourceQuotaStatus { hard: Some(hard(&quota)), used: Some(used.collect()) };
+        let status =
+            ResourceQuotaStatus { hard: Some(hard_limits(&quota)), used: Some(used.collect()) };
         // The update carries the cached resourceVersion, so it conflicts if the API server has changed
         // `status.used` since then.
         let changed = ResourceQuota { status: Some(status), ..(*quota).clone() };

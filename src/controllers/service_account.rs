@@ -37,7 +37,7 @@ pub struct PerNamespaceObject<T: Object> {
 }
 
 /// The controller of the `default` ServiceAccount.
-pub fn default_accounts(informers: &Informers) -> PerNamespaceObject<ServiceAccount> {
+pub fn default_account_controller(informers: &Informers) -> PerNamespaceObject<ServiceAccount> {
     PerNamespaceObject {
         name: "serviceaccount",
         object: "default",

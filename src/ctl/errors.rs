@@ -34,7 +34,7 @@ pub fn format_error(error: &anyhow::Error) -> Option<String> {
 
 /// Formats an API error. `message` is `status.message`, optionally prefixed with context.
 pub fn format_status(status: &Status, message: &str) -> String {
-    let kind = ErrorKind::of(status);
+    let kind = ErrorKind::from_status(status);
     if kind == ErrorKind::Transport && message == status.message {
         return message.to_owned();
     }

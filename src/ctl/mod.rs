@@ -25,7 +25,7 @@ mod temp_dir;
 use clap::Args;
 
 use commands::{Command, dispatch};
-pub(crate) use session::Global;
+pub(crate) use session::GlobalFlags;
 
 /// The exit code of a failed command.
 pub(crate) const EXIT_FAILURE: i32 = 1;
@@ -34,7 +34,7 @@ pub(crate) const EXIT_FAILURE: i32 = 1;
 #[derive(Args, Debug)]
 pub struct Ctl {
     #[command(flatten)]
-    global: Global,
+    global: GlobalFlags,
     #[command(subcommand)]
     command: Command,
 }

@@ -24,7 +24,7 @@ const PAGE_SIZE: u64 = 500;
 
 /// Flags accepted by every subcommand.
 #[derive(Args, Clone, Debug)]
-pub struct Global {
+pub struct GlobalFlags {
     /// Path to the kubeconfig [default: $KUBECONFIG, /etc/clusterd/kubeconfig.yaml or ~/.kube/config]
     #[arg(long, global = true, value_name = "PATH")]
     pub kubeconfig: Option<PathBuf>,
@@ -56,7 +56,7 @@ pub struct Session {
 }
 
 /// Returns the kubeconfig path from `--kubeconfig`, `$KUBECONFIG` or the default locations.
-pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
+pub fn kubeconfig_path(global: &GlobalFlags) -> anyhow::Result<PathBuf> {
     if let Some(path) = &global.kubeconfig {
         return Ok(path.clone());
     }
@@ -77,9 +77,9 @@ pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
         .ok_or_else(|| anyhow::anyhow!("no kubeconfig found: pass --kubeconfig or set KUBECONFIG"))
 }
 
-impl Global {
+impl GlobalFlags {
     /// Loads the server address and credentials from the kubeconfig, and applies impersonation flags.
-    pub fn access(&self) -> anyhow::Result<Access> {
+    pub fn load_cluster_access(&self) -> anyhow::Result<Access> {
         let path = kubeconfig_path(self)?;
         let mut access = kubeconfig::load(&path, self.context.as_deref())?;
         if let Some(user) = &self.as_user {
@@ -98,8 +98,8 @@ fn warn(text: &str) {
 
 impl Session {
     /// Creates a session from the kubeconfig, without sending any request.
-    pub fn open(global: &Global) -> anyhow::Result<Self> {
-        Self::new(&global.access()?, global.namespace.as_deref())
+    pub fn open(global: &GlobalFlags) -> anyhow::Result<Self> {
+        Self::new(&global.load_cluster_access()?, global.namespace.as_deref())
     }
 
     /// Creates a session from loaded credentials. `namespace` is the value of `--namespace`.
@@ -123,7 +123,7 @@ impl Session {
 
     /// Runs API discovery if it has not run yet, and adds the kinds in `declared` (from CRDs in the
     /// manifests) that the server does not serve yet.
-    pub(super) async fn discover_with(&self, mut declared: Vec<Kind>) -> Result<()> {
+    pub(super) async fn discover_with_extra_kinds(&self, mut declared: Vec<Kind>) -> Result<()> {
         let discover = || async move {
             let mut all = discovery::discover(self).await?;
             declared.retain(|new| all.iter().all(|served| served.gvr != new.gvr));
@@ -169,7 +169,7 @@ impl Session {
 
     /// Fetches all pages of a list in the media type `accept`. `extra_query` is appended to the query
     /// string.
-    pub async fn pages(
+    pub async fn fetch_list_pages(
         &self,
         target: &Target,
         options: &ListOptions,
@@ -202,7 +202,7 @@ impl Session {
     ) -> Result<(Vec<Value>, String)> {
         let mut objects = Vec::new();
         let mut revision = String::new();
-        for mut page in self.pages(target, options, "application/json", "").await? {
+        for mut page in self.fetch_list_pages(target, options, "application/json", "").await? {
             revision = meta::resource_version(&page).to_owned();
             let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) else {
                 continue;

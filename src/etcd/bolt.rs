@@ -34,18 +34,18 @@ pub(super) struct Bucket {
 }
 
 /// The page layout of a database file.
-pub(super) struct File {
-    trees: Vec<Tree>,
+pub(super) struct DatabaseFileLayout {
+    trees: Vec<BucketTree>,
     pages: u64,
 }
 
 /// The B+ tree of one bucket. `levels[0]` holds the leaves and the last level holds only the root.
-struct Tree {
-    levels: Vec<Vec<Node>>,
+struct BucketTree {
+    levels: Vec<Vec<TreeNode>>,
 }
 
 /// A tree node: one page plus its overflow pages.
-struct Node {
+struct TreeNode {
     page: u64,
     pages: usize,
     /// The index of its first item, or of its first child in the level below.
@@ -55,14 +55,14 @@ struct Node {
 
 /// Groups `count` elements into B+ tree nodes. `page` is the next free page number and is advanced.
 /// `key_and_size` returns the key and encoded size of the element at an index.
-fn pack(
+fn pack_into_tree_nodes(
     count: usize,
     page: &mut u64,
     key_and_size: impl Fn(usize) -> (Vec<u8>, usize),
-) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Vec::new();
+) -> Vec<TreeNode> {
+    let mut nodes: Vec<TreeNode> = Vec::new();
     let mut used = 0;
-    let mut close = |nodes: &mut Vec<Node>, used: usize| {
+    let mut close = |nodes: &mut Vec<TreeNode>, used: usize| {
         if let Some(node) = nodes.last_mut() {
             node.pages = used.div_ceil(PAGE_BYTES);
             *page += node.pages as u64;
@@ -73,30 +73,30 @@ fn pack(
         let (key, size) = key_and_size(i);
         if used == 0 || used + size > PAGE_BYTES {
             let page = close(&mut nodes, used);
-            nodes.push(Node { page, pages: 0, first: i, key });
+            nodes.push(TreeNode { page, pages: 0, first: i, key });
             used = HEADER_BYTES;
         }
         used += size;
     }
     if nodes.is_empty() {
         let page = close(&mut nodes, 0);
-        nodes.push(Node { page, pages: 0, first: 0, key: Vec::new() });
+        nodes.push(TreeNode { page, pages: 0, first: 0, key: Vec::new() });
         used = HEADER_BYTES;
     }
     close(&mut nodes, used);
     nodes
 }
 
-impl Tree {
+impl BucketTree {
     fn new(bucket: &Bucket, page: &mut u64) -> Self {
-        let leaves = pack(bucket.items, page, |i| {
+        let leaves = pack_into_tree_nodes(bucket.items, page, |i| {
             let (key, value) = (bucket.item)(i);
             let size = ELEMENT_BYTES + key.len() + value.len();
             (key, size)
         });
         let mut levels = vec![leaves];
         while let Some(below) = levels.last().filter(|level| level.len() > 1) {
-            let branches = pack(below.len(), page, |i| {
+            let branches = pack_into_tree_nodes(below.len(), page, |i| {
                 let key = below[i].key.clone();
                 let size = ELEMENT_BYTES + key.len();
                 (key, size)
@@ -106,7 +106,7 @@ impl Tree {
         Self { levels }
     }
 
-    fn root(&self) -> u64 {
+    fn root_page_id(&self) -> u64 {
         self.levels.last().and_then(|level| level.first()).map_or(0, |node| node.page)
     }
 
@@ -121,27 +121,27 @@ impl Tree {
                 let elements = (node.first..end).map(|child| match height {
                     0 => {
                         let (key, value) = (bucket.item)(child);
-                        Element::Item { flags: 0, key, value }
+                        PageElement::Item { flags: 0, key, value }
                     }
                     _ => {
                         let child = &self.levels[height - 1][child];
-                        Element::Child { page: child.page, key: child.key.clone() }
+                        PageElement::Child { page: child.page, key: child.key.clone() }
                     }
                 });
                 let kind = if height == 0 { LEAF } else { BRANCH };
-                out.write_all(&page(node.page, node.pages, kind, elements.collect()))?;
+                out.write_all(&encode_page(node.page, node.pages, kind, elements.collect()))?;
             }
         }
         Ok(())
     }
 }
 
-enum Element {
+enum PageElement {
     Item { flags: u32, key: Vec<u8>, value: Vec<u8> },
     Child { page: u64, key: Vec<u8> },
 }
 
-fn header(page: u64, pages: usize, kind: u16, count: usize) -> Vec<u8> {
+fn encode_page_header(page: u64, pages: usize, kind: u16, count: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(pages * PAGE_BYTES);
     bytes.extend_from_slice(&page.to_le_bytes());
     bytes.extend_from_slice(&kind.to_le_bytes());
@@ -151,20 +151,20 @@ fn header(page: u64, pages: usize, kind: u16, count: usize) -> Vec<u8> {
     bytes
 }
 
-fn page(page: u64, pages: usize, kind: u16, elements: Vec<Element>) -> Vec<u8> {
-    let mut bytes = header(page, pages, kind, elements.len());
+fn encode_page(page: u64, pages: usize, kind: u16, elements: Vec<PageElement>) -> Vec<u8> {
+    let mut bytes = encode_page_header(page, pages, kind, elements.len());
     let mut data = Vec::new();
     for (i, element) in elements.iter().enumerate() {
         let position = ((elements.len() - i) * ELEMENT_BYTES + data.len()) as u32;
         match element {
-            Element::Item { flags, key, value } => {
+            PageElement::Item { flags, key, value } => {
                 for number in [*flags, position, key.len() as u32, value.len() as u32] {
                     bytes.extend_from_slice(&number.to_le_bytes());
                 }
                 data.extend_from_slice(key);
                 data.extend_from_slice(value);
             }
-            Element::Child { page, key } => {
+            PageElement::Child { page, key } => {
                 bytes.extend_from_slice(&position.to_le_bytes());
                 bytes.extend_from_slice(&(key.len() as u32).to_le_bytes());
                 bytes.extend_from_slice(&page.to_le_bytes());
@@ -183,11 +183,11 @@ fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, step)
 }
 
-impl File {
+impl DatabaseFileLayout {
     /// Computes the page layout for `buckets`.
     pub(super) fn new(buckets: &[Bucket]) -> Self {
         let mut pages = ROOT_PAGE + 1;
-        let trees = buckets.iter().map(|bucket| Tree::new(bucket, &mut pages)).collect();
+        let trees = buckets.iter().map(|bucket| BucketTree::new(bucket, &mut pages)).collect();
         Self { trees, pages }
     }
 
@@ -199,24 +199,24 @@ impl File {
     /// Writes the file. `buckets` must be the ones passed to [`Self::new`].
     pub(super) fn write(&self, buckets: &[Bucket], out: &mut impl Write) -> io::Result<()> {
         for number in 0..2 {
-            out.write_all(&self.meta(number))?;
+            out.write_all(&self.encode_meta_page(number))?;
         }
-        out.write_all(&page(FREELIST_PAGE, 1, FREELIST, Vec::new()))?;
+        out.write_all(&encode_page(FREELIST_PAGE, 1, FREELIST, Vec::new()))?;
         let roots = buckets.iter().zip(&self.trees).map(|(bucket, tree)| {
-            let mut value = tree.root().to_le_bytes().to_vec();
+            let mut value = tree.root_page_id().to_le_bytes().to_vec();
             // The bucket's sequence number, which etcd does not use.
             value.extend_from_slice(&0_u64.to_le_bytes());
-            Element::Item { flags: IS_BUCKET, key: bucket.name.as_bytes().to_vec(), value }
+            PageElement::Item { flags: IS_BUCKET, key: bucket.name.as_bytes().to_vec(), value }
         });
-        out.write_all(&page(ROOT_PAGE, 1, LEAF, roots.collect()))?;
+        out.write_all(&encode_page(ROOT_PAGE, 1, LEAF, roots.collect()))?;
         for (bucket, tree) in buckets.iter().zip(&self.trees) {
             tree.write(bucket, out)?;
         }
         Ok(())
     }
 
-    fn meta(&self, number: u64) -> Vec<u8> {
-        let mut bytes = header(number, 1, META, 0);
+    fn encode_meta_page(&self, number: u64) -> Vec<u8> {
+        let mut bytes = encode_page_header(number, 1, META, 0);
         for field in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
@@ -235,7 +235,7 @@ impl File {
 mod tests {
     use super::*;
 
-    fn number(bytes: &[u8], offset: usize, length: usize) -> usize {
+    fn read_little_endian(bytes: &[u8], offset: usize, length: usize) -> usize {
         bytes[offset..offset + length]
             .iter()
             .rev()
@@ -243,17 +243,18 @@ mod tests {
     }
 
     /// Reads a bucket by walking its pages from the root, as bbolt does.
-    fn walk(file: &[u8], page: usize, into: &mut Vec<(Vec<u8>, Vec<u8>)>) {
+    fn read_bucket_items(file: &[u8], page: usize, into: &mut Vec<(Vec<u8>, Vec<u8>)>) {
         let start = page * PAGE_BYTES;
-        assert_eq!(number(file, start, 8), page);
-        let (kind, count) = (number(file, start + 8, 2), number(file, start + 10, 2));
+        assert_eq!(read_little_endian(file, start, 8), page);
+        let (kind, count) =
+            (read_little_endian(file, start + 8, 2), read_little_endian(file, start + 10, 2));
         for i in 0..count {
             let element = start + HEADER_BYTES + i * ELEMENT_BYTES;
-            let field = |index: usize| number(file, element + index * 4, 4);
+            let field = |index: usize| read_little_endian(file, element + index * 4, 4);
             if kind == usize::from(BRANCH) {
                 let key = file[element + field(0)..][..field(1)].to_vec();
                 let before = into.len();
-                walk(file, number(file, element + 8, 8), into);
+                read_bucket_items(file, read_little_endian(file, element + 8, 8), into);
                 assert_eq!(into[before].0, key, "a branch key must equal its child's first key");
             } else {
                 let key = element + field(1);
@@ -263,7 +264,7 @@ mod tests {
         }
     }
 
-    fn bucket(items: usize, bytes: fn(usize) -> usize) -> Bucket {
+    fn sample_bucket(items: usize, bytes: fn(usize) -> usize) -> Bucket {
         let item = move |i: usize| (i.to_be_bytes().to_vec(), vec![i as u8; bytes(i)]);
         Bucket { name: "key", items, item: Box::new(item) }
     }
@@ -273,17 +274,18 @@ mod tests {
         for items in [0, 1, 7, 60_000] {
             let sizes: fn(usize) -> usize =
                 |i| if i.is_multiple_of(5_000) { 3 * PAGE_BYTES } else { i % 300 };
-            let buckets = [bucket(items, sizes), Bucket { name: "other", ..bucket(3, |_| 1) }];
-            let file = File::new(&buckets);
+            let buckets =
+                [sample_bucket(items, sizes), Bucket { name: "other", ..sample_bucket(3, |_| 1) }];
+            let file = DatabaseFileLayout::new(&buckets);
             let mut bytes = Vec::new();
             file.write(&buckets, &mut bytes).unwrap();
             assert_eq!(bytes.len() as u64, file.size());
             let mut roots = Vec::new();
-            walk(&bytes, ROOT_PAGE as usize, &mut roots);
+            read_bucket_items(&bytes, ROOT_PAGE as usize, &mut roots);
             for ((name, root), bucket) in roots.iter().zip(&buckets) {
                 assert_eq!(name, bucket.name.as_bytes());
                 let mut found = Vec::new();
-                walk(&bytes, number(root, 0, 8), &mut found);
+                read_bucket_items(&bytes, read_little_endian(root, 0, 8), &mut found);
                 let expected: Vec<_> = (0..bucket.items).map(|i| (bucket.item)(i)).collect();
                 assert!(found == expected, "{items} items");
             }

@@ -12,7 +12,7 @@ use tonic::Status;
 use super::rpc::{
     Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
 };
-use super::{Etcd, KEYSPACE, Options, status};
+use super::{EtcdServerState, KEYSPACE, Options, status};
 use crate::store::{Error, Keyspace, Op, Store, Txn, View};
 
 /// Key prefix of the records that hold each member's name and client URL.
@@ -21,7 +21,7 @@ const ENDPOINTS_PREFIX: &str = "etcd/members/";
 const MASTERS_PREFIX: &str = "members/";
 
 /// Returns the key of a member's record. The ID is 16 hex digits, as elsewhere in the cluster.
-fn record_key(prefix: &str, id: u64) -> String {
+fn member_record_key(prefix: &str, id: u64) -> String {
     format!("{prefix}{id:016x}")
 }
 
@@ -29,7 +29,7 @@ fn record_key(prefix: &str, id: u64) -> String {
 /// that starts during an election does not exit.
 pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Result<(), Error> {
     loop {
-        match write_record(store, options).await {
+        match write_member_record(store, options).await {
             // No backoff is needed because the store already waited, and the write is idempotent.
             Err(error @ (Error::Timeout | Error::Unknown)) => {
                 tracing::info!(%error, "etcd endpoint is waiting for quorum");
@@ -39,8 +39,8 @@ pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Resu
     }
 }
 
-async fn write_record(store: &Store, options: &Options) -> Result<(), Error> {
-    let key = Bytes::from(record_key(ENDPOINTS_PREFIX, store.member_id()));
+async fn write_member_record(store: &Store, options: &Options) -> Result<(), Error> {
+    let key = Bytes::from(member_record_key(ENDPOINTS_PREFIX, store.member_id()));
     let record = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
     // Read first: a nearly full disk rejects writes, which must not prevent a master from starting.
     let view = store.linearizable_view(Keyspace::Internal).await?;
@@ -52,17 +52,17 @@ async fn write_record(store: &Store, options: &Options) -> Result<(), Error> {
 
 /// Reads one field of the record stored for member `id` under the key prefix `prefix`.
 fn member_field(view: &View, prefix: &str, id: u64, field: &str) -> Option<String> {
-    let entry = view.get(record_key(prefix, id).as_bytes())?;
+    let entry = view.get(member_record_key(prefix, id).as_bytes())?;
     let record: Value = serde_json::from_slice(&entry.value).ok()?;
     record[field].as_str().map(str::to_owned)
 }
 
-pub(super) async fn members(
-    etcd: Arc<Etcd>,
+pub(super) async fn list_members(
+    etcd: Arc<EtcdServerState>,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
     if request.linearizable {
-        etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+        etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
     }
     let view = etcd.store.view(Keyspace::Internal);
     let members = etcd.store.members();
@@ -84,12 +84,12 @@ pub(super) async fn members(
 
 /// Transfers leadership. Unlike in etcd, any member accepts this request, not only the leader.
 pub(super) async fn move_leader(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
     match etcd.store.transfer_leadership(Some(request.target_id)).await {
         Ok(()) => Ok(MoveLeaderResponse { header: etcd.current_header() }),
         Err(Error::Invalid(_)) => Err(Status::failed_precondition(status::BAD_LEADER)),
-        Err(error) => Err(status::from_store(error)),
+        Err(error) => Err(status::from_store_error(error)),
     }
 }

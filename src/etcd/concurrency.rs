@@ -20,7 +20,7 @@ use super::rpc::{
     LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, UnlockRequest, UnlockResponse,
 };
-use super::{Etcd, KEYSPACE, lease, status, to_i64};
+use super::{EtcdServerState, KEYSPACE, lease, status, to_i64};
 use crate::store::{Compare, Entry, Event, EventKind, KeyRange, Op, OpResult, Txn, View, Watcher};
 
 /// TTL in seconds of the lease granted to a caller that has none, as in etcd. It is never renewed.
@@ -31,14 +31,17 @@ const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 
-pub(super) async fn lock(etcd: Arc<Etcd>, request: LockRequest) -> Result<LockResponse, Status> {
+pub(super) async fn lock(
+    etcd: Arc<EtcdServerState>,
+    request: LockRequest,
+) -> Result<LockResponse, Status> {
     let own_key = acquire(&etcd, &request.name, request.lease, Bytes::new()).await?;
     let revision = revision_if_held(&etcd, &own_key).ok_or_else(|| Status::unknown(EXPIRED))?;
-    Ok(LockResponse { header: etcd.header(revision), key: own_key.key.clone() })
+    Ok(LockResponse { header: etcd.response_header(revision), key: own_key.key.clone() })
 }
 
 pub(super) async fn unlock(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: UnlockRequest,
 ) -> Result<UnlockResponse, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
@@ -47,7 +50,7 @@ pub(super) async fn unlock(
 }
 
 pub(super) async fn campaign(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
     kv::check_size(&request)?;
@@ -55,49 +58,49 @@ pub(super) async fn campaign(
     let revision = revision_if_held(&etcd, &own_key).ok_or_else(|| Status::unknown(NOT_LEADER))?;
     let (key, rev, lease) = (own_key.key.clone(), to_i64(own_key.create_revision), own_key.lease);
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
-    Ok(CampaignResponse { header: etcd.header(revision), leader })
+    Ok(CampaignResponse { header: etcd.response_header(revision), leader })
 }
 
 pub(super) async fn proclaim(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Status> {
     kv::check_size(&request)?;
     let leader = request.leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
     let lease = lease_or_new(&etcd, leader.lease).await?;
     let own_key = (leader.key, leader.rev.cast_unsigned());
-    let revision = set_value(&etcd, own_key, lease, request.value).await?;
-    Ok(ProclaimResponse { header: etcd.header(revision) })
+    let revision = update_if_create_rev_matches(&etcd, own_key, lease, request.value).await?;
+    Ok(ProclaimResponse { header: etcd.response_header(revision) })
 }
 
 pub(super) async fn resign(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: ResignRequest,
 ) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
     let txn = delete_if_created_at(leader.key, leader.rev.cast_unsigned());
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
-    Ok(ResignResponse { header: etcd.header(reply.revision) })
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
+    Ok(ResignResponse { header: etcd.response_header(reply.revision) })
 }
 
 pub(super) async fn leader(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: LeaderRequest,
 ) -> Result<LeaderResponse, Status> {
-    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
-    let leader =
-        oldest(&view, &waiter_range(&request.name)).ok_or_else(|| Status::unknown(NO_LEADER))?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
+    let leader = oldest_waiter(&view, &waiter_range(&request.name))
+        .ok_or_else(|| Status::unknown(NO_LEADER))?;
     Ok(leader_response(&etcd, view.revision(), &leader))
 }
 
 /// Streams the leader's value, starting with the current one.
 pub(super) fn observe(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: LeaderRequest,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<LeaderResponse, Status>> + Send + 'static {
     let queue = waiter_range(&request.name);
-    let observer = Observer { etcd, queue, leader: None, ready: VecDeque::new() };
+    let observer = ElectionObserver { etcd, queue, leader: None, ready: VecDeque::new() };
     stream::try_unfold((observer, end), |(mut observer, mut end)| async move {
         tokio::select! {
             result = observer.next() => result.map(|item| Some((item, (observer, end)))),
@@ -111,15 +114,15 @@ fn waiter_range(name: &Bytes) -> KeyRange {
     KeyRange::prefix([&name[..], b"/"].concat())
 }
 
-fn oldest(view: &View, queue: &KeyRange) -> Option<Arc<Entry>> {
+fn oldest_waiter(view: &View, queue: &KeyRange) -> Option<Arc<Entry>> {
     view.range(queue, None).min_by_key(|entry| entry.create_revision)
 }
 
-fn leader_response(etcd: &Etcd, revision: u64, leader: &Entry) -> LeaderResponse {
-    LeaderResponse { header: etcd.header(revision), kv: Some(key_value(leader)) }
+fn leader_response(etcd: &EtcdServerState, revision: u64, leader: &Entry) -> LeaderResponse {
+    LeaderResponse { header: etcd.response_header(revision), kv: Some(key_value(leader)) }
 }
 
-async fn lease_or_new(etcd: &Arc<Etcd>, id: i64) -> Result<i64, Status> {
+async fn lease_or_new(etcd: &Arc<EtcdServerState>, id: i64) -> Result<i64, Status> {
     if id != 0 {
         return Ok(id);
     }
@@ -133,7 +136,7 @@ async fn lease_or_new(etcd: &Arc<Etcd>, id: i64) -> Result<i64, Status> {
 /// This runs in its own task so that the key is deleted if the caller disconnects, even during the write.
 /// Otherwise later waiters would be blocked until the lease expires.
 async fn acquire(
-    etcd: &Arc<Etcd>,
+    etcd: &Arc<EtcdServerState>,
     name: &Bytes,
     lease: i64,
     value: Bytes,
@@ -142,7 +145,7 @@ async fn acquire(
     let (mut sender, receiver) = oneshot::channel();
     let server = etcd.clone();
     etcd.tasks.spawn_once("etcd lock waiter", async move {
-        let outcome = match enqueue(&server, &queue, lease, value).await {
+        let outcome = match put_waiter_key(&server, &queue, lease, value).await {
             Ok(own_key) => tokio::select! {
                 biased;
                 first = wait_for_turn(&server, &queue, &own_key) => first.map(|()| own_key),
@@ -163,8 +166,8 @@ async fn acquire(
 }
 
 /// Creates the waiter key for `lease`, or updates its value if it already exists.
-async fn enqueue(
-    etcd: &Etcd,
+async fn put_waiter_key(
+    etcd: &EtcdServerState,
     queue: &KeyRange,
     lease: i64,
     value: Bytes,
@@ -173,18 +176,28 @@ async fn enqueue(
     let absent = Compare::CreateRevision { key: key.clone(), equals: 0 };
     let put = Op::PutLeased { key: key.clone(), value: Some(value.clone()), lease: Some(lease) };
     let txn = Txn::new(KEYSPACE).when(absent).then(put).otherwise(Op::Get { key });
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let own_key = match reply.results.into_iter().next() {
         Some(OpResult::Put { entry, .. } | OpResult::Get { entry: Some(entry) }) => entry,
         _ => return Err(Status::internal("etcdserver: unexpected operation result")),
     };
     if own_key.value != value {
-        set_value(etcd, (own_key.key.clone(), own_key.create_revision), lease, value).await?;
+        update_if_create_rev_matches(
+            etcd,
+            (own_key.key.clone(), own_key.create_revision),
+            lease,
+            value,
+        )
+        .await?;
     }
     Ok(own_key)
 }
 
-async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own_key: &Entry) -> Result<(), Status> {
+async fn wait_for_turn(
+    etcd: &EtcdServerState,
+    queue: &KeyRange,
+    own_key: &Entry,
+) -> Result<(), Status> {
     loop {
         let view = etcd.store.view(KEYSPACE);
         let older = |entry: &Arc<Entry>| entry.create_revision < own_key.create_revision;
@@ -201,15 +214,15 @@ async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own_key: &Entry) -> Result
 
 /// Returns the store's current revision, or `None` if the waiter's key was deleted, for example because
 /// its lease expired.
-fn revision_if_held(etcd: &Etcd, own_key: &Entry) -> Option<u64> {
+fn revision_if_held(etcd: &EtcdServerState, own_key: &Entry) -> Option<u64> {
     let view = etcd.store.view(KEYSPACE);
     let current = view.get(&own_key.key)?;
     (current.create_revision == own_key.create_revision).then(|| view.revision())
 }
 
 /// Updates a key's value if its create revision still matches.
-async fn set_value(
-    etcd: &Etcd,
+async fn update_if_create_rev_matches(
+    etcd: &EtcdServerState,
     (key, created): (Bytes, u64),
     lease: i64,
     value: Bytes,
@@ -217,7 +230,7 @@ async fn set_value(
     let txn = Txn::new(KEYSPACE)
         .when(Compare::CreateRevision { key: key.clone(), equals: created })
         .then(Op::PutLeased { key, value: Some(value), lease: Some(lease) });
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     if reply.succeeded { Ok(reply.revision) } else { Err(Status::unknown(NOT_LEADER)) }
 }
 
@@ -229,7 +242,11 @@ fn delete_if_created_at(key: Bytes, created: u64) -> Txn {
 }
 
 /// Waits for a change in `range` after `revision`.
-async fn wait_for_change(etcd: &Etcd, range: KeyRange, revision: u64) -> Result<(), Status> {
+async fn wait_for_change(
+    etcd: &EtcdServerState,
+    range: KeyRange,
+    revision: u64,
+) -> Result<(), Status> {
     match etcd.store.watch(KEYSPACE, range, revision) {
         Ok(mut watcher) => next_events(&mut watcher).await.map(drop),
         // The revision was compacted, so the caller should re-read the state.
@@ -245,15 +262,15 @@ async fn next_events(watcher: &mut Watcher) -> Result<Vec<Event>, Status> {
 }
 
 /// The state of an Observe stream.
-struct Observer {
-    etcd: Arc<Etcd>,
+struct ElectionObserver {
+    etcd: Arc<EtcdServerState>,
     queue: KeyRange,
     /// A watch on the leader's key, while there is a leader.
     leader: Option<Watcher>,
     ready: VecDeque<LeaderResponse>,
 }
 
-impl Observer {
+impl ElectionObserver {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
@@ -277,9 +294,10 @@ impl Observer {
 
     /// Starts watching the election leader's key or, if there is no leader, waits for a candidate.
     async fn watch_leader(&mut self) -> Result<(), Status> {
-        let view = self.etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+        let view =
+            self.etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
         let revision = view.revision();
-        let Some(leader) = oldest(&view, &self.queue) else {
+        let Some(leader) = oldest_waiter(&view, &self.queue) else {
             drop(view);
             return wait_for_change(&self.etcd, self.queue.clone(), revision).await;
         };

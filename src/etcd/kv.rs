@@ -15,8 +15,8 @@ use super::rpc::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue,
     PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
-use super::status::{self, invalid};
-use super::{Etcd, KEYSPACE, to_i64};
+use super::status::{self, invalid_argument_error};
+use super::{EtcdServerState, KEYSPACE, to_i64};
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 use crate::store::{Entry, KeyRange, Op, OpResult, Store, Txn, View};
 
@@ -58,51 +58,56 @@ pub(super) fn key_value(entry: &Entry) -> KeyValue {
 
 pub(super) fn check_size(request: &impl Message) -> Result<(), Status> {
     match request.encoded_len() > OBJECT_BYTES_MAX {
-        true => Err(invalid(status::TOO_LARGE)),
+        true => Err(invalid_argument_error(status::TOO_LARGE)),
         false => Ok(()),
     }
 }
 
 pub(super) fn check_range(request: &RangeRequest) -> Result<(), Status> {
     if request.key.is_empty() {
-        return Err(invalid(status::EMPTY_KEY));
+        return Err(invalid_argument_error(status::EMPTY_KEY));
     }
     let known = SortOrder::from_i32(request.sort_order).is_some()
         && SortTarget::from_i32(request.sort_target).is_some();
-    if known { Ok(()) } else { Err(invalid(status::BAD_SORT)) }
+    if known { Ok(()) } else { Err(invalid_argument_error(status::BAD_SORT)) }
 }
 
 pub(super) fn check_put(request: &PutRequest) -> Result<(), Status> {
     match request {
-        _ if request.key.is_empty() => Err(invalid(status::EMPTY_KEY)),
+        _ if request.key.is_empty() => Err(invalid_argument_error(status::EMPTY_KEY)),
         _ if request.ignore_value && !request.value.is_empty() => {
-            Err(invalid(status::VALUE_PROVIDED))
+            Err(invalid_argument_error(status::VALUE_PROVIDED))
         }
-        _ if request.ignore_lease && request.lease != 0 => Err(invalid(status::LEASE_PROVIDED)),
+        _ if request.ignore_lease && request.lease != 0 => {
+            Err(invalid_argument_error(status::LEASE_PROVIDED))
+        }
         _ => Ok(()),
     }
 }
 
-pub(super) async fn range(etcd: Arc<Etcd>, request: RangeRequest) -> Result<RangeResponse, Status> {
+pub(super) async fn range(
+    etcd: Arc<EtcdServerState>,
+    request: RangeRequest,
+) -> Result<RangeResponse, Status> {
     check_range(&request)?;
     let view = match request.serializable {
         true => etcd.store.view(KEYSPACE),
-        false => etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?,
+        false => etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?,
     };
     let current = view.revision();
     let view = match u64::try_from(request.revision) {
         Ok(wanted) if wanted > 0 && wanted != current => view_at(&etcd.store, wanted)?,
         _ => view,
     };
-    Ok(RangeResponse { header: etcd.header(current), ..range_response(&view, &request)? })
+    Ok(RangeResponse { header: etcd.response_header(current), ..range_response(&view, &request)? })
 }
 
 /// Returns a view at `revision`, or etcd's error if that is compacted or in the future.
 pub(super) fn view_at(store: &Store, revision: u64) -> Result<View, Status> {
     if revision < compact_revision(store) {
-        return Err(status::compacted());
+        return Err(status::compacted_revision_error());
     }
-    store.view_at(KEYSPACE, revision).map_err(status::from_store)
+    store.view_at(KEYSPACE, revision).map_err(status::from_store_error)
 }
 
 /// Evaluates a range request against a view. The response has no header.
@@ -128,7 +133,7 @@ pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<Rang
     };
     if !unfiltered_key_order {
         entries.retain(|entry| matches_revision_filters(request, entry));
-        sort(request, &mut entries);
+        sort_range_entries(request, &mut entries);
     }
     let more = limit > 0 && entries.len() > limit;
     if more {
@@ -168,7 +173,7 @@ fn matches_revision_filters(request: &RangeRequest, entry: &Entry) -> bool {
         && within(entry.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-fn sort(request: &RangeRequest, entries: &mut [Arc<Entry>]) {
+fn sort_range_entries(request: &RangeRequest, entries: &mut [Arc<Entry>]) {
     let order: fn(&Entry, &Entry) -> Ordering = match request.sort_target() {
         SortTarget::Key => |left, right| left.key.cmp(&right.key),
         SortTarget::Version => |left, right| left.version.cmp(&right.version),
@@ -203,13 +208,16 @@ pub(super) fn put_response(request: &PutRequest, result: Option<&OpResult>) -> P
     PutResponse { header: None, prev_kv }
 }
 
-pub(super) async fn put(etcd: Arc<Etcd>, request: PutRequest) -> Result<PutResponse, Status> {
+pub(super) async fn put(
+    etcd: Arc<EtcdServerState>,
+    request: PutRequest,
+) -> Result<PutResponse, Status> {
     check_put(&request)?;
     check_size(&request)?;
     let txn = Txn::new(KEYSPACE).then(put_op(&request));
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let response = put_response(&request, reply.results.first());
-    Ok(PutResponse { header: etcd.header(reply.revision), ..response })
+    Ok(PutResponse { header: etcd.response_header(reply.revision), ..response })
 }
 
 /// Converts a delete request to a store operation.
@@ -239,37 +247,37 @@ pub(super) fn delete_response(
 }
 
 pub(super) async fn delete_range(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
     if request.key.is_empty() {
-        return Err(invalid(status::EMPTY_KEY));
+        return Err(invalid_argument_error(status::EMPTY_KEY));
     }
     let txn = Txn::new(KEYSPACE).then(delete_op(&request));
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let response = delete_response(&request, reply.results.first());
-    Ok(DeleteRangeResponse { header: etcd.header(reply.revision), ..response })
+    Ok(DeleteRangeResponse { header: etcd.response_header(reply.revision), ..response })
 }
 
 /// Serves the Compact RPC. Always waits until the old revisions are dropped from memory; they are removed
 /// from disk later.
 pub(super) async fn compact(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
-    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
     let revision = u64::try_from(request.revision).unwrap_or(0);
     if revision <= compact_revision(&etcd.store) {
-        return Err(status::compacted());
+        return Err(status::compacted_revision_error());
     }
     if revision > view.revision() {
-        return Err(status::future());
+        return Err(status::future_revision_error());
     }
     // There is no history to drop yet.
     if revision <= FIRST_REVISION + 1 {
-        return Ok(CompactionResponse { header: etcd.header(view.revision()) });
+        return Ok(CompactionResponse { header: etcd.response_header(view.revision()) });
     }
     let txn = Txn::new(KEYSPACE).then(Op::Compact { revision: revision - 1 });
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
-    Ok(CompactionResponse { header: etcd.header(reply.revision) })
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
+    Ok(CompactionResponse { header: etcd.response_header(reply.revision) })
 }

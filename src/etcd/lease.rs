@@ -15,7 +15,7 @@ use super::rpc::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use super::{Etcd, KEYSPACE, status, to_i64};
+use super::{EtcdServerState, KEYSPACE, status, to_i64};
 use crate::store::{Lease, LeaseOp, Op, OpResult, Txn};
 
 /// Minimum lease TTL in seconds: one and a half election timeouts, as in etcd.
@@ -26,12 +26,15 @@ const TTL_MAX: i64 = 9_000_000_000;
 const RENEWALS_MAX: usize = 256;
 
 /// Applies a lease operation. Returns the affected lease, if any, and the revision.
-async fn apply_lease_op(etcd: &Etcd, op: LeaseOp) -> Result<(Option<Lease>, u64), Status> {
+async fn apply_lease_op(
+    etcd: &EtcdServerState,
+    op: LeaseOp,
+) -> Result<(Option<Lease>, u64), Status> {
     let renews = matches!(op, LeaseOp::Renew { .. });
     let txn = Txn::new(KEYSPACE).then(Op::Lease(op));
     // A renewal may be delayed to share an fsync with other writes.
     let txn = if renews { txn.deferrable() } else { txn };
-    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     match reply.results.into_iter().next() {
         Some(OpResult::Lease(lease)) => Ok((lease, reply.revision)),
         _ => Err(Status::internal("etcdserver: unexpected operation result")),
@@ -39,7 +42,7 @@ async fn apply_lease_op(etcd: &Etcd, op: LeaseOp) -> Result<(Option<Lease>, u64)
 }
 
 pub(super) async fn grant(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
@@ -55,23 +58,23 @@ pub(super) async fn grant(
     if lease.is_none() {
         return Err(Status::failed_precondition(status::LEASE_EXISTS));
     }
-    Ok(LeaseGrantResponse { header: etcd.header(revision), id, ttl, error: String::new() })
+    Ok(LeaseGrantResponse { header: etcd.response_header(revision), id, ttl, error: String::new() })
 }
 
 pub(super) async fn revoke(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
     let op = LeaseOp::Revoke { id: request.id, renewed: None };
     match apply_lease_op(&etcd, op).await? {
-        (Some(_), revision) => Ok(LeaseRevokeResponse { header: etcd.header(revision) }),
+        (Some(_), revision) => Ok(LeaseRevokeResponse { header: etcd.response_header(revision) }),
         (None, _) => Err(Status::not_found(status::NO_LEASE)),
     }
 }
 
 /// Serves a LeaseKeepAlive stream. Responses are in request order. An unknown lease has a TTL of 0.
 pub(super) fn keep_alive(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     requests: Streaming<LeaseKeepAliveRequest>,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send + 'static {
@@ -100,11 +103,11 @@ pub(super) fn keep_alive(
 }
 
 pub(super) async fn time_to_live(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
-    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
-    let header = etcd.header(view.revision());
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
+    let header = etcd.response_header(view.revision());
     let id = request.id;
     let Some((lease, remaining)) = etcd.store.lease(id) else {
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
@@ -114,11 +117,11 @@ pub(super) async fn time_to_live(
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }
 
-pub(super) async fn leases(
-    etcd: Arc<Etcd>,
+pub(super) async fn list_leases(
+    etcd: Arc<EtcdServerState>,
     _: LeaseLeasesRequest,
 ) -> Result<LeaseLeasesResponse, Status> {
-    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
     let leases = etcd.store.leases().iter().map(|lease| LeaseStatus { id: lease.id }).collect();
-    Ok(LeaseLeasesResponse { header: etcd.header(view.revision()), leases })
+    Ok(LeaseLeasesResponse { header: etcd.response_header(view.revision()), leases })
 }

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
-use super::{Etcd, route};
+use super::{EtcdServerState, route};
 use crate::stdx::accept::{self, accept, serve_until_shutdown};
 use crate::stdx::http2::InlineExecutor;
 use crate::stdx::tasks::Tasks;
@@ -56,23 +56,23 @@ pub struct Tls {
     pub judge: ClientVerifier,
 }
 
-pub(super) fn serve(etcd: Arc<Etcd>, listener: Listener, tasks: &Tasks) {
+pub(super) fn serve(etcd: Arc<EtcdServerState>, listener: Listener, tasks: &Tasks) {
     let tls = listener.tls.map(|tls| (TlsAcceptor::from(tls.config), tls.judge));
     accept("etcd endpoint", listener.socket, tasks, move |stream, from| {
         let (etcd, tls) = (etcd.clone(), tls.clone());
         async move {
             match tls {
                 Some((acceptor, verifier)) => {
-                    handshake(etcd, &acceptor, &verifier, stream, from).await
+                    handshake_and_serve(etcd, &acceptor, &verifier, stream, from).await
                 }
-                None => connection(etcd, stream, from, None).await,
+                None => serve_client_connection(etcd, stream, from, None).await,
             }
         }
     });
 }
 
-async fn handshake(
-    etcd: Arc<Etcd>,
+async fn handshake_and_serve(
+    etcd: Arc<EtcdServerState>,
     acceptor: &TlsAcceptor,
     verifier: &ClientVerifier,
     stream: TcpStream,
@@ -81,11 +81,11 @@ async fn handshake(
     let tls_stream = accept::handshake("etcd endpoint", acceptor, stream, from).await;
     let Some(stream) = tls_stream else { return };
     let auth_error = verifier(stream.get_ref().1.peer_certificates().unwrap_or_default()).err();
-    connection(etcd, stream, from, auth_error.map(Arc::from)).await;
+    serve_client_connection(etcd, stream, from, auth_error.map(Arc::from)).await;
 }
 
-async fn connection(
-    etcd: Arc<Etcd>,
+async fn serve_client_connection(
+    etcd: Arc<EtcdServerState>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: SocketAddr,
     auth_error: Option<Arc<str>>,

@@ -22,7 +22,7 @@ use super::rpc::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, HealthCheckRequest,
     HealthCheckResponse, KeyValue, LeaseRecord, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use super::{Etcd, KEYSPACE, VERSION, bolt, status as etcd_error, to_i64};
+use super::{EtcdServerState, KEYSPACE, VERSION, bolt, status as etcd_error, to_i64};
 use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
 /// The size at which a snapshot chunk is sent.
@@ -30,7 +30,10 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of snapshot chunks buffered for a slow client.
 const BUFFERED_CHUNKS_MAX: usize = 16;
 
-pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusResponse, Status> {
+pub(super) async fn status(
+    etcd: Arc<EtcdServerState>,
+    _: StatusRequest,
+) -> Result<StatusResponse, Status> {
     let dir = etcd.options.dir.clone();
     let size = tokio::task::spawn_blocking(move || dir_size(&dir)).await.unwrap_or(0);
     let stats = etcd.store.stats();
@@ -57,8 +60,8 @@ pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusRe
 }
 
 /// The gRPC health check. As in etcd, it reports SERVING even without a leader; `/health` checks quorum.
-pub(super) async fn health(
-    _: Arc<Etcd>,
+pub(super) async fn grpc_health_check(
+    _: Arc<EtcdServerState>,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Status> {
     match request.service.is_empty() {
@@ -80,13 +83,13 @@ fn dir_size(dir: &Path) -> u64 {
 
 /// Serves the Defragment RPC as a no-op, because the store compacts its files in the background.
 pub(super) async fn defragment(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
     Ok(DefragmentResponse { header: etcd.current_header() })
 }
 
-fn alarm_member((member_id, alarm): (u64, Alarm)) -> AlarmMember {
+fn to_alarm_member((member_id, alarm): (u64, Alarm)) -> AlarmMember {
     let alarm = match alarm {
         Alarm::NoSpace => AlarmType::Nospace,
         Alarm::Corrupt => AlarmType::Corrupt,
@@ -96,7 +99,10 @@ fn alarm_member((member_id, alarm): (u64, Alarm)) -> AlarmMember {
 
 /// Lists alarms. They are raised and cleared automatically, so clients cannot activate or deactivate
 /// them.
-pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+pub(super) async fn alarm(
+    etcd: Arc<EtcdServerState>,
+    request: AlarmRequest,
+) -> Result<AlarmResponse, Status> {
     if request.action() == Action::Activate {
         return Err(Status::unimplemented("clusterd's etcd endpoint: alarms cannot be activated"));
     }
@@ -104,7 +110,7 @@ pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<Alar
         request.alarm() == AlarmType::None || request.alarm() == member.alarm()
     };
     let alarms: Vec<AlarmMember> =
-        etcd.store.alarms().into_iter().map(alarm_member).filter(requested).collect();
+        etcd.store.alarms().into_iter().map(to_alarm_member).filter(requested).collect();
     if request.action() == Action::Deactivate && !alarms.is_empty() {
         let reason = "clusterd's etcd endpoint: alarms clear automatically once disk space is freed or \
             the members are consistent again";
@@ -125,18 +131,21 @@ async fn hash_keyspace(view: View) -> Result<u32, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
 }
 
-pub(super) async fn hash(etcd: Arc<Etcd>, _: HashRequest) -> Result<HashResponse, Status> {
+pub(super) async fn hash(
+    etcd: Arc<EtcdServerState>,
+    _: HashRequest,
+) -> Result<HashResponse, Status> {
     let view = etcd.store.view(KEYSPACE);
-    let header = etcd.header(view.revision());
+    let header = etcd.response_header(view.revision());
     Ok(HashResponse { header, hash: hash_keyspace(view).await? })
 }
 
 pub(super) async fn hash_kv(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
     let current = etcd.store.view(KEYSPACE);
-    let header = etcd.header(current.revision());
+    let header = etcd.response_header(current.revision());
     let view = match u64::try_from(request.revision) {
         Ok(revision) if revision > 0 => view_at(&etcd.store, revision)?,
         _ => current,
@@ -149,9 +158,10 @@ pub(super) async fn hash_kv(
 /// Streams the current state as a bbolt file followed by its SHA-256. History is omitted, as if it had
 /// been compacted at this revision.
 pub(super) async fn snapshot(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
 ) -> Result<impl Stream<Item = Result<SnapshotResponse, Status>> + Send + 'static, Status> {
-    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(etcd_error::from_store)?;
+    let view =
+        etcd.store.linearizable_view(KEYSPACE).await.map_err(etcd_error::from_store_error)?;
     let leases = etcd.store.leases();
     let (sender, receiver) = channel(BUFFERED_CHUNKS_MAX);
     // If the client disconnects, the channel closes and the write stops early.
@@ -180,7 +190,7 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    fn send(&mut self) -> io::Result<()> {
+    fn send_chunk(&mut self) -> io::Result<()> {
         let blob = Bytes::from(std::mem::take(&mut self.blob));
         let response = SnapshotResponse { header: None, remaining_bytes: self.remaining, blob };
         self.sender.blocking_send(Ok(response)).map_err(|_| io::ErrorKind::BrokenPipe.into())
@@ -193,25 +203,25 @@ impl Write for ChunkWriter {
         self.remaining = self.remaining.saturating_sub(bytes.len() as u64);
         self.blob.extend_from_slice(bytes);
         if self.blob.len() >= CHUNK_BYTES {
-            self.send()?;
+            self.send_chunk()?;
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.blob.is_empty() { Ok(()) } else { self.send() }
+        if self.blob.is_empty() { Ok(()) } else { self.send_chunk() }
     }
 }
 
 fn write_snapshot(view: &View, leases: Vec<Lease>, out: &mut ChunkWriter) -> io::Result<()> {
-    let buckets = buckets(view, leases);
-    let file = bolt::File::new(&buckets);
+    let buckets = snapshot_buckets(view, leases);
+    let file = bolt::DatabaseFileLayout::new(&buckets);
     out.remaining = file.size();
     file.write(&buckets, out)?;
     out.flush()?;
     // etcd's tools expect the digest after the file.
     out.blob = out.digest.clone().finalize().to_vec();
-    out.send()
+    out.send_chunk()
 }
 
 /// Encodes a revision as an etcd MVCC key: the main revision, `_`, and the sub-revision.
@@ -223,7 +233,7 @@ fn revision_key(main: u64, sub: u64) -> Vec<u8> {
 }
 
 /// Builds the buckets that etcd 3.4 reads at startup: keys by revision, leases, and the compact revision.
-fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
+fn snapshot_buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let mut entries: Vec<Arc<Entry>> = view.range(&KeyRange::all(), None).collect();
     // The sort is stable, so the changes of one transaction stay in key order.
     entries.sort_by_key(|entry| entry.mod_revision);
@@ -275,7 +285,7 @@ mod tests {
     #[test]
     fn alarm_names_match_etcd() {
         for alarm in Alarm::ALL {
-            assert_eq!(alarm_member((7, alarm)).alarm().as_str_name(), alarm.as_str());
+            assert_eq!(to_alarm_member((7, alarm)).alarm().as_str_name(), alarm.as_str());
         }
     }
 
@@ -287,7 +297,7 @@ mod tests {
         let refused = store.txn(Txn::new(KEYSPACE).then(Op::put("a", "1"))).await;
         assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
         let (name, url) = (String::new(), String::new());
-        let etcd = Arc::new(Etcd {
+        let etcd = Arc::new(EtcdServerState {
             options: Options { name, url, dir: dir.path().to_owned() },
             cluster_id: 1,
             leadership: store.leadership(),
@@ -299,7 +309,7 @@ mod tests {
             let (action, kind) = (action as i32, kind as i32);
             alarm(etcd.clone(), AlarmRequest { action, member_id: 0, alarm: kind }).await
         };
-        let raised = [alarm_member((1, Alarm::NoSpace))];
+        let raised = [to_alarm_member((1, Alarm::NoSpace))];
         assert_eq!(call(Action::Get, AlarmType::None).await.unwrap().alarms, raised);
         assert!(call(Action::Get, AlarmType::Corrupt).await.unwrap().alarms.is_empty());
         assert!(call(Action::Deactivate, AlarmType::Nospace).await.is_err());

@@ -77,7 +77,7 @@ pub struct Options {
 }
 
 /// State shared by all requests.
-pub(crate) struct Etcd {
+pub(crate) struct EtcdServerState {
     store: Store,
     options: Options,
     cluster_id: u64,
@@ -87,8 +87,8 @@ pub(crate) struct Etcd {
     tasks: Tasks,
 }
 
-impl Etcd {
-    fn header(&self, revision: u64) -> Option<ResponseHeader> {
+impl EtcdServerState {
+    fn response_header(&self, revision: u64) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.cluster_id,
             member_id: self.store.member_id(),
@@ -99,7 +99,7 @@ impl Etcd {
 
     /// Returns a future that resolves with an error message when a stream must close: on shutdown or, if
     /// `require_leader` is set, after `NO_LEADER_TIMEOUT` without a leader.
-    fn stream_closed(&self, require_leader: bool) -> BoxFuture<'static, &'static str> {
+    fn wait_for_stream_close(&self, require_leader: bool) -> BoxFuture<'static, &'static str> {
         let (stop, mut leadership) = (self.stop.clone(), self.leadership.clone());
         let leaderless = async move {
             while require_leader
@@ -122,7 +122,7 @@ impl Etcd {
 
     /// Returns a response header with the current revision.
     fn current_header(&self) -> Option<ResponseHeader> {
-        self.header(self.store.view(KEYSPACE).revision())
+        self.response_header(self.store.view(KEYSPACE).revision())
     }
 }
 
@@ -138,7 +138,8 @@ pub async fn serve(
     let cluster_id = digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte));
     let leadership = store.leadership();
     let stop = tasks.stop_token();
-    let etcd = Etcd { store, options, cluster_id, leadership, stop, tasks: tasks.clone() };
+    let etcd =
+        EtcdServerState { store, options, cluster_id, leadership, stop, tasks: tasks.clone() };
     listen::serve(Arc::new(etcd), listener, tasks);
     Ok(())
 }

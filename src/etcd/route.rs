@@ -17,13 +17,17 @@ use tower::service_fn;
 use super::codec::{MESSAGE_BYTES_MAX, Prost};
 use super::rpc::{LeaderRequest, SnapshotRequest};
 use super::{
-    Etcd, VERSION, cluster, codec, concurrency, kv, lease, maintenance, status, txn, watch,
+    EtcdServerState, VERSION, cluster, codec, concurrency, kv, lease, maintenance, status, txn,
+    watch,
 };
 
 /// The gRPC metadata key with which a client asks to fail fast when there is no leader.
 const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
-pub(super) async fn handle(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn handle(
+    etcd: &Arc<EtcdServerState>,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let uri = request.uri().clone();
     let require_leader =
         request.headers().get(REQUIRE_LEADER_HEADER).is_some_and(|value| value == "true");
@@ -31,17 +35,19 @@ pub(super) async fn handle(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Resp
         return Status::unavailable(status::NO_LEADER).into_http();
     }
     match uri.path() {
-        "/etcdserverpb.KV/Range" => unary(etcd, request.into_body(), kv::range).await,
-        "/etcdserverpb.KV/Put" => unary(etcd, request.into_body(), kv::put).await,
-        "/etcdserverpb.KV/DeleteRange" => unary(etcd, request.into_body(), kv::delete_range).await,
-        "/etcdserverpb.KV/Txn" => unary(etcd, request.into_body(), txn::txn).await,
+        "/etcdserverpb.KV/Range" => serve_unary_call(etcd, request.into_body(), kv::range).await,
+        "/etcdserverpb.KV/Put" => serve_unary_call(etcd, request.into_body(), kv::put).await,
+        "/etcdserverpb.KV/DeleteRange" => {
+            serve_unary_call(etcd, request.into_body(), kv::delete_range).await
+        }
+        "/etcdserverpb.KV/Txn" => serve_unary_call(etcd, request.into_body(), txn::txn).await,
         // Boxed, so that rarely used methods do not enlarge the future of the hot path.
         path => Box::pin(handle_streaming(etcd, path, request, require_leader)).await,
     }
 }
 
 async fn handle_streaming(
-    etcd: &Arc<Etcd>,
+    etcd: &Arc<EtcdServerState>,
     path: &str,
     request: Request<Incoming>,
     require_leader: bool,
@@ -49,71 +55,95 @@ async fn handle_streaming(
     match path {
         "/etcdserverpb.Watch/Watch" => {
             let watch = |requests: tonic::Request<Streaming<_>>| {
-                let end = etcd.stream_closed(require_leader);
+                let end = etcd.wait_for_stream_close(require_leader);
                 std::future::ready(
                     Ok(watch::watch(etcd.clone(), requests.into_inner(), end).into()),
                 )
             };
-            grpc().streaming(service_fn(watch), request).await
+            grpc_protobuf_handler().streaming(service_fn(watch), request).await
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let renew = |requests: tonic::Request<Streaming<_>>| {
-                let (requests, end) = (requests.into_inner(), etcd.stream_closed(require_leader));
+                let (requests, end) =
+                    (requests.into_inner(), etcd.wait_for_stream_close(require_leader));
                 std::future::ready(Ok(lease::keep_alive(etcd.clone(), requests, end).into()))
             };
-            grpc().streaming(service_fn(renew), request).await
+            grpc_protobuf_handler().streaming(service_fn(renew), request).await
         }
         "/etcdserverpb.Maintenance/Snapshot" => {
             let snapshot = |_: tonic::Request<SnapshotRequest>| {
                 let response = maintenance::snapshot(etcd.clone());
                 async move { response.await.map(tonic::Response::new) }
             };
-            grpc().server_streaming(service_fn(snapshot), request).await
+            grpc_protobuf_handler().server_streaming(service_fn(snapshot), request).await
         }
         "/v3electionpb.Election/Observe" => {
             let observe = |request: tonic::Request<LeaderRequest>| {
-                let (request, end) = (request.into_inner(), etcd.stream_closed(require_leader));
+                let (request, end) =
+                    (request.into_inner(), etcd.wait_for_stream_close(require_leader));
                 let responses = concurrency::observe(etcd.clone(), request, end);
                 std::future::ready(Ok(tonic::Response::new(responses)))
             };
-            grpc().server_streaming(service_fn(observe), request).await
+            grpc_protobuf_handler().server_streaming(service_fn(observe), request).await
         }
-        path => handle_other(etcd, path, request.into_body()).await,
+        path => handle_other_unary_rpc(etcd, path, request.into_body()).await,
     }
 }
 
-async fn handle_other(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<Body> {
+async fn handle_other_unary_rpc(
+    etcd: &Arc<EtcdServerState>,
+    path: &str,
+    body: Incoming,
+) -> Response<Body> {
     match path {
-        "/etcdserverpb.KV/Compact" => unary(etcd, body, kv::compact).await,
-        "/etcdserverpb.Lease/LeaseGrant" => unary(etcd, body, lease::grant).await,
-        "/etcdserverpb.Lease/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
-        "/etcdserverpb.Lease/LeaseTimeToLive" => unary(etcd, body, lease::time_to_live).await,
-        "/etcdserverpb.Lease/LeaseLeases" => unary(etcd, body, lease::leases).await,
+        "/etcdserverpb.KV/Compact" => serve_unary_call(etcd, body, kv::compact).await,
+        "/etcdserverpb.Lease/LeaseGrant" => serve_unary_call(etcd, body, lease::grant).await,
+        "/etcdserverpb.Lease/LeaseRevoke" => serve_unary_call(etcd, body, lease::revoke).await,
+        "/etcdserverpb.Lease/LeaseTimeToLive" => {
+            serve_unary_call(etcd, body, lease::time_to_live).await
+        }
+        "/etcdserverpb.Lease/LeaseLeases" => serve_unary_call(etcd, body, lease::list_leases).await,
         // The method's path before etcd 3.3.
-        "/etcdserverpb.KV/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
-        "/etcdserverpb.Cluster/MemberList" => unary(etcd, body, cluster::members).await,
-        "/etcdserverpb.Maintenance/MoveLeader" => unary(etcd, body, cluster::move_leader).await,
-        "/etcdserverpb.Maintenance/Status" => unary(etcd, body, maintenance::status).await,
-        "/etcdserverpb.Maintenance/Hash" => unary(etcd, body, maintenance::hash).await,
-        "/etcdserverpb.Maintenance/HashKV" => unary(etcd, body, maintenance::hash_kv).await,
-        "/etcdserverpb.Maintenance/Alarm" => unary(etcd, body, maintenance::alarm).await,
-        "/etcdserverpb.Maintenance/Defragment" => unary(etcd, body, maintenance::defragment).await,
-        "/v3lockpb.Lock/Lock" => unary(etcd, body, concurrency::lock).await,
-        "/v3lockpb.Lock/Unlock" => unary(etcd, body, concurrency::unlock).await,
-        "/v3electionpb.Election/Campaign" => unary(etcd, body, concurrency::campaign).await,
-        "/v3electionpb.Election/Proclaim" => unary(etcd, body, concurrency::proclaim).await,
-        "/v3electionpb.Election/Leader" => unary(etcd, body, concurrency::leader).await,
-        "/v3electionpb.Election/Resign" => unary(etcd, body, concurrency::resign).await,
-        "/grpc.health.v1.Health/Check" => unary(etcd, body, maintenance::health).await,
+        "/etcdserverpb.KV/LeaseRevoke" => serve_unary_call(etcd, body, lease::revoke).await,
+        "/etcdserverpb.Cluster/MemberList" => {
+            serve_unary_call(etcd, body, cluster::list_members).await
+        }
+        "/etcdserverpb.Maintenance/MoveLeader" => {
+            serve_unary_call(etcd, body, cluster::move_leader).await
+        }
+        "/etcdserverpb.Maintenance/Status" => {
+            serve_unary_call(etcd, body, maintenance::status).await
+        }
+        "/etcdserverpb.Maintenance/Hash" => serve_unary_call(etcd, body, maintenance::hash).await,
+        "/etcdserverpb.Maintenance/HashKV" => {
+            serve_unary_call(etcd, body, maintenance::hash_kv).await
+        }
+        "/etcdserverpb.Maintenance/Alarm" => serve_unary_call(etcd, body, maintenance::alarm).await,
+        "/etcdserverpb.Maintenance/Defragment" => {
+            serve_unary_call(etcd, body, maintenance::defragment).await
+        }
+        "/v3lockpb.Lock/Lock" => serve_unary_call(etcd, body, concurrency::lock).await,
+        "/v3lockpb.Lock/Unlock" => serve_unary_call(etcd, body, concurrency::unlock).await,
+        "/v3electionpb.Election/Campaign" => {
+            serve_unary_call(etcd, body, concurrency::campaign).await
+        }
+        "/v3electionpb.Election/Proclaim" => {
+            serve_unary_call(etcd, body, concurrency::proclaim).await
+        }
+        "/v3electionpb.Election/Leader" => serve_unary_call(etcd, body, concurrency::leader).await,
+        "/v3electionpb.Election/Resign" => serve_unary_call(etcd, body, concurrency::resign).await,
+        "/grpc.health.v1.Health/Check" => {
+            serve_unary_call(etcd, body, maintenance::grpc_health_check).await
+        }
         // etcd's error when authentication is disabled. Clients then continue without credentials.
         "/etcdserverpb.Auth/Authenticate" => {
             Status::failed_precondition(status::AUTH_OFF).into_http()
         }
         path if path.starts_with("/etcdserverpb.Cluster/") => {
-            unsupported("membership changes are not supported; use `clusterd member`")
+            unsupported_rpc_response("membership changes are not supported; use `clusterd member`")
         }
         path if path.starts_with("/etcdserverpb.Auth/") => {
-            unsupported("users and roles are not supported; use client certificates")
+            unsupported_rpc_response("users and roles are not supported; use client certificates")
         }
         "/health" => {
             let healthy = healthy(etcd).await;
@@ -124,15 +154,15 @@ async fn handle_other(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<
             reply
         }
         "/version" => json_response(&json!({"etcdserver": VERSION, "etcdcluster": VERSION})),
-        path => unsupported(&format!("unknown method {path}")),
+        path => unsupported_rpc_response(&format!("unknown method {path}")),
     }
 }
 
-fn unsupported(reason: &str) -> Response<Body> {
+fn unsupported_rpc_response(reason: &str) -> Response<Body> {
     Status::unimplemented(format!("clusterd's etcd endpoint: {reason}")).into_http()
 }
 
-fn grpc<Q, A>() -> Grpc<Prost<A, Q>>
+fn grpc_protobuf_handler<Q, A>() -> Grpc<Prost<A, Q>>
 where
     Q: Message + Default + 'static,
     A: Message + 'static,
@@ -141,10 +171,10 @@ where
 }
 
 /// Serves a unary call. Bypasses tonic because this is the hot path.
-async fn unary<Q, A, F>(
-    etcd: &Arc<Etcd>,
+async fn serve_unary_call<Q, A, F>(
+    etcd: &Arc<EtcdServerState>,
     body: Incoming,
-    handler: fn(Arc<Etcd>, Q) -> F,
+    handler: fn(Arc<EtcdServerState>, Q) -> F,
 ) -> Response<Body>
 where
     Q: Message + Default,
@@ -164,6 +194,6 @@ fn json_response(value: &serde_json::Value) -> Response<Body> {
     response
 }
 
-async fn healthy(etcd: &Etcd) -> bool {
+async fn healthy(etcd: &EtcdServerState) -> bool {
     etcd.store.linearizable_view(super::KEYSPACE).await.is_ok()
 }

@@ -28,22 +28,22 @@ pub(super) const AUTH_OFF: &str = "etcdserver: authentication is not enabled";
 pub(super) const STOPPED: &str = "etcdserver: server stopped";
 
 /// Returns an `InvalidArgument` status.
-pub(super) fn invalid(text: &str) -> Status {
+pub(super) fn invalid_argument_error(text: &str) -> Status {
     Status::invalid_argument(text)
 }
 
 /// Returns the error for a compacted revision.
-pub(super) fn compacted() -> Status {
+pub(super) fn compacted_revision_error() -> Status {
     Status::out_of_range(COMPACTED)
 }
 
 /// Returns the error for a future revision.
-pub(super) fn future() -> Status {
+pub(super) fn future_revision_error() -> Status {
     Status::out_of_range(FUTURE)
 }
 
 /// Converts a store error to the matching etcd error.
-pub(super) fn from_store(error: Error) -> Status {
+pub(super) fn from_store_error(error: Error) -> Status {
     let (code, text) = match &error {
         Error::Compacted { .. } => (Code::OutOfRange, COMPACTED),
         Error::Future { .. } => (Code::OutOfRange, FUTURE),

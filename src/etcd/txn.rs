@@ -17,49 +17,52 @@ use super::rpc::{
     Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use super::status::{self, invalid};
-use super::{Etcd, KEYSPACE};
+use super::status::{self, invalid_argument_error};
+use super::{EtcdServerState, KEYSPACE};
 use crate::store::{Compare as Condition, Field, Nested, Op, OpResult, Relation, Txn, View};
 
 /// Maximum number of compares, or of operations in a branch, including nested ones (etcd's
 /// `--max-txn-ops`).
 const OPS_MAX: usize = 128;
 
-pub(super) async fn txn(etcd: Arc<Etcd>, request: TxnRequest) -> Result<TxnResponse, Status> {
+pub(super) async fn txn(
+    etcd: Arc<EtcdServerState>,
+    request: TxnRequest,
+) -> Result<TxnResponse, Status> {
     validate_txn(&request, OPS_MAX)?;
     kv::check_size(&request)?;
     check_duplicate_keys(&request.success)?;
     check_duplicate_keys(&request.failure)?;
     let read_only = is_read_only(&request);
     let mut pinned = PinnedViews::default();
-    pinned.collect(&etcd, &request);
+    pinned.pin_read_revisions(&etcd, &request);
     // Writes cannot be rolled back, so a writing transaction that reads a compacted revision must fail
     // before it is applied. A read-only transaction fails only if the executed branch needs the compacted
     // revision.
     if pinned.has_compacted && !read_only {
-        return Err(status::compacted());
+        return Err(status::compacted_revision_error());
     }
-    let Nested { compares, success, failure } = branches(&request)?;
+    let Nested { compares, success, failure } = to_store_txn(&request)?;
     let txn = Txn { compares, success, failure, ..Txn::new(KEYSPACE) };
     let reply = if !read_only {
         etcd.store.txn(txn).await
-    } else if ops(&request).all(is_serializable) {
+    } else if ops_in_both_branches(&request).all(is_serializable) {
         etcd.store.read_txn(txn)
     } else {
         etcd.store.linearizable_view(KEYSPACE).await.and_then(|_| etcd.store.read_txn(txn))
     };
-    let reply = reply.map_err(status::from_store)?;
+    let reply = reply.map_err(status::from_store_error)?;
     let builder = ResponseBuilder { etcd: &etcd, pinned, revision: reply.revision };
-    let response = builder.txn(&request, reply.succeeded, reply.results)?;
-    Ok(TxnResponse { header: etcd.header(reply.revision), ..response })
+    let response = builder.build_txn_response(&request, reply.succeeded, reply.results)?;
+    Ok(TxnResponse { header: etcd.response_header(reply.revision), ..response })
 }
 
-fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+fn ops_in_both_branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
 fn is_read_only(request: &TxnRequest) -> bool {
-    ops(request).all(|op| match &op.request {
+    ops_in_both_branches(request).all(|op| match &op.request {
         Some(Request::Range(_)) => true,
         Some(Request::Txn(nested)) => is_read_only(nested),
         _ => false,
@@ -74,20 +77,20 @@ fn is_serializable(op: &RequestOp) -> bool {
 fn validate_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(remaining) = max_ops.checked_sub(count) else {
-        return Err(invalid(status::TOO_MANY_OPS));
+        return Err(invalid_argument_error(status::TOO_MANY_OPS));
     };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(invalid(status::EMPTY_KEY));
+        return Err(invalid_argument_error(status::EMPTY_KEY));
     }
-    ops(request).try_for_each(|op| match &op.request {
+    ops_in_both_branches(request).try_for_each(|op| match &op.request {
         Some(Request::Range(range)) => kv::check_range(range),
         Some(Request::Put(put)) => kv::check_put(put),
         Some(Request::DeleteRange(delete)) if delete.key.is_empty() => {
-            Err(invalid(status::EMPTY_KEY))
+            Err(invalid_argument_error(status::EMPTY_KEY))
         }
         Some(Request::DeleteRange(_)) => Ok(()),
         Some(Request::Txn(nested)) => validate_txn(nested, remaining),
-        None => Err(invalid(status::NO_KEY)),
+        None => Err(invalid_argument_error(status::NO_KEY)),
     })
 }
 
@@ -144,7 +147,7 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, DeletedRan
         let (failure, failure_deleted) = check_duplicate_keys(&nested.failure)?;
         let both: HashSet<Bytes> = success.union(&failure).cloned().collect();
         if both.iter().any(|key| written.contains(key) || deleted.contains(key)) {
-            return Err(invalid(status::DUPLICATE_KEY));
+            return Err(invalid_argument_error(status::DUPLICATE_KEY));
         }
         written.extend(both);
         for (start, end) in success_deleted.0.into_iter().chain(failure_deleted.0) {
@@ -154,27 +157,27 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, DeletedRan
     for op in ops {
         let Some(Request::Put(put)) = &op.request else { continue };
         if deleted.contains(&put.key) || !written.insert(put.key.clone()) {
-            return Err(invalid(status::DUPLICATE_KEY));
+            return Err(invalid_argument_error(status::DUPLICATE_KEY));
         }
     }
     Ok((written, deleted))
 }
 
-fn branches(request: &TxnRequest) -> Result<Nested, Status> {
+fn to_store_txn(request: &TxnRequest) -> Result<Nested, Status> {
     Ok(Nested {
-        compares: request.compare.iter().map(condition).collect::<Result<_, _>>()?,
-        success: request.success.iter().map(operation).collect::<Result<_, _>>()?,
-        failure: request.failure.iter().map(operation).collect::<Result<_, _>>()?,
+        compares: request.compare.iter().map(to_store_condition).collect::<Result<_, _>>()?,
+        success: request.success.iter().map(to_store_op).collect::<Result<_, _>>()?,
+        failure: request.failure.iter().map(to_store_op).collect::<Result<_, _>>()?,
     })
 }
 
-fn condition(compare: &Compare) -> Result<Condition, Status> {
+fn to_store_condition(compare: &Compare) -> Result<Condition, Status> {
     let relation = match wire::Result::from_i32(compare.result) {
         Some(wire::Result::Equal) => Relation::Equal,
         Some(wire::Result::Greater) => Relation::Greater,
         Some(wire::Result::Less) => Relation::Less,
         Some(wire::Result::NotEqual) => Relation::NotEqual,
-        None => return Err(invalid("etcdserver: unknown compare result")),
+        None => return Err(invalid_argument_error("etcdserver: unknown compare result")),
     };
     // A missing compare value defaults to zero or empty.
     let field = match (Target::from_i32(compare.target), &compare.wanted) {
@@ -190,13 +193,13 @@ fn condition(compare: &Compare) -> Result<Condition, Status> {
         (Some(Target::Value), _) => Field::Value(Bytes::new()),
         (Some(Target::Lease), Some(Wanted::Lease(wanted))) => Field::Lease(*wanted),
         (Some(Target::Lease), _) => Field::Lease(0),
-        (None, _) => return Err(invalid("etcdserver: unknown compare target")),
+        (None, _) => return Err(invalid_argument_error("etcdserver: unknown compare target")),
     };
     let range = key_range(&compare.key, &compare.range_end);
     Ok(Condition::Each { range, field, relation })
 }
 
-fn operation(op: &RequestOp) -> Result<Op, Status> {
+fn to_store_op(op: &RequestOp) -> Result<Op, Status> {
     Ok(match &op.request {
         Some(Request::Range(range)) => {
             let at = u64::try_from(range.revision).ok().filter(|revision| *revision > 0);
@@ -204,8 +207,8 @@ fn operation(op: &RequestOp) -> Result<Op, Status> {
         }
         Some(Request::Put(put)) => kv::put_op(put),
         Some(Request::DeleteRange(delete)) => kv::delete_op(delete),
-        Some(Request::Txn(nested)) => Op::Nested(Box::new(branches(nested)?)),
-        None => return Err(invalid(status::NO_KEY)),
+        Some(Request::Txn(nested)) => Op::Nested(Box::new(to_store_txn(nested)?)),
+        None => return Err(invalid_argument_error(status::NO_KEY)),
     })
 }
 
@@ -219,10 +222,10 @@ struct PinnedViews {
 }
 
 impl PinnedViews {
-    fn collect(&mut self, etcd: &Etcd, request: &TxnRequest) {
-        for op in ops(request) {
+    fn pin_read_revisions(&mut self, etcd: &EtcdServerState, request: &TxnRequest) {
+        for op in ops_in_both_branches(request) {
             match &op.request {
-                Some(Request::Txn(nested)) => self.collect(etcd, nested),
+                Some(Request::Txn(nested)) => self.pin_read_revisions(etcd, nested),
                 Some(Request::Range(range)) if range.revision > 0 => {
                     let revision = range.revision.unsigned_abs();
                     match kv::view_at(&etcd.store, revision) {
@@ -240,32 +243,37 @@ impl PinnedViews {
 
 /// Builds a transaction's response from the store's results.
 struct ResponseBuilder<'a> {
-    etcd: &'a Etcd,
+    etcd: &'a EtcdServerState,
     pinned: PinnedViews,
     revision: u64,
 }
 
 impl ResponseBuilder<'_> {
-    fn txn(
+    fn build_txn_response(
         &self,
         request: &TxnRequest,
         succeeded: bool,
         results: Vec<OpResult>,
     ) -> Result<TxnResponse, Status> {
         let ops = if succeeded { &request.success } else { &request.failure };
-        let responses = ops.iter().zip(results).map(|(op, result)| self.op(op, result));
+        let responses =
+            ops.iter().zip(results).map(|(op, result)| self.build_op_response(op, result));
         let responses = responses.collect::<Result<_, _>>()?;
         Ok(TxnResponse { header: None, succeeded, responses })
     }
 
-    fn op(&self, op: &RequestOp, result: OpResult) -> Result<ResponseOp, Status> {
-        let header = self.etcd.header(self.revision);
+    fn build_op_response(&self, op: &RequestOp, result: OpResult) -> Result<ResponseOp, Status> {
+        let header = self.etcd.response_header(self.revision);
         let response = match (&op.request, result) {
-            (Some(Request::Range(range)), OpResult::Look(view)) => {
-                Response::Range(RangeResponse { header, ..self.range(range, &view)? })
-            }
+            (Some(Request::Range(range)), OpResult::Look(view)) => Response::Range(RangeResponse {
+                header,
+                ..self.build_range_response(range, &view)?
+            }),
             (Some(Request::Txn(nested)), OpResult::Nested { succeeded, results }) => {
-                Response::Txn(TxnResponse { header, ..self.txn(nested, succeeded, results)? })
+                Response::Txn(TxnResponse {
+                    header,
+                    ..self.build_txn_response(nested, succeeded, results)?
+                })
             }
             (Some(Request::Put(put)), result) => {
                 let mut response = kv::put_response(put, Some(&result));
@@ -282,7 +290,11 @@ impl ResponseBuilder<'_> {
         Ok(ResponseOp { response: Some(response) })
     }
 
-    fn range(&self, request: &RangeRequest, current: &View) -> Result<RangeResponse, Status> {
+    fn build_range_response(
+        &self,
+        request: &RangeRequest,
+        current: &View,
+    ) -> Result<RangeResponse, Status> {
         if request.revision <= 0 {
             return kv::range_response(current, request);
         }
@@ -310,7 +322,7 @@ mod tests {
         RequestOp { request: Some(Request::DeleteRange(delete)) }
     }
 
-    fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
+    fn nested_txn_op(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
         let txn = TxnRequest { compare: Vec::new(), success, failure };
         RequestOp { request: Some(Request::Txn(txn)) }
     }
@@ -319,7 +331,7 @@ mod tests {
     fn rejects_duplicate_keys_within_a_branch() {
         let valid = [
             vec![put("a"), put("b"), delete("c", ""), delete("d", "f")],
-            vec![nested(vec![put("a")], vec![put("a")]), put("b")],
+            vec![nested_txn_op(vec![put("a")], vec![put("a")]), put("b")],
             vec![delete("a", ""), delete("a", "c"), put("c")],
             vec![delete("b", "a"), put("b")],
             vec![delete("\0", "\0"), put("a")],
@@ -331,9 +343,9 @@ mod tests {
         let conflicting = [
             vec![put("a"), put("a")],
             vec![put("b"), delete("a", "c")],
-            vec![nested(vec![put("a")], vec![]), put("a")],
-            vec![nested(vec![], vec![delete("a", "")]), put("a")],
-            vec![nested(vec![put("a")], vec![]), nested(vec![], vec![put("a")])],
+            vec![nested_txn_op(vec![put("a")], vec![]), put("a")],
+            vec![nested_txn_op(vec![], vec![delete("a", "")]), put("a")],
+            vec![nested_txn_op(vec![put("a")], vec![]), nested_txn_op(vec![], vec![put("a")])],
             vec![delete("a", "c"), delete("e", "g"), delete("b", "f"), put("d")],
         ];
         for ops in conflicting {

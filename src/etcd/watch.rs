@@ -21,7 +21,7 @@ use super::rpc::watch_request::Request;
 use super::rpc::{
     Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event::Type as EventType,
 };
-use super::{Etcd, KEYSPACE, status, to_i64};
+use super::{EtcdServerState, KEYSPACE, status, to_i64};
 use crate::stdx::limits::HISTORY_AGE_MAX;
 use crate::store::{self, EventKind, Watcher};
 
@@ -45,7 +45,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 
 /// Serves a Watch gRPC stream until the client resets it or the server ends it.
 pub(super) fn watch(
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     requests: Streaming<WatchRequest>,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<WatchResponse, Status>> + Send + 'static {
@@ -82,7 +82,7 @@ struct Watch {
 }
 
 struct WatchStream {
-    etcd: Arc<Etcd>,
+    etcd: Arc<EtcdServerState>,
     requests: Streaming<WatchRequest>,
     /// Whether the client has half-closed the stream. Its watches continue until the stream is reset.
     half_closed: bool,
@@ -181,7 +181,7 @@ impl WatchStream {
         let now = self.etcd.store.view(KEYSPACE).revision();
         // The store's watch starts after a revision, and there is none before revision 1.
         let after = if start == 0 { now } else { (start - 1).max(1) };
-        let header = self.etcd.header(now);
+        let header = self.etcd.response_header(now);
         self.enqueue(WatchResponse { header, created: true, ..self.empty_response(id) });
         match self.etcd.store.watch(KEYSPACE, range, after) {
             Ok(watcher) => {
@@ -221,9 +221,9 @@ impl WatchStream {
             store::Error::Compacted { .. } => {
                 response.compact_revision = to_i64(compact_revision(&self.etcd.store));
             }
-            other => {
-                status::from_store(other.clone()).message().clone_into(&mut response.cancel_reason)
-            }
+            other => status::from_store_error(other.clone())
+                .message()
+                .clone_into(&mut response.cancel_reason),
         }
         self.enqueue(response);
     }
@@ -285,7 +285,7 @@ impl WatchStream {
             let all_equal = reached.all(|other| other == first);
             let now = self.etcd.store.view(KEYSPACE).revision();
             if all_equal && (requested_at..=now).contains(&first) {
-                let header = self.etcd.header(first);
+                let header = self.etcd.response_header(first);
                 return self.enqueue(WatchResponse { header, ..self.empty_response(NO_WATCH) });
             }
         }
@@ -300,7 +300,7 @@ impl WatchStream {
             }
         }
         for (id, reached) in reports {
-            let header = self.etcd.header(reached);
+            let header = self.etcd.response_header(reached);
             self.enqueue(WatchResponse { header, ..self.empty_response(id) });
         }
         if let Some(progress_timer) = &mut self.progress_timer {
@@ -313,20 +313,20 @@ impl Watch {
     /// Splits events into responses: at revision boundaries, or anywhere if fragments are enabled.
     fn push_responses(
         &self,
-        etcd: &Etcd,
+        etcd: &EtcdServerState,
         id: i64,
         events: &[store::Event],
         into: &mut VecDeque<WatchResponse>,
     ) {
         let mut response = WatchResponse { watch_id: id, ..WatchResponse::default() };
         let (mut bytes, mut revision) = (0, 0);
-        for event in events.iter().filter(|event| self.wants(event)) {
+        for event in events.iter().filter(|event| self.passes_event_filters(event)) {
             let next = self.to_etcd_event(event);
             let size = next.encoded_len();
             let same_revision = event.revision == revision;
             if bytes > 0 && bytes + size > RESPONSE_BYTES && (!same_revision || self.fragment) {
                 response.fragment = same_revision;
-                response.header = etcd.header(revision);
+                response.header = etcd.response_header(revision);
                 into.push_back(std::mem::take(&mut response));
                 (response.watch_id, bytes) = (id, 0);
             }
@@ -334,12 +334,12 @@ impl Watch {
             (bytes, revision) = (bytes + size, event.revision);
         }
         if !response.events.is_empty() {
-            response.header = etcd.header(revision);
+            response.header = etcd.response_header(revision);
             into.push_back(response);
         }
     }
 
-    fn wants(&self, event: &store::Event) -> bool {
+    fn passes_event_filters(&self, event: &store::Event) -> bool {
         let unwanted = match event.kind {
             EventKind::Put => Filter::Noput,
             EventKind::Delete => Filter::Nodelete,

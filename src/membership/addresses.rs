@@ -128,7 +128,7 @@ pub fn check_name(store: &Store, id: u64, name: &str) -> Result<(), NameConflict
 
 /// Stores the URL that a peer announced. The peer's name is not updated: each master writes its own name,
 /// after checking that it is unique.
-pub async fn store_url(store: &Store, id: u64, url: &str) -> Result<(), store::Error> {
+pub async fn store_peer_url(store: &Store, id: u64, url: &str) -> Result<(), store::Error> {
     let view = store.linearizable_view(Keyspace::Internal).await?;
     let Some(entry) = view.get(records::key(id).as_bytes()) else { return Ok(()) };
     let known = records::decode(&entry).filter(|(_, known)| !known.removed && known.url != url);
@@ -136,7 +136,7 @@ pub async fn store_url(store: &Store, id: u64, url: &str) -> Result<(), store::E
     // A concurrent writer either stores the same URL or marks the member as removed.
     let unchanged = Compare::ModRevision { key: entry.key.clone(), equals: entry.mod_revision };
     let moved = MemberRecord { url: url.to_owned(), ..known };
-    store.txn(records::put_txn(id, &moved).when(unchanged)).await.map(drop)
+    store.txn(records::put_member_txn(id, &moved).when(unchanged)).await.map(drop)
 }
 
 /// While this master is the leader, marks the records of masters that have left the Raft membership as
@@ -152,7 +152,7 @@ pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
                 members.mark_unchanged();
                 let is_leader = leadership.borrow_and_update().is_self;
                 if is_leader {
-                    prune(&store).await?;
+                    mark_removed_members(&store).await?;
                 }
                 tokio::select! {
                     changed = members.changed() => changed?,
@@ -163,7 +163,7 @@ pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
     });
 }
 
-async fn prune(store: &Store) -> Result<(), store::Error> {
+async fn mark_removed_members(store: &Store) -> Result<(), store::Error> {
     // Read the records before the Raft membership. A member is added before its record is written, so
     // this order never mistakes a joining master for a removed one.
     let known = records::list(store);
@@ -186,7 +186,7 @@ pub fn member_ids(members: &Members) -> BTreeSet<u64> {
 mod tests {
     use super::*;
 
-    fn record(url: &str) -> MemberRecord {
+    fn sample_member_record(url: &str) -> MemberRecord {
         MemberRecord { name: "host".to_owned(), url: url.to_owned(), removed: false }
     }
 
@@ -197,18 +197,18 @@ mod tests {
         let store = Store::open(store::Config::new(dir.path().join("store")), &tasks).await;
         let store = store.unwrap();
         let book = Arc::new(AddressBook::open(dir.path()).unwrap());
-        book.update([(7, record("https://10.0.0.7:6443"))].into());
+        book.update([(7, sample_member_record("https://10.0.0.7:6443"))].into());
         book.follow(&store, &tasks);
         let mut known = book.watch();
-        records::put(&store, 1, &record("https://10.0.0.1:6443")).await.unwrap();
-        records::put(&store, 9, &record("https://10.0.0.9:6443")).await.unwrap();
+        records::put(&store, 1, &sample_member_record("https://10.0.0.1:6443")).await.unwrap();
+        records::put(&store, 9, &sample_member_record("https://10.0.0.9:6443")).await.unwrap();
         known.wait_for(|known| known.len() == 3).await.unwrap();
         // Only ID 1 is a Raft member, so 9 is pruned. ID 7 is kept because the store has no record of it
         // yet.
-        prune(&store).await.unwrap();
+        mark_removed_members(&store).await.unwrap();
         known.wait_for(|known| known[&9].removed).await.unwrap();
-        assert!(!book.update_from_peer(9, record("https://10.0.0.99:6443")));
-        assert!(book.update_from_peer(7, record("https://10.0.0.77:6443")));
+        assert!(!book.update_from_peer(9, sample_member_record("https://10.0.0.99:6443")));
+        assert!(book.update_from_peer(7, sample_member_record("https://10.0.0.77:6443")));
         let again = AddressBook::open(dir.path()).unwrap().watch().borrow().clone();
         let removed: Vec<bool> = again.values().map(|record| record.removed).collect();
         assert_eq!(removed, [false, false, true]);

@@ -15,7 +15,7 @@ use crate::api::pki::member::id_text;
 use crate::api::server::Metrics;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Recorder};
-use crate::stdx::metrics::Family;
+use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Alarm, Consistency, Store};
 
@@ -33,7 +33,7 @@ impl Metrics for AlarmMetrics {
         const NAME: &str = "etcd_debugging_server_alarms";
         const HELP: &str = "Whether a master's disk is nearly full (NOSPACE), or its state differs \
                             from the others' (CORRUPT).";
-        let mut family = Family::new(NAME, HELP);
+        let mut family = ScrapeTimeFamily::new(NAME, HELP);
         let (own, raised) = (self.0.member_id(), self.0.alarms());
         // Always export this master's series, also with value 0, so that alert rules can be tested.
         let mut presented = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
@@ -41,7 +41,7 @@ impl Metrics for AlarmMetrics {
         for (member, alarm) in presented {
             let value = u8::from(raised.contains(&(member, alarm)));
             let labels = [("alarm_type", alarm.as_str()), ("server_id", &id_text(member))];
-            family.add(&labels, value.into());
+            family.add_sample(&labels, value.into());
         }
         family.write(out);
     }
@@ -49,7 +49,7 @@ impl Metrics for AlarmMetrics {
 
 /// Records an Event after each consistency check in which this master (member `own`) differs from the
 /// majority, or in which there is no majority.
-pub fn report(
+pub fn spawn_consistency_reporter(
     results: watch::Receiver<Vec<Consistency>>,
     own: u64,
     node: &str,
@@ -109,7 +109,7 @@ mod tests {
         let recorder =
             Recorder::new(server.client(), SystemClock::shared(), &tasks, "clusterd", "m1");
         let (sender, results) = watch::channel(Vec::new());
-        report(results, 1, "m1", recorder, &tasks);
+        spawn_consistency_reporter(results, 1, "m1", recorder, &tasks);
         let events = || server.all(&Gvr::new("", "v1", "events"));
         let compared = |index: u64, same: bool| {
             sender.send_replace(vec![Consistency { id: 1, index, agrees: Some(same) }]);

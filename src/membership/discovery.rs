@@ -22,7 +22,7 @@ pub type MasterUrls = watch::Receiver<Vec<String>>;
 
 /// Starts an informer for only the EndpointSlice `default/kubernetes`. Masters use it; nodes already
 /// watch all EndpointSlices.
-pub fn slice_informer(client: SharedClient, tasks: &Tasks) -> Informer<EndpointSlice> {
+pub fn kubernetes_slice_informer(client: SharedClient, tasks: &Tasks) -> Informer<EndpointSlice> {
     let (namespace, name) = SLICE;
     Informer::start(tasks, client, namespace, "", &format!("metadata.name={name}"))
 }
@@ -39,7 +39,7 @@ pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) 
                 if (slice.namespace(), slice.name()) != SLICE {
                     return;
                 }
-                let mut urls = urls(slice);
+                let mut urls = master_urls_from_slice(slice);
                 // Ignore an empty slice: the previous list is more useful than none.
                 if !urls.is_empty() {
                     urls.retain(|url| *url != own);
@@ -57,7 +57,7 @@ pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) 
     known
 }
 
-fn urls(slice: &EndpointSlice) -> Vec<String> {
+fn master_urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
     let ports = slice.ports.as_deref().unwrap_or_default();
     let https = ports.iter().find(|port| port.name.as_deref() == Some("https"));
     let port = https.and_then(|port| u16::try_from(port.port?).ok()).unwrap_or(6443);
@@ -79,7 +79,11 @@ mod tests {
     use crate::reconcile::reflector::Sink;
     use serde_json::json;
 
-    fn slice(name: &str, revision: u64, addresses: &[(&str, bool)]) -> bytes::Bytes {
+    fn sample_endpoint_slice(
+        name: &str,
+        revision: u64,
+        addresses: &[(&str, bool)],
+    ) -> bytes::Bytes {
         let endpoint =
             |(ip, ready): &(&str, bool)| json!({"addresses": [ip], "conditions": {"ready": ready}});
         let endpoints: Vec<_> = addresses.iter().map(endpoint).collect();
@@ -95,15 +99,23 @@ mod tests {
     async fn ready_endpoints_are_published_and_an_empty_slice_is_ignored() {
         let tasks = Tasks::new();
         let slices = Informer::detached();
-        slices.upsert(slice("kubernetes", 1, &[("10.0.0.2", true), ("10.0.0.1", true)]));
+        slices.upsert(sample_endpoint_slice(
+            "kubernetes",
+            1,
+            &[("10.0.0.2", true), ("10.0.0.1", true)],
+        ));
         let mut known = watch_masters(slices.clone(), "", &tasks);
         let mut others = watch_masters(slices.clone(), "https://10.0.0.3:7443", &tasks);
         others.wait_for(|others| others.len() == 2).await.unwrap();
         let all = known.wait_for(|known| !known.is_empty()).await.unwrap().clone();
         assert_eq!(all, ["https://10.0.0.1:7443", "https://10.0.0.2:7443"]);
-        slices.upsert(slice("web", 2, &[("10.42.0.7", true)]));
-        slices.upsert(slice("kubernetes", 3, &[]));
-        slices.upsert(slice("kubernetes", 4, &[("10.0.0.1", false), ("10.0.0.3", true)]));
+        slices.upsert(sample_endpoint_slice("web", 2, &[("10.42.0.7", true)]));
+        slices.upsert(sample_endpoint_slice("kubernetes", 3, &[]));
+        slices.upsert(sample_endpoint_slice(
+            "kubernetes",
+            4,
+            &[("10.0.0.1", false), ("10.0.0.3", true)],
+        ));
         let now = known.wait_for(|known| *known != all).await.unwrap().clone();
         assert_eq!(now, ["https://10.0.0.3:7443"]);
         others.wait_for(Vec::is_empty).await.unwrap();

@@ -22,13 +22,13 @@ use crate::store::{self, Encryption, KeyRange, Keyspace, Op, Store, Txn};
 pub const PATH: &str = "/clusterd/v1/encryption";
 /// The store key of the latest key rotation request. The value is a unique request ID.
 const REQUEST_KEY: &str = "encryption/order";
-/// The store key prefix of each master's encryption status ([`Report`]).
+/// The store key prefix of each master's encryption status ([`MasterEncryptionStatus`]).
 const REPORT_PREFIX: &str = "encryption/masters/";
 
 /// The encryption status of one master.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
+pub struct MasterEncryptionStatus {
     /// The master's node name.
     pub name: String,
     /// The ID of the last rotation request that it has executed.
@@ -60,8 +60,11 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
             let mut state = store.encryption();
             loop {
                 let now = state.wait_for(Option::is_some).await?.clone();
-                let previous =
-                    serde_json::from_str::<Report>(&read_value(&store, &report_key)).ok();
+                let previous = serde_json::from_str::<MasterEncryptionStatus>(&read_value(
+                    &store,
+                    &report_key,
+                ))
+                .ok();
                 let request_id = read_value(&store, REQUEST_KEY);
                 // A master with no stored status yet skips the rotation: its key is newer than any
                 // request.
@@ -69,10 +72,10 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
                     tracing::info!("rotating the encryption key");
                     store.rotate_key().await?;
                     let now = state.borrow_and_update().clone();
-                    report(&store, &report_key, &name, request_id, &now).await?;
+                    publish_encryption_status(&store, &report_key, &name, request_id, &now).await?;
                     continue;
                 }
-                report(&store, &report_key, &name, request_id, &now).await?;
+                publish_encryption_status(&store, &report_key, &name, request_id, &now).await?;
                 tokio::select! {
                     changed = state.changed() => changed?,
                     event = requests.next() => {
@@ -85,7 +88,7 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
 }
 
 /// Writes this master's encryption status to the store if it has changed.
-async fn report(
+async fn publish_encryption_status(
     store: &Store,
     report_key: &str,
     name: &str,
@@ -93,7 +96,7 @@ async fn report(
     now: &Option<Encryption>,
 ) -> anyhow::Result<()> {
     let Some(now) = now else { return Ok(()) };
-    let report = Report {
+    let report = MasterEncryptionStatus {
         name: name.to_owned(),
         request_id,
         key: now.key.clone(),
@@ -132,7 +135,7 @@ impl Endpoint for EncryptionEndpoint {
         };
         let reports = view.range(&range, None).filter(is_member);
         let reports = reports.map(|entry| serde_json::from_slice(&entry.value));
-        let reports: Vec<Report> =
+        let reports: Vec<MasterEncryptionStatus> =
             reports.collect::<std::result::Result<_, _>>().map_err(Status::internal)?;
         Ok(json!({"order": read_value(store, REQUEST_KEY), "masters": reports}))
     }

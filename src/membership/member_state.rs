@@ -57,13 +57,13 @@ impl MemberState {
         let pending = read_secret(&dir.join(JOINING))?;
         let mut joining = pending.is_some();
         if let Some(text) = pending {
-            install(&dir, &serde_json::from_str(&text).context(JOINING)?)?;
+            write_join_response_files(&dir, &serde_json::from_str(&text).context(JOINING)?)?;
         } else if let Some(url) = options.join.clone() {
             let token = read_token(options.token_file.as_deref());
             if has_store {
                 // The token file may have been deleted after the join.
                 let token = token.ok().flatten().and_then(|text| JoinToken::parse(&text).ok());
-                token.map_or(Ok(()), |token| check_cluster(&dir, &token))?;
+                token.map_or(Ok(()), |token| check_token_matches_cluster(&dir, &token))?;
             } else {
                 join_cluster(&dir, &url, token, own).await?;
                 joining = true;
@@ -116,13 +116,13 @@ async fn join_cluster(
          master: clusterd token create --master)",
     )?;
     let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
-    check_cluster(dir, &token)?;
+    check_token_matches_cluster(dir, &token)?;
     let id = joining_member_id(dir)?;
     tracing::info!(url, name = %own.name, "joining the cluster as a master");
     let response = join::request(url, &token, id, own).await?;
     remove_peer_state(dir)?;
     write_secret(&dir.join(JOINING), &serde_json::to_string(&response)?)?;
-    install(dir, &response)
+    write_join_response_files(dir, &response)
 }
 
 /// Returns the member ID for the join request, which is stable across restarts. A member without its
@@ -134,7 +134,7 @@ fn joining_member_id(dir: &Path) -> anyhow::Result<u64> {
 }
 
 /// Writes the join response's content to the data directory. Idempotent.
-fn install(dir: &Path, response: &JoinResponse) -> anyhow::Result<()> {
+fn write_join_response_files(dir: &Path, response: &JoinResponse) -> anyhow::Result<()> {
     response.keys.install(&dir.join("pki"))?;
     ignore_not_found(std::fs::rename(dir.join(NEXT_MEMBER), dir.join(MEMBER)))?;
     AddressBook::open(dir)?.update(response.records());
@@ -144,7 +144,7 @@ fn install(dir: &Path, response: &JoinResponse) -> anyhow::Result<()> {
 }
 
 /// Checks that a directory with a CA belongs to the same cluster as the token.
-fn check_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
+fn check_token_matches_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
     let Some(pem) = read_secret(&dir.join("pki/ca.crt"))? else { return Ok(()) };
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     let authority = CertificateDer::from_pem_slice(pem.as_bytes());
@@ -165,9 +165,9 @@ mod tests {
         FIRST_MEMBER, add_former_cluster, init_restored, prepare_recovery, set_cluster_id,
     };
     use crate::api::pki::member::id_text;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
 
-    fn options(dir: &Path) -> Options {
+    fn test_options(dir: &Path) -> Options {
         Options { data_dir: dir.to_owned(), ..Options::default() }
     }
 
@@ -175,19 +175,19 @@ mod tests {
     async fn ids_are_stable_and_a_legacy_store_is_member_one() {
         let dir = tempfile::tempdir().unwrap();
         let own = MemberRecord::default();
-        let first = MemberState::open(&options(dir.path()), &own).await.unwrap();
-        let again = MemberState::open(&options(dir.path()), &own).await.unwrap();
+        let first = MemberState::open(&test_options(dir.path()), &own).await.unwrap();
+        let again = MemberState::open(&test_options(dir.path()), &own).await.unwrap();
         assert_eq!((first.member, &first.cluster), (again.member, &again.cluster));
         assert!(!first.joining);
         let old = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(old.path().join(STORE).join("state")).unwrap();
-        let old = MemberState::open(&options(old.path()), &own).await.unwrap();
+        let old = MemberState::open(&test_options(old.path()), &own).await.unwrap();
         assert_eq!(old.member, FIRST_MEMBER);
     }
 
     #[tokio::test]
     async fn a_persisted_join_response_resumes_the_join() {
-        let (_dir, _, pki) = temporary();
+        let (_dir, _, pki) = temporary_pki();
         let settings = serde_json::json!({"serviceCIDR": "10.99.0.0/16"});
         let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
@@ -201,14 +201,14 @@ mod tests {
         write_secret(&dir.path().join(MEMBER), &id_text(5)).unwrap();
         write_secret(&dir.path().join(NEXT_MEMBER), &id_text(6)).unwrap();
         let state =
-            MemberState::open(&options(dir.path()), &MemberRecord::default()).await.unwrap();
+            MemberState::open(&test_options(dir.path()), &MemberRecord::default()).await.unwrap();
         assert_eq!((state.member, state.cluster.as_str(), state.joining), (6, "theirs", true));
         assert_eq!(state.settings.as_ref(), Some(&settings));
         assert_eq!(AddressBook::open(dir.path()).unwrap().watch().borrow().len(), 1);
         state.finish_join().unwrap();
         std::fs::create_dir_all(dir.path().join(STORE).join("state")).unwrap();
         let restarted =
-            MemberState::open(&options(dir.path()), &MemberRecord::default()).await.unwrap();
+            MemberState::open(&test_options(dir.path()), &MemberRecord::default()).await.unwrap();
         assert_eq!((restarted.joining, restarted.settings), (false, Some(settings)));
     }
 
@@ -216,7 +216,7 @@ mod tests {
     async fn recovery_records_the_former_cluster_ids() {
         let dir = tempfile::tempdir().unwrap();
         let own = MemberRecord::default();
-        let old = MemberState::open(&options(dir.path()), &own).await.unwrap();
+        let old = MemberState::open(&test_options(dir.path()), &own).await.unwrap();
         assert!(old.former_clusters.is_empty());
         for new in ["second", "third"] {
             // The second call simulates a retry after an interruption.
@@ -224,7 +224,7 @@ mod tests {
             prepare_recovery(dir.path()).unwrap();
             set_cluster_id(dir.path(), new).unwrap();
         }
-        let new = MemberState::open(&options(dir.path()), &own).await.unwrap();
+        let new = MemberState::open(&test_options(dir.path()), &own).await.unwrap();
         assert_eq!((new.member, new.cluster.as_str()), (old.member, "third"));
         assert_eq!(new.former_clusters, BTreeSet::from([old.cluster, "second".to_owned()]));
     }
@@ -243,17 +243,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_master_that_lost_its_store_does_not_create_a_cluster() {
-        let (dir, _, _keys) = temporary();
+        let (dir, _, _keys) = temporary_pki();
         let (data, own) = (dir.path(), MemberRecord::default());
         // A directory that contains only keys is treated as a user-provided CA, not as a lost store.
-        let first = MemberState::open(&options(data), &own).await.unwrap();
+        let first = MemberState::open(&test_options(data), &own).await.unwrap();
         for found in ["pki", STORE, "store/lost+found"] {
             std::fs::create_dir_all(data.join(found)).unwrap();
-            let rejected = MemberState::open(&options(data), &own).await.err().unwrap();
+            let rejected = MemberState::open(&test_options(data), &own).await.err().unwrap();
             assert!(rejected.to_string().contains("its store is missing"), "{rejected}");
         }
         std::fs::create_dir(data.join("store/state")).unwrap();
-        let again = MemberState::open(&options(data), &own).await.unwrap();
+        let again = MemberState::open(&test_options(data), &own).await.unwrap();
         assert_eq!((first.member, first.cluster), (again.member, again.cluster));
     }
 
@@ -271,12 +271,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_of_another_cluster_is_rejected() {
-        let (dir, _, _ours) = temporary();
-        let (_foreign, _, foreign) = temporary();
+        let (dir, _, _ours) = temporary_pki();
+        let (_foreign, _, foreign) = temporary_pki();
         let token = JoinToken::generate(&ca_cert_hash(foreign.ca().certificate()));
         let file = dir.path().join("token");
-        std::fs::write(&file, token.reveal()).unwrap();
-        let mut options = options(dir.path());
+        std::fs::write(&file, token.text_with_secret()).unwrap();
+        let mut options = test_options(dir.path());
         options.join = Some("https://192.0.2.1:6443".to_owned());
         options.token_file = Some(file);
         let rejected = MemberState::open(&options, &MemberRecord::default()).await.err().unwrap();

@@ -15,12 +15,12 @@ const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// Tracks consecutive failures to reach a master. Reset it to `Outage::default()` after a success.
 #[derive(Default)]
-pub struct Outage {
+pub struct MasterOutageTracker {
     started_at: Option<Instant>,
     warned: bool,
 }
 
-impl Outage {
+impl MasterOutageTracker {
     /// Logs a failed attempt to reach `master`.
     pub fn log(&mut self, message: &str, master: &str, error: &dyn Display) {
         let error = format!("{error:#}");
@@ -52,7 +52,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_lasting_outage_warns_and_only_once() {
-        let mut outage = Outage::default();
+        let mut outage = MasterOutageTracker::default();
         assert_eq!(outage.record_failure(), Level::INFO);
         tokio::time::sleep(WARN_AFTER / 2).await;
         assert_eq!(outage.record_failure(), Level::DEBUG);

@@ -13,7 +13,7 @@
 //! has installed the routes and rules, even before the informers sync.
 //!
 //! Traffic to pods on other nodes goes through a VXLAN tunnel, or is routed directly in host-gw mode,
-//! which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peers`]).
+//! which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peer_settings`]).
 //! Endpoints may be on any node. The client address is masqueraded only if the reply would otherwise take
 //! a different path.
 //!
@@ -99,11 +99,11 @@ pub struct Config {
 }
 
 impl Config {
-    fn node(&self) -> NodeInfo {
+    fn node_info(&self) -> NodeInfo {
         NodeInfo { name: self.node_name.clone(), dns: self.cluster_dns }
     }
 
-    fn peers(&self) -> peers::Settings {
+    fn peer_settings(&self) -> peers::Settings {
         peers::Settings {
             node_name: self.node_name.clone(),
             cluster: self.cluster_cidr,
@@ -134,7 +134,7 @@ impl Network {
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let prepare = {
             let config = config.clone();
-            move || open(&config, ranges, subnet_rx)
+            move || set_up_kernel_networking(&config, ranges, subnet_rx)
         };
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
@@ -142,15 +142,15 @@ impl Network {
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, tasks, clock)?;
-        let health = HealthChecks::new(tasks, config.node());
+        let health = HealthChecks::new(tasks, config.node_info());
         let sync =
             ServiceSync::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
-        let (dirty, ready, sync) = (sync.dirty(), sync.ready(), Arc::new(sync));
+        let (dirty, ready, sync) = (sync.dirty_services(), sync.ready(), Arc::new(sync));
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
         tasks.spawn("nftables monitor", RESTART, move |stop| {
-            watch_rules(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
+            restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
-        peers::start(config.peers(), informers, subnet_tx, tasks)?;
+        peers::start(config.peer_settings(), informers, subnet_tx, tasks)?;
         Ok(Self { pods, ready })
     }
 
@@ -170,7 +170,7 @@ impl Network {
 }
 
 /// Does all kernel setup needed at startup. Must run on a blocking thread.
-fn open(
+fn set_up_kernel_networking(
     config: &Config,
     ranges: ClusterCidrs,
     subnet_rx: watch::Receiver<Option<PodSubnet>>,
@@ -178,7 +178,7 @@ fn open(
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
     host::prepare(&mut links, &ranges, config.cluster_dns)
         .context("failed to set up the host network")?;
-    let proxy = Proxy::open(ranges, config.node()).context("failed to set up nftables")?;
+    let proxy = Proxy::open(ranges, config.node_info()).context("failed to set up nftables")?;
     let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
         tracing::warn!("failed to add DOCKER-USER rules; pod traffic may be dropped: {error:#}");
@@ -212,7 +212,7 @@ const NFTABLES_GROUP: u32 = 7;
 
 /// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated
 /// DOCKER-USER chain.
-async fn watch_rules(
+async fn restore_rules_on_change(
     notifications: Arc<tokio::sync::Mutex<Notifications>>,
     own_port: u32,
     proxy: Arc<Mutex<Proxy>>,
@@ -248,10 +248,10 @@ async fn watch_rules(
 /// Lists the network resources that clusterd created on this host, one per line. Empty after
 /// [`uninstall`].
 pub fn inventory() -> anyhow::Result<Vec<String>> {
-    on_new_thread(inventory_blocking)
+    on_new_thread(list_host_network_changes)
 }
 
-fn inventory_blocking() -> anyhow::Result<Vec<String>> {
+fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     let mut found = host::inventory(&mut Links::open()?)?;
     if proxy::kernel::exists(&mut Socket::open()?)? {
         found.push(format!("nftables table ip {}", nft::TABLE));

@@ -35,7 +35,7 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const API_SERVER_SERVICE: &str = "default/kubernetes";
 /// Indexes EndpointSlices by the key of their Service.
 static BY_SERVICE: IndexBy<EndpointSlice> =
-    IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
+    IndexBy(|slice| service_key_of_slice(slice).map(|key| key.to_string()).into_iter().collect());
 
 /// The keys of the Services that need a sync.
 #[derive(Default)]
@@ -102,7 +102,7 @@ impl ServiceSync {
                 // The slice's Service label may have changed, so mark the old and the new Service.
                 event
                     .old_and_new()
-                    .filter_map(|slice| service_of(slice))
+                    .filter_map(|slice| service_key_of_slice(slice))
                     .for_each(|k| on_slice.add(k));
             }),
             nodes.subscribe(move |event| {
@@ -137,7 +137,7 @@ impl ServiceSync {
     }
 
     /// Returns the dirty set, which other tasks use to trigger a sync.
-    pub fn dirty(&self) -> Arc<DirtyServices> {
+    pub fn dirty_services(&self) -> Arc<DirtyServices> {
         self.dirty.clone()
     }
 
@@ -169,8 +169,9 @@ impl ServiceSync {
 
     async fn sync_once(&self) -> anyhow::Result<()> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
-        let reserved = self.update_reserved(&mut keys);
-        let changed: Vec<_> = keys.into_iter().map(|key| (key.clone(), self.state(&key))).collect();
+        let reserved = self.update_reserved_ports(&mut keys);
+        let changed: Vec<_> =
+            keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
         self.update_dns(&changed);
         for (key, state) in &changed {
@@ -195,7 +196,7 @@ impl ServiceSync {
 
     /// Recomputes the reserved node addresses and ports. If they changed, adds all Services with external
     /// addresses to `keys`.
-    fn update_reserved(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
+    fn update_reserved_ports(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
         let servers = self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE);
         let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);
         let before = std::mem::replace(&mut *self.reserved.lock(), reserved.clone());
@@ -231,7 +232,7 @@ impl ServiceSync {
         (local_gateway, others.into_iter().collect())
     }
 
-    fn state(&self, key: &ObjectKey) -> Option<ServiceState> {
+    fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
         let service = self.services.get_by_key(key)?;
         Some(ServiceState { service, slices: self.slices.by_index(&BY_SERVICE, &key.to_string()) })
     }
@@ -251,7 +252,7 @@ fn failover_address(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
     Peer::of(node, cluster).gateway().filter(|_| ready.status == "True")
 }
 
-fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
+fn service_key_of_slice(slice: &EndpointSlice) -> Option<ObjectKey> {
     slice.label(SERVICE_NAME_LABEL).map(|name| ObjectKey::new(slice.namespace(), name))
 }
 
@@ -265,6 +266,6 @@ pub use self::ServiceSync as Feed;
 impl ServiceSync {
     #[doc(hidden)]
     pub fn marks(&self) -> Arc<DirtyServices> {
-        self.dirty()
+        self.dirty_services()
     }
 }

@@ -63,14 +63,17 @@ impl SigningRequest {
                 if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension()
                 {
                     request.alternative_names = Some(extension.value.to_vec());
-                    names.general_names.iter().for_each(|name| request.count(name));
+                    names
+                        .general_names
+                        .iter()
+                        .for_each(|name| request.count_subject_alt_name(name));
                 }
             }
         }
         Ok(request)
     }
 
-    fn count(&mut self, name: &GeneralName<'_>) {
+    fn count_subject_alt_name(&mut self, name: &GeneralName<'_>) {
         match name {
             GeneralName::DNSName(_) => self.dns_names += 1,
             GeneralName::IPAddress(_) => self.ip_addresses += 1,
@@ -81,7 +84,7 @@ impl SigningRequest {
     }
 
     /// Returns the requested IPv4 address if it is the only subject alternative name.
-    pub(crate) fn sole_address(&self) -> Option<std::net::Ipv4Addr> {
+    pub(crate) fn sole_ipv4_alt_name(&self) -> Option<std::net::Ipv4Addr> {
         // Match the raw DER that would be signed: a SEQUENCE of exactly one iPAddress.
         let address = self.alternative_names.as_ref()?.strip_prefix(&[0x30, 6, 0x87, 4])?;
         <[u8; 4]>::try_from(address).ok().map(Into::into)

@@ -64,7 +64,7 @@ fn jsonpath_agrees_with_json_pointer() {
 }
 
 /// One operation of RFC 6902, without the extensions of Kubernetes.
-fn reference_operation(document: &mut Value, op: &Value) -> Option<()> {
+fn apply_rfc6902_operation(document: &mut Value, op: &Value) -> Option<()> {
     let (kind, path) = (op["op"].as_str()?, op["path"].as_str()?);
     let mut value = op.get("value").cloned();
     if matches!(kind, "copy" | "move") {
@@ -73,8 +73,8 @@ fn reference_operation(document: &mut Value, op: &Value) -> Option<()> {
     }
     match kind {
         "test" => return (*document.pointer(path)? == value?).then_some(()),
-        "move" => reference_operation(document, &json!({"op": "remove", "path": op["from"]}))?,
-        "replace" => reference_operation(document, &json!({"op": "remove", "path": path}))?,
+        "move" => apply_rfc6902_operation(document, &json!({"op": "remove", "path": op["from"]}))?,
+        "replace" => apply_rfc6902_operation(document, &json!({"op": "remove", "path": path}))?,
         "add" | "copy" | "remove" => {}
         _ => return None,
     }
@@ -104,7 +104,7 @@ fn json_patches_follow_rfc_6902() {
     run(&corpus, &["/a", "/b", "/0", "/-", "1", "~0", "-9223372036854775808"], |input| {
         let Ok(ops) = serde_json::from_slice::<Vec<Value>>(input) else { return false };
         let mut expected = document.clone();
-        let is_valid = ops.iter().all(|op| reference_operation(&mut expected, op).is_some());
+        let is_valid = ops.iter().all(|op| apply_rfc6902_operation(&mut expected, op).is_some());
         let result = patch::json::apply(&document, &ops.into());
         if is_valid {
             assert_eq!(result.unwrap(), expected);
@@ -114,13 +114,13 @@ fn json_patches_follow_rfc_6902() {
 }
 
 /// The algorithm of RFC 7386.
-fn reference_merge(target: &Value, patch: &Value) -> Value {
+fn apply_rfc7386_merge(target: &Value, patch: &Value) -> Value {
     let Value::Object(changes) = patch else { return patch.clone() };
     let mut result = target.as_object().cloned().unwrap_or_default();
     for (key, change) in changes {
         let old = result.remove(key).unwrap_or_default();
         if !change.is_null() {
-            result.insert(key.clone(), reference_merge(&old, change));
+            result.insert(key.clone(), apply_rfc7386_merge(&old, change));
         }
     }
     result.into()
@@ -132,7 +132,10 @@ fn merge_patches_follow_rfc_7386() {
     let words = ["null", "{}", r#""a":null,"#, r#""b":{"a":1},"#, "a", "b"];
     run(&[r#"{"a":{"a":null,"b":[3]},"b":{"c":null,"a":1}}"#], &words, |input| {
         let Ok(change) = serde_json::from_slice::<Value>(input) else { return false };
-        assert_eq!(patch::merge::apply(&document, &change), reference_merge(&document, &change));
+        assert_eq!(
+            patch::merge::apply(&document, &change),
+            apply_rfc7386_merge(&document, &change)
+        );
         true
     });
 }

@@ -15,14 +15,14 @@ const VISITS_MIN: usize = 10_000;
 const VISITS_PER_VALUE: usize = 32;
 
 /// Limits the number of values that one JSONPath evaluation visits.
-struct Budget<'v> {
+struct VisitBudget<'v> {
     root: &'v Value,
     spent: Cell<usize>,
     /// Computed only for the few evaluations that exceed [`VISITS_MIN`].
     limit: OnceCell<usize>,
 }
 
-impl<'v> Budget<'v> {
+impl<'v> VisitBudget<'v> {
     fn new(root: &'v Value) -> Self {
         Self { root, spent: Cell::new(0), limit: OnceCell::new() }
     }
@@ -30,7 +30,7 @@ impl<'v> Budget<'v> {
     fn spend(&self, visits: usize) -> Result<(), String> {
         let spent = self.spent.get() + visits;
         self.spent.set(spent);
-        let limit = || VISITS_MIN + VISITS_PER_VALUE * count(self.root);
+        let limit = || VISITS_MIN + VISITS_PER_VALUE * count_json_values(self.root);
         if spent > VISITS_MIN && spent > *self.limit.get_or_init(limit) {
             return Err("the path visits too many values: use fewer unions and `..`".to_owned());
         }
@@ -38,26 +38,26 @@ impl<'v> Budget<'v> {
     }
 }
 
-fn count(value: &Value) -> usize {
-    1 + children(value).into_iter().map(count).sum::<usize>()
+fn count_json_values(value: &Value) -> usize {
+    1 + children(value).into_iter().map(count_json_values).sum::<usize>()
 }
 
 /// A parsed JSONPath template: literal text, paths in braces, and `{range}` blocks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
-    parts: Vec<Part>,
+    parts: Vec<TemplatePart>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Part {
+enum TemplatePart {
     Text(String),
-    Path(Vec<Step>),
+    Path(Vec<PathStep>),
     /// Renders the parts once for each value that the path selects.
-    Range(Vec<Step>, Vec<Part>),
+    Range(Vec<PathStep>, Vec<TemplatePart>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Step {
+enum PathStep {
     Field(String),
     All,
     /// Recursive descent (`..`).
@@ -65,13 +65,13 @@ enum Step {
     /// `[start:end:step]`; the end is exclusive.
     Slice(Option<i64>, Option<i64>, Option<i64>),
     Index(i64),
-    Union(Vec<Vec<Step>>),
-    Filter(Vec<Step>, Option<(Operator, Vec<Step>)>),
+    Union(Vec<Vec<PathStep>>),
+    Filter(Vec<PathStep>, Option<(FilterOperator, Vec<PathStep>)>),
     Literal(Value),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Operator {
+enum FilterOperator {
     Equal,
     NotEqual,
     Less,
@@ -96,40 +96,45 @@ impl Template {
     /// Parses a template such as `{.metadata.name}`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut parser = Parser { text, at: 0 };
-        let parts = parser.parts(0)?;
+        let parts = parser.parse_template_parts(0)?;
         Ok(Self { parts })
     }
 
     /// Renders the template for `root`. Missing fields print nothing.
     pub fn print(&self, root: &Value) -> Result<String, String> {
         let mut out = String::new();
-        print(&self.parts, root, &mut out, &Budget::new(root))?;
+        render_template_parts(&self.parts, root, &mut out, &VisitBudget::new(root))?;
         Ok(out)
     }
 
     /// Returns all values that the template's paths select.
     pub fn find<'v>(&'v self, root: &'v Value) -> Result<Vec<&'v Value>, String> {
-        let (mut found, budget) = (Vec::new(), Budget::new(root));
+        let (mut found, budget) = (Vec::new(), VisitBudget::new(root));
         for part in &self.parts {
-            if let Part::Path(steps) | Part::Range(steps, _) = part {
-                found.extend(walk(steps, vec![root], &budget)?);
+            if let TemplatePart::Path(steps) | TemplatePart::Range(steps, _) = part {
+                found.extend(evaluate_path_steps(steps, vec![root], &budget)?);
             }
         }
         Ok(found)
     }
 }
 
-fn print(parts: &[Part], at: &Value, out: &mut String, budget: &Budget) -> Result<(), String> {
+fn render_template_parts(
+    parts: &[TemplatePart],
+    at: &Value,
+    out: &mut String,
+    budget: &VisitBudget,
+) -> Result<(), String> {
     for part in parts {
         match part {
-            Part::Text(text) => out.push_str(text),
-            Part::Path(steps) => {
-                let found = walk(steps, vec![at], budget)?.into_iter().map(to_text);
+            TemplatePart::Text(text) => out.push_str(text),
+            TemplatePart::Path(steps) => {
+                let found = evaluate_path_steps(steps, vec![at], budget)?.into_iter().map(to_text);
                 out.push_str(&found.collect::<Vec<_>>().join(" "));
             }
-            Part::Range(steps, inner) => {
-                for item in walk(steps, vec![at], budget)? {
-                    print(inner, item, out, budget)?;
+            TemplatePart::Range(steps, inner) => {
+                for item in evaluate_path_steps(steps, vec![at], budget)? {
+                    render_template_parts(inner, item, out, budget)?;
                 }
             }
         }
@@ -165,41 +170,45 @@ fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
     }
 }
 
-fn walk<'v>(
-    steps: &'v [Step],
+fn evaluate_path_steps<'v>(
+    steps: &'v [PathStep],
     from: Vec<&'v Value>,
-    budget: &Budget,
+    budget: &VisitBudget,
 ) -> Result<Vec<&'v Value>, String> {
     let mut current = from;
     for step in steps {
         let mut next = Vec::new();
         for value in &current {
             budget.spend(match step {
-                Step::Recursive => count(value),
-                Step::All | Step::Slice(..) | Step::Filter(..) => 1 + children(value).len(),
+                PathStep::Recursive => count_json_values(value),
+                PathStep::All | PathStep::Slice(..) | PathStep::Filter(..) => {
+                    1 + children(value).len()
+                }
                 _ => 1,
             })?;
         }
         match step {
-            Step::Field(name) => next.extend(current.iter().filter_map(|value| value.get(name))),
-            Step::All => next.extend(current.iter().flat_map(|value| children(value))),
-            Step::Recursive => {
+            PathStep::Field(name) => {
+                next.extend(current.iter().filter_map(|value| value.get(name)))
+            }
+            PathStep::All => next.extend(current.iter().flat_map(|value| children(value))),
+            PathStep::Recursive => {
                 current.iter().for_each(|value| collect_descendants(value, &mut next))
             }
-            Step::Literal(value) => next.push(value),
-            Step::Union(alternatives) => {
+            PathStep::Literal(value) => next.push(value),
+            PathStep::Union(alternatives) => {
                 for alternative in alternatives {
-                    next.extend(walk(alternative, current.clone(), budget)?);
+                    next.extend(evaluate_path_steps(alternative, current.clone(), budget)?);
                 }
             }
-            Step::Index(_) | Step::Slice(..) => {
+            PathStep::Index(_) | PathStep::Slice(..) => {
                 for value in current.iter().filter(|value| !value.is_null()) {
-                    next.extend(slice(step, list(value)?)?);
+                    next.extend(select_array_slice(step, require_array(value)?)?);
                 }
             }
-            Step::Filter(left, right) => {
+            PathStep::Filter(left, right) => {
                 for value in current.iter().filter(|value| !value.is_null()) {
-                    for item in list(value)? {
+                    for item in require_array(value)? {
                         if matches_filter(item, left, right.as_ref(), budget)? {
                             next.push(item);
                         }
@@ -212,21 +221,21 @@ fn walk<'v>(
     Ok(current)
 }
 
-fn list(value: &Value) -> Result<&[Value], String> {
+fn require_array(value: &Value) -> Result<&[Value], String> {
     let list = value.as_array().map(Vec::as_slice);
     list.ok_or_else(|| format!("{} is not array or slice", to_text(value)))
 }
 
-fn slice<'v>(step: &Step, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
+fn select_array_slice<'v>(step: &PathStep, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
     let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
     let resolve_index = |at: i64| if at < 0 { at + length } else { at };
     let (from, to, by) = match step {
-        Step::Index(at) => (
+        PathStep::Index(at) => (
             resolve_index(*at),
             resolve_index(*at).checked_add(1).ok_or("array index too large")?,
             1,
         ),
-        Step::Slice(from, to, by) => {
+        PathStep::Slice(from, to, by) => {
             (resolve_index(from.unwrap_or(0)), resolve_index(to.unwrap_or(length)), by.unwrap_or(1))
         }
         _ => return Ok(Vec::new()),
@@ -251,13 +260,13 @@ fn slice<'v>(step: &Step, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
 
 fn matches_filter(
     item: &Value,
-    left: &[Step],
-    right: Option<&(Operator, Vec<Step>)>,
-    budget: &Budget,
+    left: &[PathStep],
+    right: Option<&(FilterOperator, Vec<PathStep>)>,
+    budget: &VisitBudget,
 ) -> Result<bool, String> {
-    let lefts = walk(left, vec![item], budget)?;
+    let lefts = evaluate_path_steps(left, vec![item], budget)?;
     let Some((operator, right)) = right else { return Ok(!lefts.is_empty()) };
-    let rights = walk(right, vec![item], budget)?;
+    let rights = evaluate_path_steps(right, vec![item], budget)?;
     match (lefts.as_slice(), rights.as_slice()) {
         ([], _) | (_, []) => Ok(false),
         ([left], [right]) => compare(*operator, left, right),
@@ -265,7 +274,7 @@ fn matches_filter(
     }
 }
 
-fn compare(operator: Operator, left: &Value, right: &Value) -> Result<bool, String> {
+fn compare(operator: FilterOperator, left: &Value, right: &Value) -> Result<bool, String> {
     use std::cmp::Ordering;
     let order = match (left, right) {
         (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
@@ -277,12 +286,12 @@ fn compare(operator: Operator, left: &Value, right: &Value) -> Result<bool, Stri
     };
     let order = order.ok_or("incompatible types for comparison")?;
     Ok(match operator {
-        Operator::Equal => order == Ordering::Equal,
-        Operator::NotEqual => order != Ordering::Equal,
-        Operator::Less => order == Ordering::Less,
-        Operator::LessOrEqual => order != Ordering::Greater,
-        Operator::Greater => order == Ordering::Greater,
-        Operator::GreaterOrEqual => order != Ordering::Less,
+        FilterOperator::Equal => order == Ordering::Equal,
+        FilterOperator::NotEqual => order != Ordering::Equal,
+        FilterOperator::Less => order == Ordering::Less,
+        FilterOperator::LessOrEqual => order != Ordering::Greater,
+        FilterOperator::Greater => order == Ordering::Greater,
+        FilterOperator::GreaterOrEqual => order != Ordering::Less,
     })
 }
 
@@ -301,7 +310,7 @@ impl<'t> Parser<'t> {
         &self.text[self.at..]
     }
 
-    fn skip(&mut self, text: &str) -> bool {
+    fn consume_prefix(&mut self, text: &str) -> bool {
         let found = self.rest().starts_with(text);
         if found {
             self.at += text.len();
@@ -310,7 +319,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Consumes input up to and including `end`, and returns the text before it.
-    fn until(&mut self, end: char, what: &str) -> Result<&'t str, String> {
+    fn consume_until(&mut self, end: char, what: &str) -> Result<&'t str, String> {
         let rest = self.rest();
         let at = rest.find(end).ok_or_else(|| format!("unterminated {what}"))?;
         self.at += at + end.len_utf8();
@@ -318,7 +327,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses text and actions until the end of input or the `{end}` of a range.
-    fn parts(&mut self, depth: usize) -> Result<Vec<Part>, String> {
+    fn parse_template_parts(&mut self, depth: usize) -> Result<Vec<TemplatePart>, String> {
         if depth > RANGE_DEPTH_MAX {
             return Err(format!("ranges nest deeper than {RANGE_DEPTH_MAX} levels"));
         }
@@ -327,10 +336,10 @@ impl<'t> Parser<'t> {
             let text = self.rest();
             let open = text.find('{').unwrap_or(text.len());
             if open > 0 {
-                parts.push(Part::Text(text[..open].to_owned()));
+                parts.push(TemplatePart::Text(text[..open].to_owned()));
                 self.at += open;
             }
-            if !self.skip("{") {
+            if !self.consume_prefix("{") {
                 // Like kubectl, accept a range without `{end}`.
                 return Ok(parts);
             }
@@ -339,7 +348,7 @@ impl<'t> Parser<'t> {
                 word.strip_prefix(name).is_some_and(|rest| rest.starts_with(ends_name))
             };
             if keyword("end") {
-                self.until('}', "action")?;
+                self.consume_until('}', "action")?;
                 return match depth > 0 {
                     true => Ok(parts),
                     false => Err("not in range, nothing to end".to_owned()),
@@ -347,16 +356,16 @@ impl<'t> Parser<'t> {
             }
             if keyword("range") {
                 self.at = self.text.len() - word.len() + "range".len();
-                let steps = self.steps()?;
-                parts.push(Part::Range(steps, self.parts(depth + 1)?));
+                let steps = self.parse_path_steps()?;
+                parts.push(TemplatePart::Range(steps, self.parse_template_parts(depth + 1)?));
             } else {
-                parts.push(Part::Path(self.steps()?));
+                parts.push(TemplatePart::Path(self.parse_path_steps()?));
             }
         }
     }
 
     /// Parses the steps of an action up to its closing brace.
-    fn steps(&mut self) -> Result<Vec<Step>, String> {
+    fn parse_path_steps(&mut self) -> Result<Vec<PathStep>, String> {
         let mut steps = Vec::new();
         loop {
             let Some(next) = self.rest().chars().next() else {
@@ -368,33 +377,33 @@ impl<'t> Parser<'t> {
                     return Ok(steps);
                 }
                 ' ' | '@' | '$' => self.at += 1,
-                '.' if self.skip("..") => {
-                    steps.push(Step::Recursive);
+                '.' if self.consume_prefix("..") => {
+                    steps.push(PathStep::Recursive);
                     if !self.rest().starts_with(ends_name) {
-                        steps.push(self.field());
+                        steps.push(self.parse_field_name());
                     }
                 }
                 '.' => {
                     self.at += 1;
                     // A lone `$.` or `.` selects the current value.
                     if !self.rest().starts_with(ends_name) {
-                        steps.push(self.field());
+                        steps.push(self.parse_field_name());
                     }
                 }
-                '[' if self.skip("[?(") => steps.push(self.filter()?),
+                '[' if self.consume_prefix("[?(") => steps.push(self.parse_filter()?),
                 '[' => {
                     self.at += 1;
-                    let inside = self.until(']', "array")?;
-                    steps.push(brackets(inside)?);
+                    let inside = self.consume_until(']', "array")?;
+                    steps.push(parse_bracket_selector(inside)?);
                 }
-                '"' | '\'' => steps.push(Step::Literal(self.quoted(next)?.into())),
-                _ => steps.push(self.literal()?),
+                '"' | '\'' => steps.push(PathStep::Literal(self.parse_quoted_string(next)?.into())),
+                _ => steps.push(self.parse_literal()?),
             }
         }
     }
 
     /// Parses a field name. A backslash escapes the next character.
-    fn field(&mut self) -> Step {
+    fn parse_field_name(&mut self) -> PathStep {
         let mut name = String::new();
         let mut escaped = false;
         for character in self.rest().chars() {
@@ -407,10 +416,10 @@ impl<'t> Parser<'t> {
                 name.push(character);
             }
         }
-        if name == "*" { Step::All } else { Step::Field(name) }
+        if name == "*" { PathStep::All } else { PathStep::Field(name) }
     }
 
-    fn quoted(&mut self, quote: char) -> Result<String, String> {
+    fn parse_quoted_string(&mut self, quote: char) -> Result<String, String> {
         let mut text = String::new();
         let mut characters = self.rest().char_indices().skip(1);
         while let Some((at, character)) = characters.next() {
@@ -433,7 +442,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses a number or boolean literal.
-    fn literal(&mut self) -> Result<Step, String> {
+    fn parse_literal(&mut self) -> Result<PathStep, String> {
         let rest = self.rest();
         let number = rest.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
         let ends = |c: char| if number { ends_name(c) && c != '.' } else { ends_name(c) };
@@ -450,11 +459,11 @@ impl<'t> Parser<'t> {
             }
             _ => return Err(format!("unrecognized identifier {word}")),
         };
-        Ok(Step::Literal(value))
+        Ok(PathStep::Literal(value))
     }
 
     /// Parses the rest of a filter, such as `@.a=="b")]`. Quoted strings may contain brackets.
-    fn filter(&mut self) -> Result<Step, String> {
+    fn parse_filter(&mut self) -> Result<PathStep, String> {
         let rest = self.rest();
         let (mut quote, mut escaped, mut end) = (None, false, None);
         for (at, character) in rest.char_indices() {
@@ -472,45 +481,46 @@ impl<'t> Parser<'t> {
         }
         let end = end.ok_or("unterminated filter")?;
         self.at += end + 1;
-        if !self.skip("]") {
+        if !self.consume_prefix("]") {
             return Err("unclosed array expect ]".to_owned());
         }
         let text = &rest[..end];
         let parse = |text: &str| {
             let action = format!("{}}}", text.trim());
-            Parser { text: &action, at: 0 }.steps()
+            Parser { text: &action, at: 0 }.parse_path_steps()
         };
         let Some(at) = text.find(['=', '!', '<', '>']) else {
-            return Ok(Step::Filter(parse(text)?, None));
+            return Ok(PathStep::Filter(parse(text)?, None));
         };
         let length = text[at..].find(|c| !matches!(c, '=' | '!' | '<' | '>')).unwrap_or(0);
         let operator = match &text[at..at + length] {
-            "==" => Operator::Equal,
-            "!=" => Operator::NotEqual,
-            "<" => Operator::Less,
-            "<=" => Operator::LessOrEqual,
-            ">" => Operator::Greater,
-            ">=" => Operator::GreaterOrEqual,
+            "==" => FilterOperator::Equal,
+            "!=" => FilterOperator::NotEqual,
+            "<" => FilterOperator::Less,
+            "<=" => FilterOperator::LessOrEqual,
+            ">" => FilterOperator::Greater,
+            ">=" => FilterOperator::GreaterOrEqual,
             other => return Err(format!("unrecognized filter operator {other}")),
         };
         let right = parse(&text[at + length..])?;
-        Ok(Step::Filter(parse(&text[..at])?, Some((operator, right))))
+        Ok(PathStep::Filter(parse(&text[..at])?, Some((operator, right))))
     }
 }
 
 /// Parses the contents of square brackets: a wildcard, union, quoted name, index or slice.
-fn brackets(text: &str) -> Result<Step, String> {
+fn parse_bracket_selector(text: &str) -> Result<PathStep, String> {
     if text == "*" {
-        return Ok(Step::All);
+        return Ok(PathStep::All);
     }
     if text.contains(',') {
-        let alternatives =
-            text.split(',').map(|alternative| Ok(vec![brackets(alternative.trim())?]));
-        return Ok(Step::Union(alternatives.collect::<Result<_, String>>()?));
+        let alternatives = text
+            .split(',')
+            .map(|alternative| Ok(vec![parse_bracket_selector(alternative.trim())?]));
+        return Ok(PathStep::Union(alternatives.collect::<Result<_, String>>()?));
     }
     let quoted = |quote| text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
     if let Some(name) = quoted('\'').or_else(|| quoted('"')) {
-        return Ok(Step::Field(name.replace('\\', "")));
+        return Ok(PathStep::Field(name.replace('\\', "")));
     }
     let invalid = || format!("invalid array index {text}");
     let numbers = text.split(':').map(|part| match part {
@@ -518,9 +528,9 @@ fn brackets(text: &str) -> Result<Step, String> {
         number => number.parse::<i64>().map(Some).map_err(|_| invalid()),
     });
     match numbers.collect::<Result<Vec<_>, _>>()?.as_slice() {
-        [Some(index)] => Ok(Step::Index(*index)),
-        [from, to] => Ok(Step::Slice(*from, *to, None)),
-        [from, to, by] => Ok(Step::Slice(*from, *to, *by)),
+        [Some(index)] => Ok(PathStep::Index(*index)),
+        [from, to] => Ok(PathStep::Slice(*from, *to, None)),
+        [from, to, by] => Ok(PathStep::Slice(*from, *to, *by)),
         _ => Err(invalid()),
     }
 }
@@ -530,7 +540,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn print(template: &str) -> Result<String, String> {
+    fn render_test_template(template: &str) -> Result<String, String> {
         let list = json!({"kind": "List", "items": [
             {"name": "a", "n": 1, "labels": {"x.y/z": "v"}, "conditions": [
                 {"type": "Ready", "status": "True"}, {"type": "Other", "status": "False"}]},
@@ -562,7 +572,7 @@ mod tests {
             ("{.items[0].labels}", "{\"x.y/z\":\"v\"}"),
             ("{.nothing.there}", ""),
         ] {
-            assert_eq!(print(template), Ok(expected.to_owned()), "{template}");
+            assert_eq!(render_test_template(template), Ok(expected.to_owned()), "{template}");
         }
     }
 
@@ -570,13 +580,17 @@ mod tests {
     fn invalid_templates_are_rejected() {
         for invalid in ["{.a", "{end}", "{.items[x]}", "{.items[5]}", "{foo}", "{.kind[0]}", "{'a}"]
         {
-            assert!(print(invalid).is_err(), "{invalid}");
+            assert!(render_test_template(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn templates_that_would_exhaust_stack_or_memory_are_rejected() {
-        assert!(print(&"{range .a}".repeat(100_000)).unwrap_err().contains("nest deeper"));
+        assert!(
+            render_test_template(&"{range .a}".repeat(100_000))
+                .unwrap_err()
+                .contains("nest deeper")
+        );
         let nested = (0..60).fold(json!(1), |inner, _| json!([inner]));
         for step in ["[0,0]", "..*"] {
             let path = relaxed(&step.repeat(30)).unwrap();

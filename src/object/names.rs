@@ -14,11 +14,11 @@ pub(crate) type Format = fn(&str) -> Vec<String>;
 const LABEL_MAX: usize = 63;
 const SUBDOMAIN_MAX: usize = 253;
 
-fn too_long(max: usize) -> String {
+fn too_long_message(max: usize) -> String {
     format!("must be no more than {max} characters")
 }
 
-fn alnum_lower(byte: u8) -> bool {
+fn is_lowercase_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
@@ -26,8 +26,8 @@ fn alnum_lower(byte: u8) -> bool {
 fn is_label_shape(part: &str) -> bool {
     let bytes = part.as_bytes();
     matches!((bytes.first(), bytes.last()), (Some(first), Some(last))
-        if alnum_lower(*first) && alnum_lower(*last))
-        && bytes.iter().all(|byte| alnum_lower(*byte) || *byte == b'-')
+        if is_lowercase_alphanumeric(*first) && is_lowercase_alphanumeric(*last))
+        && bytes.iter().all(|byte| is_lowercase_alphanumeric(*byte) || *byte == b'-')
 }
 
 fn is_subdomain_shape(text: &str) -> bool {
@@ -35,13 +35,13 @@ fn is_subdomain_shape(text: &str) -> bool {
 }
 
 /// Validates an RFC 1123 label.
-pub(crate) fn dns_label(text: &str) -> Vec<String> {
+pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     if is_dns_label(text) {
         return Vec::new();
     }
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
-        errors.push(too_long(LABEL_MAX));
+        errors.push(too_long_message(LABEL_MAX));
     }
     if !is_label_shape(text) {
         errors.push(if is_subdomain_shape(text) {
@@ -57,7 +57,7 @@ pub(crate) fn dns_label(text: &str) -> Vec<String> {
 }
 
 /// Validates an RFC 1123 subdomain.
-pub(crate) fn dns_subdomain(text: &str) -> Vec<String> {
+pub(crate) fn validate_dns_subdomain(text: &str) -> Vec<String> {
     subdomain_errors(text, "characters")
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
     };
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        errors.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long_message(SUBDOMAIN_MAX));
     }
     if !text.split('.').all(is_valid_part) {
         errors.push(
@@ -107,7 +107,7 @@ pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
 pub(crate) fn dns_1035_label(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
-        errors.push(too_long(LABEL_MAX));
+        errors.push(too_long_message(LABEL_MAX));
     }
     if !is_label_shape(text) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
         errors.push(
@@ -121,10 +121,10 @@ pub(crate) fn dns_1035_label(text: &str) -> Vec<String> {
 }
 
 /// Validates a wildcard subdomain such as `*.example.com`.
-pub(crate) fn wildcard_subdomain(text: &str) -> Vec<String> {
+pub(crate) fn validate_wildcard_subdomain(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        errors.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long_message(SUBDOMAIN_MAX));
     }
     if !text.strip_prefix("*.").is_some_and(is_subdomain_shape) {
         errors.push(
@@ -152,7 +152,7 @@ fn is_name_part(text: &str) -> bool {
 }
 
 /// Validates a qualified name such as a label key: `[prefix/]name`.
-pub(crate) fn qualified_name(text: &str) -> Vec<String> {
+pub(crate) fn validate_qualified_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut parts = text.split('/');
     let (first, second, third) = (parts.next().unwrap_or(""), parts.next(), parts.next());
@@ -183,7 +183,7 @@ pub(crate) fn qualified_name(text: &str) -> Vec<String> {
     errors
 }
 
-pub(crate) fn label_value(text: &str) -> Vec<String> {
+pub(crate) fn validate_label_value(text: &str) -> Vec<String> {
     if is_label_value(text) {
         return Vec::new();
     }
@@ -204,14 +204,14 @@ pub(crate) fn label_value(text: &str) -> Vec<String> {
 }
 
 /// Validates a port name (IANA service name).
-pub(crate) fn port_name(text: &str) -> Vec<String> {
+pub(crate) fn validate_port_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut error_if = |invalid: bool, message: &str| {
         if invalid {
             errors.push(message.to_owned());
         }
     };
-    let allowed = |byte: u8| alnum_lower(byte) || byte == b'-';
+    let allowed = |byte: u8| is_lowercase_alphanumeric(byte) || byte == b'-';
     error_if(text.len() > 15, "must be no more than 15 characters");
     error_if(
         text.is_empty() || !text.bytes().all(allowed),
@@ -236,10 +236,10 @@ fn dot_prefix_error(text: &str) -> Option<String> {
 }
 
 /// Validates a ConfigMap or Secret key.
-pub(crate) fn config_key(text: &str) -> Vec<String> {
+pub(crate) fn validate_config_map_key(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        errors.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long_message(SUBDOMAIN_MAX));
     }
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if text.is_empty() || !text.bytes().all(allowed) {
@@ -255,7 +255,7 @@ pub(crate) fn config_key(text: &str) -> Vec<String> {
 }
 
 /// Validates an environment variable name: any printable ASCII except `=`.
-pub(crate) fn env_name(text: &str) -> Vec<String> {
+pub(crate) fn validate_env_var_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.is_empty() {
         errors.push("environment variable name must be non-empty".to_owned());
@@ -271,7 +271,7 @@ pub(crate) fn env_name(text: &str) -> Vec<String> {
 }
 
 /// Validates an HTTP header name.
-pub(crate) fn header_name(text: &str) -> Vec<String> {
+pub(crate) fn validate_http_header_name(text: &str) -> Vec<String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     if !text.is_empty() && text.bytes().all(allowed) {
         return Vec::new();
@@ -284,7 +284,7 @@ pub(crate) fn header_name(text: &str) -> Vec<String> {
 }
 
 /// Validates an IP address strictly: no leading zeros and no IPv4-mapped IPv6 addresses.
-pub(crate) fn ip(text: &str) -> Vec<String> {
+pub(crate) fn validate_ip_address(text: &str) -> Vec<String> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
             vec!["must not be an IPv4-mapped IPv6 address".to_owned()]
@@ -317,7 +317,7 @@ pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
 }
 
 /// Clears the host bits of `address`.
-pub(crate) fn masked(address: IpAddr, length: u8) -> IpAddr {
+pub(crate) fn clear_host_bits(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
@@ -331,11 +331,11 @@ pub(crate) fn masked(address: IpAddr, length: u8) -> IpAddr {
 }
 
 /// Validates a CIDR whose host bits must be zero.
-pub(crate) fn cidr(text: &str) -> Vec<String> {
+pub(crate) fn validate_cidr(text: &str) -> Vec<String> {
     let Some((address, length)) = parse_cidr(text) else {
         return vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()];
     };
-    let network = masked(address, length);
+    let network = clear_host_bits(address, length);
     if network == address {
         return Vec::new();
     }
@@ -343,12 +343,12 @@ pub(crate) fn cidr(text: &str) -> Vec<String> {
 }
 
 /// Returns an error message if `port` is outside 1-65535.
-pub(crate) fn port_number(port: i64) -> Option<&'static str> {
+pub(crate) fn validate_port_number(port: i64) -> Option<&'static str> {
     (!(1..=65_535).contains(&port)).then_some("must be between 1 and 65535, inclusive")
 }
 
 /// Validates a percentage such as "25%".
-pub(crate) fn percent(text: &str) -> Vec<String> {
+pub(crate) fn validate_percentage(text: &str) -> Vec<String> {
     let digits = text.strip_suffix('%').unwrap_or("");
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Vec::new();
@@ -361,7 +361,7 @@ pub(crate) fn percent(text: &str) -> Vec<String> {
 }
 
 /// Validates a name that only has to be a safe URL path segment, as for RBAC objects.
-pub(crate) fn path_segment(text: &str) -> Vec<String> {
+pub(crate) fn validate_path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
     }
@@ -373,7 +373,7 @@ pub(crate) fn path_segment(text: &str) -> Vec<String> {
 }
 
 /// Returns the first validation error of `name`, if any.
-pub(crate) fn first(format: Format, name: &str) -> Option<String> {
+pub(crate) fn first_validation_error(format: Format, name: &str) -> Option<String> {
     format(name).into_iter().next()
 }
 
@@ -384,34 +384,34 @@ mod tests {
     #[test]
     fn valid_names_pass_and_invalid_names_get_upstream_messages() {
         let good: [(Format, &str); 12] = [
-            (dns_label, "a-1"),
-            (dns_subdomain, "a.b-c.1"),
+            (validate_dns_label, "a-1"),
+            (validate_dns_subdomain, "a.b-c.1"),
             (dns_subdomain_with_underscore, "_tcp.a_b"),
             (dns_1035_label, "a1"),
-            (wildcard_subdomain, "*.a.b"),
-            (qualified_name, "example.com/My_Name.1"),
-            (label_value, ""),
-            (port_name, "http-1"),
-            (config_key, "..a".trim_start_matches('.')),
-            (env_name, "a b-c"),
-            (ip, "fd00::1"),
-            (cidr, "10.0.0.0/8"),
+            (validate_wildcard_subdomain, "*.a.b"),
+            (validate_qualified_name, "example.com/My_Name.1"),
+            (validate_label_value, ""),
+            (validate_port_name, "http-1"),
+            (validate_config_map_key, "..a".trim_start_matches('.')),
+            (validate_env_var_name, "a b-c"),
+            (validate_ip_address, "fd00::1"),
+            (validate_cidr, "10.0.0.0/8"),
         ];
         for (format, text) in good {
             assert_eq!(format(text), Vec::<String>::new(), "{text}");
         }
         let bad: [(Format, &str, &str); 11] = [
-            (dns_label, "a.b", "must not contain dots"),
-            (dns_label, "A", "a lowercase RFC 1123 label must consist"),
-            (dns_subdomain, "a..b", "a lowercase RFC 1123 subdomain must"),
+            (validate_dns_label, "a.b", "must not contain dots"),
+            (validate_dns_label, "A", "a lowercase RFC 1123 label must consist"),
+            (validate_dns_subdomain, "a..b", "a lowercase RFC 1123 subdomain must"),
             (dns_1035_label, "1a", "a DNS-1035 label must"),
-            (qualified_name, "/a", "prefix part must be non-empty"),
-            (qualified_name, "a/b/c", "a valid label key must consist"),
-            (label_value, "-a", "a valid label must be an empty string"),
-            (port_name, "80", "must contain at least one letter (a-z)"),
-            (config_key, "..a", "must not start with '..'"),
-            (ip, "010.0.0.1", "must not have leading 0s"),
-            (cidr, "10.0.0.1/8", "must not have bits set beyond"),
+            (validate_qualified_name, "/a", "prefix part must be non-empty"),
+            (validate_qualified_name, "a/b/c", "a valid label key must consist"),
+            (validate_label_value, "-a", "a valid label must be an empty string"),
+            (validate_port_name, "80", "must contain at least one letter (a-z)"),
+            (validate_config_map_key, "..a", "must not start with '..'"),
+            (validate_ip_address, "010.0.0.1", "must not have leading 0s"),
+            (validate_cidr, "10.0.0.1/8", "must not have bits set beyond"),
         ];
         for (format, text, message) in bad {
             let errors = format(text);

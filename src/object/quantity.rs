@@ -70,12 +70,12 @@ impl Quantity {
 
     /// Returns the value in whole units, rounded up.
     pub fn units(&self) -> i64 {
-        clamp(div_ceil(self.nanos, NANOS))
+        saturate_to_i64(div_ceil(self.nanos, NANOS))
     }
 
     /// Returns the value in thousandths, rounded up.
     pub fn millis(&self) -> i64 {
-        clamp(div_ceil(self.nanos, 1_000_000))
+        saturate_to_i64(div_ceil(self.nanos, 1_000_000))
     }
 
     /// Returns the value in units as a float, which may lose precision.
@@ -116,7 +116,7 @@ impl Quantity {
     }
 }
 
-fn clamp(number: i128) -> i64 {
+fn saturate_to_i64(number: i128) -> i64 {
     i64::try_from(number).unwrap_or(if number < 0 { i64::MIN } else { i64::MAX })
 }
 

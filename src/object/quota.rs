@@ -26,7 +26,7 @@ const REQUIRED_IF_LIMITED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 
-fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
+fn array_at_path<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
@@ -40,7 +40,7 @@ pub fn amounts(value: Option<&Value>) -> Amounts {
     entries.filter_map(|(name, amount)| Some((name.clone(), read(amount)?))).collect()
 }
 
-fn add(into: &mut Amounts, more: &Amounts) {
+fn add_amounts(into: &mut Amounts, more: &Amounts) {
     for (name, amount) in more {
         let sum = into.get(name).map_or(*amount, |current| current.plus(amount));
         into.insert(name.clone(), sum);
@@ -59,16 +59,18 @@ fn merge_max(into: &mut Amounts, floor: &Amounts) {
 fn pod_resources(spec: &Value, list_name: &str) -> Amounts {
     let own = |container: &Value| amounts(meta::at(container, &["resources", list_name]));
     let mut total = Amounts::new();
-    list(spec, &["containers"]).iter().for_each(|container| add(&mut total, &own(container)));
+    array_at_path(spec, &["containers"])
+        .iter()
+        .for_each(|container| add_amounts(&mut total, &own(container)));
     let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
-    for container in list(spec, &["initContainers"]) {
+    for container in array_at_path(spec, &["initContainers"]) {
         let mut step = own(container);
         if container["restartPolicy"] == "Always" {
-            add(&mut total, &step);
-            add(&mut sidecars, &step);
+            add_amounts(&mut total, &step);
+            add_amounts(&mut sidecars, &step);
             step.clone_from(&sidecars);
         } else {
-            add(&mut step, &sidecars);
+            add_amounts(&mut step, &sidecars);
         }
         merge_max(&mut peak, &step);
     }
@@ -77,7 +79,7 @@ fn pod_resources(spec: &Value, list_name: &str) -> Amounts {
     let mut overhead = amounts(spec.get("overhead"));
     // Overhead is added only to limits that are set.
     overhead.retain(|name, _| list_name == "requests" || total.contains_key(name));
-    add(&mut total, &overhead);
+    add_amounts(&mut total, &overhead);
     total
 }
 
@@ -126,7 +128,7 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
             ));
         }
         "services" => {
-            let (ports, kind) = (list(spec, &["ports"]), meta::text(spec, &["type"]));
+            let (ports, kind) = (array_at_path(spec, &["ports"]), meta::text(spec, &["type"]));
             let given = ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0);
             let node_ports = match kind {
                 "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => given.count(),
@@ -166,7 +168,7 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
 }
 
 /// Returns whether objects of this resource can consume the quota resource `name`.
-pub fn consumes(group: &str, resource: &str, name: &str) -> bool {
+pub fn consumes_quota_resource(group: &str, resource: &str, name: &str) -> bool {
     if name == count_name(group, resource) {
         return true;
     }
@@ -192,20 +194,22 @@ pub fn consumes(group: &str, resource: &str, name: &str) -> bool {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {consumes as concerns, missing_resources as unstated};
+pub use {consumes_quota_resource as concerns, missing_resources as unstated};
 
 /// Returns a quota's scopes and scope selector as (scope, operator, values).
-fn scopes(quota: &Value) -> Vec<(&str, &str, Vec<&str>)> {
-    let plain = list(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str);
-    let expressions =
-        list(quota, &["spec", "scopeSelector", "matchExpressions"]).iter().map(|expression| {
-            let values = list(expression, &["values"]).iter().filter_map(Value::as_str).collect();
+fn scope_requirements(quota: &Value) -> Vec<(&str, &str, Vec<&str>)> {
+    let plain = array_at_path(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str);
+    let expressions = array_at_path(quota, &["spec", "scopeSelector", "matchExpressions"])
+        .iter()
+        .map(|expression| {
+            let values =
+                array_at_path(expression, &["values"]).iter().filter_map(Value::as_str).collect();
             (meta::text(expression, &["scopeName"]), meta::text(expression, &["operator"]), values)
         });
     plain.map(|scope| (scope, "Exists", Vec::new())).chain(expressions).collect()
 }
 
-fn selects(operator: &str, values: &[&str], current: &str) -> bool {
+fn scope_operator_matches(operator: &str, values: &[&str], current: &str) -> bool {
     match operator {
         "Exists" => !current.is_empty(),
         "DoesNotExist" => current.is_empty(),
@@ -218,14 +222,14 @@ fn selects(operator: &str, values: &[&str], current: &str) -> bool {
 /// Returns whether a pod affinity term sets `namespaces` or `namespaceSelector`.
 fn has_cross_namespace_affinity(spec: &Value) -> bool {
     let terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| {
-        let at = |when| list(spec, &["affinity", kind, when]).iter();
+        let at = |when| array_at_path(spec, &["affinity", kind, when]).iter();
         let soft = at("preferredDuringSchedulingIgnoredDuringExecution");
         at("requiredDuringSchedulingIgnoredDuringExecution")
             .chain(soft.filter_map(|one| one.get("podAffinityTerm")))
     });
     let mut terms = terms;
     terms.any(|term| {
-        !list(term, &["namespaces"]).is_empty()
+        !array_at_path(term, &["namespaces"]).is_empty()
             || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
     })
 }
@@ -233,21 +237,25 @@ fn has_cross_namespace_affinity(spec: &Value) -> bool {
 /// Returns whether an object matches all scopes of a quota.
 pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> bool {
     let spec = object.get("spec").unwrap_or(&Value::Null);
-    scopes(quota).into_iter().all(|(scope, operator, values)| match (group, resource, scope) {
-        ("", "pods", "Terminating") => !spec["activeDeadlineSeconds"].is_null(),
-        ("", "pods", "NotTerminating") => spec["activeDeadlineSeconds"].is_null(),
-        ("", "pods", "BestEffort" | "NotBestEffort") => {
-            let best = meta::text(object, &["status", "qosClass"]) == "BestEffort";
-            best == (scope == "BestEffort")
+    scope_requirements(quota).into_iter().all(|(scope, operator, values)| {
+        match (group, resource, scope) {
+            ("", "pods", "Terminating") => !spec["activeDeadlineSeconds"].is_null(),
+            ("", "pods", "NotTerminating") => spec["activeDeadlineSeconds"].is_null(),
+            ("", "pods", "BestEffort" | "NotBestEffort") => {
+                let best = meta::text(object, &["status", "qosClass"]) == "BestEffort";
+                best == (scope == "BestEffort")
+            }
+            ("", "pods", "PriorityClass") => {
+                scope_operator_matches(operator, &values, meta::text(spec, &["priorityClassName"]))
+            }
+            ("", "pods", "CrossNamespacePodAffinity") => has_cross_namespace_affinity(spec),
+            ("", "persistentvolumeclaims", "VolumeAttributesClass") => scope_operator_matches(
+                operator,
+                &values,
+                meta::text(spec, &["volumeAttributesClassName"]),
+            ),
+            _ => false,
         }
-        ("", "pods", "PriorityClass") => {
-            selects(operator, &values, meta::text(spec, &["priorityClassName"]))
-        }
-        ("", "pods", "CrossNamespacePodAffinity") => has_cross_namespace_affinity(spec),
-        ("", "persistentvolumeclaims", "VolumeAttributesClass") => {
-            selects(operator, &values, meta::text(spec, &["volumeAttributesClassName"]))
-        }
-        _ => false,
     })
 }
 
@@ -259,7 +267,8 @@ pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
         return String::new();
     }
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let containers = list(spec, &["containers"]).iter().chain(list(spec, &["initContainers"]));
+    let containers =
+        array_at_path(spec, &["containers"]).iter().chain(array_at_path(spec, &["initContainers"]));
     for container in containers {
         let own = |kind| amounts(meta::at(container, &["resources", kind]));
         let used = compute_usage(&own("requests"), &own("limits"));

@@ -31,29 +31,29 @@ const YEARS_MAX: i16 = 5;
 
 /// The matching values of one cron field, as a bit set.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Field {
+struct CronField {
     bits: u64,
     /// Whether the field was written as `*` or `?`.
     star: bool,
 }
 
-impl Field {
+impl CronField {
     fn has(self, value: i8) -> bool {
         u32::try_from(value).is_ok_and(|value| self.bits >> value & 1 == 1)
     }
 }
 
 #[derive(Clone, Debug)]
-enum Times {
+enum ScheduleKind {
     /// Minute, hour, day of the month, month, day of the week.
-    Fields([Field; 5]),
+    Fields([CronField; 5]),
     Every(Duration),
 }
 
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    times: Times,
+    times: ScheduleKind,
     /// The zone from a `TZ=` prefix, which upstream still honours in existing objects.
     zone: Option<TimeZone>,
 }
@@ -72,12 +72,12 @@ impl Schedule {
             return Err("empty spec string".to_owned());
         }
         if let Some(every) = expression.strip_prefix("@every ") {
-            let delay = duration(every).ok_or_else(|| {
+            let delay = parse_go_duration(every).ok_or_else(|| {
                 format!("failed to parse duration {expression}: time: invalid duration {every:?}")
             })?;
             // Round down to whole seconds, with a minimum of one.
             let delay = Duration::from_secs(delay.as_secs().max(1));
-            return Ok(Self { times: Times::Every(delay), zone });
+            return Ok(Self { times: ScheduleKind::Every(delay), zone });
         }
         if expression.starts_with('@') {
             let known = DESCRIPTORS.iter().find(|(name, _)| *name == expression);
@@ -89,24 +89,24 @@ impl Schedule {
             let (count, list) = (fields.len(), fields.join(" "));
             return Err(format!("expected exactly 5 fields, found {count}: [{list}]"));
         }
-        let mut parsed = [Field::default(); 5];
+        let mut parsed = [CronField::default(); 5];
         for (into, (field, (low, high, names))) in parsed.iter_mut().zip(fields.iter().zip(FIELDS))
         {
             for part in field.split(',').filter(|part| !part.is_empty()) {
-                let range = range(part, low, high, names)?;
+                let range = parse_cron_range(part, low, high, names)?;
                 into.bits |= range.bits;
                 into.star |= range.star;
             }
         }
-        Ok(Self { times: Times::Fields(parsed), zone })
+        Ok(Self { times: ScheduleKind::Fields(parsed), zone })
     }
 
     /// Returns the first scheduled time after `after`. Uses `zone` unless the expression has its own.
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let second = Timestamp::from_second(after.as_second()).ok()?;
         let fields = match &self.times {
-            Times::Every(delay) => return second.checked_add(*delay).ok(),
-            Times::Fields(fields) => fields,
+            ScheduleKind::Every(delay) => return second.checked_add(*delay).ok(),
+            ScheduleKind::Fields(fields) => fields,
         };
         let [minute, hour, _, month, _] = fields;
         let zone = self.zone.as_ref().unwrap_or(zone).clone();
@@ -133,19 +133,19 @@ impl Schedule {
 }
 
 /// If either day field is `*`, both must match. Otherwise one match is enough.
-fn matches_day([_, _, of_month, _, of_week]: &[Field; 5], at: &Zoned) -> bool {
+fn matches_day([_, _, of_month, _, of_week]: &[CronField; 5], at: &Zoned) -> bool {
     let month = of_month.has(at.day());
     let week = of_week.has(at.weekday().to_sunday_zero_offset());
     if of_month.star || of_week.star { month && week } else { month || week }
 }
 
 /// Parses a Go duration. A negative duration counts as zero.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_go_duration(text: &str) -> Option<Duration> {
     let nanos = crate::stdx::duration::parse_nanos(text)?;
     Some(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
 }
 
-fn range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<Field, String> {
+fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<CronField, String> {
     let (span, step) = match part.split_once('/') {
         Some((_, step)) if step.contains('/') => {
             return Err(format!("too many slashes: {part}"));
@@ -192,7 +192,7 @@ fn range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<Field, Strin
     }
     let values = (from..=to).step_by(usize::try_from(step).unwrap_or(usize::MAX));
     let bits = values.fold(0, |bits, value| bits | 1 << value);
-    Ok(Field { bits, star: star && step == 1 })
+    Ok(CronField { bits, star: star && step == 1 })
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
 
     /// Returns the next run times after 2026-03-28T12:34:56Z, the Saturday before European daylight
     /// saving time starts.
-    fn next(expression: &str, zone: &str, count: usize) -> Vec<String> {
+    fn next_run_times(expression: &str, zone: &str, count: usize) -> Vec<String> {
         let (schedule, zone) = (Schedule::parse(expression).unwrap(), TimeZone::get(zone).unwrap());
         let mut at = "2026-03-28T12:34:56Z".parse().unwrap();
         let mut times = Vec::new();
@@ -235,26 +235,29 @@ mod tests {
 
     #[test]
     fn the_next_time_follows_the_fields() {
-        assert_eq!(next("*/20 * * * *", "UTC", 3), ["03-28T12:40", "03-28T13:00", "03-28T13:20"]);
-        assert_eq!(next("0 0 1 * *", "UTC", 2), ["04-01T00:00", "05-01T00:00"]);
-        assert_eq!(next("0 9 * * mon-fri", "UTC", 2), ["03-30T09:00", "03-31T09:00"]);
+        assert_eq!(
+            next_run_times("*/20 * * * *", "UTC", 3),
+            ["03-28T12:40", "03-28T13:00", "03-28T13:20"]
+        );
+        assert_eq!(next_run_times("0 0 1 * *", "UTC", 2), ["04-01T00:00", "05-01T00:00"]);
+        assert_eq!(next_run_times("0 9 * * mon-fri", "UTC", 2), ["03-30T09:00", "03-31T09:00"]);
         // Either day field may match, unless one is `*`.
-        assert_eq!(next("0 0 1 * mon", "UTC", 2), ["03-30T00:00", "04-01T00:00"]);
-        assert_eq!(next("@every 90s", "UTC", 2), ["03-28T12:36", "03-28T12:37"]);
-        assert_eq!(next("0 0 30 2 *", "UTC", 2), [""; 0]);
+        assert_eq!(next_run_times("0 0 1 * mon", "UTC", 2), ["03-30T00:00", "04-01T00:00"]);
+        assert_eq!(next_run_times("@every 90s", "UTC", 2), ["03-28T12:36", "03-28T12:37"]);
+        assert_eq!(next_run_times("0 0 30 2 *", "UTC", 2), [""; 0]);
         let always = Schedule::parse("* * * * *").unwrap();
         assert_eq!(always.next(Timestamp::MAX, &TimeZone::UTC), None);
     }
 
     #[test]
     fn hour_skipped_by_daylight_saving_is_not_scheduled() {
-        let night = next("30 2 * * *", "Europe/Berlin", 2);
+        let night = next_run_times("30 2 * * *", "Europe/Berlin", 2);
         assert_eq!(night, ["03-30T02:30", "03-31T02:30"]);
         assert_eq!(
-            next("0 * * * *", "Europe/Berlin", 14)[11..],
+            next_run_times("0 * * * *", "Europe/Berlin", 14)[11..],
             ["03-29T01:00", "03-29T03:00", "03-29T04:00"]
         );
-        let own = next("TZ=Asia/Tokyo 0 0 * * *", "UTC", 1);
+        let own = next_run_times("TZ=Asia/Tokyo 0 0 * * *", "UTC", 1);
         assert_eq!(own, ["03-28T15:00"]);
     }
 }

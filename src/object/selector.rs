@@ -44,12 +44,20 @@ impl Requirement {
             Operator::NotIn => value.is_none_or(|value| !self.values.contains(value)),
             Operator::Exists => value.is_some(),
             Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan => self.compares(value, |actual, operand| actual > operand),
-            Operator::LessThan => self.compares(value, |actual, operand| actual < operand),
+            Operator::GreaterThan => {
+                self.compare_as_integers(value, |actual, operand| actual > operand)
+            }
+            Operator::LessThan => {
+                self.compare_as_integers(value, |actual, operand| actual < operand)
+            }
         }
     }
 
-    fn compares(&self, value: Option<&str>, predicate: impl Fn(i64, i64) -> bool) -> bool {
+    fn compare_as_integers(
+        &self,
+        value: Option<&str>,
+        predicate: impl Fn(i64, i64) -> bool,
+    ) -> bool {
         let operand = self.values.first().and_then(|text| text.parse().ok());
         let actual = value.and_then(|text| text.parse().ok());
         matches!((actual, operand), (Some(actual), Some(operand)) if predicate(actual, operand))
@@ -139,7 +147,7 @@ impl Selector {
                 }
                 return Err("found ',', expected: identifier".to_owned());
             }
-            requirements.push(requirement(part)?);
+            requirements.push(parse_requirement(part)?);
         }
         requirements.sort_by(|a: &Requirement, b| a.key.cmp(&b.key));
         Ok(Self { requirements, nothing: false })
@@ -208,7 +216,7 @@ fn split_outside_parentheses(text: &str) -> Vec<&str> {
     parts
 }
 
-fn requirement(part: &str) -> Result<Requirement, String> {
+fn parse_requirement(part: &str) -> Result<Requirement, String> {
     let build = |key: &str, operator, values: BTreeSet<String>| {
         let key = key.trim();
         check_key(key)?;
@@ -343,7 +351,7 @@ pub struct FieldRequirement {
 /// Parses a `fieldSelector` query: `a=b,c!=d`, with `\` escapes.
 pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
     let mut requirements = Vec::new();
-    for part in split_unescaped(text) {
+    for part in split_on_unescaped_commas(text) {
         if part.is_empty() {
             continue;
         }
@@ -363,7 +371,7 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
     Ok(requirements)
 }
 
-fn split_unescaped(text: &str) -> Vec<&str> {
+fn split_on_unescaped_commas(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let (mut start, mut escaped) = (0, false);
     for (at, character) in text.char_indices() {

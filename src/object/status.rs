@@ -411,7 +411,7 @@ impl FieldError {
         Self::new(ErrorType::TypeInvalid, field, value, detail)
     }
 
-    fn body(&self) -> String {
+    fn message_without_field(&self) -> String {
         let name = match self.fault {
             ErrorType::Required => "Required value",
             ErrorType::Invalid | ErrorType::TypeInvalid | ErrorType::InvalidOmittingValue => {
@@ -463,13 +463,17 @@ impl FieldError {
             ErrorType::Internal => "InternalError",
             ErrorType::TypeInvalid => "FieldValueTypeInvalid",
         };
-        Cause { reason: reason.to_owned(), message: self.body(), field: self.field.clone() }
+        Cause {
+            reason: reason.to_owned(),
+            message: self.message_without_field(),
+            field: self.field.clone(),
+        }
     }
 }
 
 impl std::fmt::Display for FieldError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{}: {}", self.field, self.body())
+        write!(out, "{}: {}", self.field, self.message_without_field())
     }
 }
 

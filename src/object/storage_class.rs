@@ -27,7 +27,7 @@ pub(crate) fn is_default(class: &Value) -> bool {
 
 /// The name of the newest StorageClass marked as default. The built-in class is chosen only if no other
 /// class is marked.
-pub(crate) fn default_of<'a>(classes: impl Iterator<Item = &'a Value>) -> Option<&'a str> {
+pub(crate) fn default_class_name<'a>(classes: impl Iterator<Item = &'a Value>) -> Option<&'a str> {
     let ranked = classes.filter(|class| is_default(class)).map(|class| {
         let created = meta::text(class, &["metadata", "creationTimestamp"]);
         (is_built_in(class), Reverse(created), meta::name(class))

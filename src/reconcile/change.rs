@@ -160,7 +160,7 @@ impl Executor {
     }
 }
 
-enum Written {
+enum CompletedWrite {
     Revision(Gvr, u64),
     Deleted(Gvr, ObjectKey, String),
 }
@@ -169,7 +169,7 @@ enum Written {
 /// reconcile.
 pub struct Pass {
     executor: Arc<Executor>,
-    written: Mutex<Vec<Written>>,
+    written: Mutex<Vec<CompletedWrite>>,
 }
 
 impl Pass {
@@ -261,12 +261,12 @@ impl Pass {
         let wait = async {
             for write in &written {
                 match write {
-                    Written::Revision(gvr, revision) => {
+                    CompletedWrite::Revision(gvr, revision) => {
                         if let Some(informer) = self.executor.informers.for_resource(gvr) {
                             informer.reached(*revision).await;
                         }
                     }
-                    Written::Deleted(gvr, key, uid) => {
+                    CompletedWrite::Deleted(gvr, key, uid) => {
                         if let Some(informer) = self.executor.informers.for_resource(gvr) {
                             informer.gone(key, uid).await;
                         }
@@ -281,7 +281,7 @@ impl Pass {
 
     fn record_write(&self, target: &Target, object: Value) -> Value {
         if let Ok(revision) = meta::resource_version(&object).parse() {
-            self.written.lock().push(Written::Revision(target.gvr.clone(), revision));
+            self.written.lock().push(CompletedWrite::Revision(target.gvr.clone(), revision));
         }
         object
     }
@@ -292,13 +292,13 @@ impl Pass {
         }
         // The response is either the terminating object or a Status with its uid.
         if let Ok(revision) = meta::resource_version(response).parse() {
-            self.written.lock().push(Written::Revision(target.gvr.clone(), revision));
+            self.written.lock().push(CompletedWrite::Revision(target.gvr.clone(), revision));
             return;
         }
         let uid = options.uid.as_deref().unwrap_or(meta::text(response, &["details", "uid"]));
         let namespace = target.namespace.as_deref().unwrap_or("");
         let key = ObjectKey::new(namespace, target.name.as_str());
-        self.written.lock().push(Written::Deleted(target.gvr.clone(), key, uid.to_owned()));
+        self.written.lock().push(CompletedWrite::Deleted(target.gvr.clone(), key, uid.to_owned()));
     }
 }
 

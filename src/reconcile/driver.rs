@@ -79,14 +79,14 @@ pub fn start(tasks: &Tasks, controller: Arc<dyn Controller>, executor: Executor)
         async move {
             tokio::select! {
                 () = run(&*controller, &executor) => {}
-                () = stopped(&stop) => {}
+                () = wait_for_cancellation(&stop) => {}
             }
             Ok(())
         }
     });
 }
 
-async fn stopped(stop: &CancellationToken) {
+async fn wait_for_cancellation(stop: &CancellationToken) {
     stop.cancelled().await;
 }
 
@@ -96,7 +96,7 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
     }
     let queue = Queue::new();
     let _subscriptions = controller.watch(&queue);
-    let workers = (0..controller.workers()).map(|_| work(controller, executor, &queue));
+    let workers = (0..controller.workers()).map(|_| run_worker(controller, executor, &queue));
     let periodic = async {
         let mut ticks = tokio::time::interval(controller.period());
         loop {
@@ -112,19 +112,19 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
     }
 }
 
-async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<ObjectKey>) {
+async fn run_worker(controller: &dyn Controller, executor: &Executor, queue: &Queue<ObjectKey>) {
     loop {
         let key = queue.next().await;
         // The span has warn level, so that every log filter that shows a warning also shows the
         // controller and key.
         let span = tracing::warn_span!("reconcile", controller = controller.name(), %key);
-        process(controller, executor, queue, &key).instrument(span).await;
+        reconcile_and_requeue(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);
     }
 }
 
 /// Reconciles one key and requeues it as the result requires.
-async fn process(
+async fn reconcile_and_requeue(
     controller: &dyn Controller,
     executor: &Executor,
     queue: &Queue<ObjectKey>,
@@ -163,14 +163,14 @@ mod tests {
 
     /// Creates a Secret with a generated name for each ConfigMap, so a reconcile from a stale cache would
     /// create a duplicate.
-    struct Mirror {
+    struct ConfigMapToSecretController {
         maps: Informer<ConfigMap>,
         secrets: Informer<Secret>,
         fail: Mutex<u32>,
     }
 
     #[async_trait]
-    impl Controller for Mirror {
+    impl Controller for ConfigMapToSecretController {
         fn name(&self) -> &'static str {
             "mirror"
         }
@@ -213,7 +213,11 @@ mod tests {
         let tasks = Tasks::new();
         let informers = Informers::new(server.client(), &tasks);
         let recorder = Recorder::new(server.client(), clock, &tasks, "mirror", "");
-        let mirror = Mirror { maps: informers.of(), secrets: informers.of(), fail: Mutex::new(3) };
+        let mirror = ConfigMapToSecretController {
+            maps: informers.of(),
+            secrets: informers.of(),
+            fail: Mutex::new(3),
+        };
         let executor = Executor::new(server.client(), informers.clone(), recorder);
         let group = tasks.child();
         start(&group, Arc::new(mirror), executor);
@@ -231,14 +235,14 @@ mod tests {
 
     /// Panics on one of its two keys.
     #[derive(Default)]
-    struct Panicking {
+    struct PanickingController {
         starts: AtomicU32,
         bad: AtomicU32,
         good: AtomicU32,
     }
 
     #[async_trait]
-    impl Controller for Panicking {
+    impl Controller for PanickingController {
         fn name(&self) -> &'static str {
             "panicking"
         }
@@ -271,7 +275,7 @@ mod tests {
         let informers = Informers::new(server.client(), &tasks);
         let recorder = Recorder::new(server.client(), clock, &tasks, "panicking", "");
         let executor = Executor::new(server.client(), informers, recorder);
-        let panicking = Arc::new(Panicking::default());
+        let panicking = Arc::new(PanickingController::default());
         start(&tasks, panicking.clone(), executor);
         // Virtual time, shorter than the resync period.
         tokio::time::sleep(Duration::from_secs(5)).await;

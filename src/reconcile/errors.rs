@@ -51,16 +51,16 @@ mod tests {
     use crate::object::Gvr;
     use crate::object::status::Cause;
 
-    fn pods() -> Gvr {
+    fn pods_gvr() -> Gvr {
         Gvr::new("", "v1", "pods")
     }
 
     #[test]
     fn transient_failures_warn_only_if_they_persist() {
         for status in [
-            Status::stale(&pods(), "p"),
-            Status::not_found(&pods(), "p"),
-            Status::already_exists(&pods(), "p"),
+            Status::stale(&pods_gvr(), "p"),
+            Status::not_found(&pods_gvr(), "p"),
+            Status::already_exists(&pods_gvr(), "p"),
             Status::expired("too old resource version"),
             Status::unavailable("leadership lost"),
             Status::timeout("the outcome is unknown"),
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_terminating_namespace_never_warns() {
-        let mut status = Status::forbidden(&pods(), "p", "the namespace is being terminated");
+        let mut status = Status::forbidden(&pods_gvr(), "p", "the namespace is being terminated");
         let cause = Cause { reason: "NamespaceTerminating".to_owned(), ..Cause::default() };
         status.details.get_or_insert_default().causes.push(cause);
         assert!(!should_warn(&status, false) && !should_warn(&status, true));
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn other_failures_warn_at_once() {
         for status in [
-            Status::forbidden(&pods(), "p", "exceeded quota"),
+            Status::forbidden(&pods_gvr(), "p", "exceeded quota"),
             Status::unauthorized(),
             Status::bad_request("malformed patch"),
             Status::internal("failed calling webhook"),

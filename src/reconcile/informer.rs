@@ -116,15 +116,15 @@ struct Index<T> {
     keys: HashMap<String, BTreeSet<ObjectKey>>,
 }
 
-struct Contents<T> {
+struct IndexedCache<T> {
     objects: BTreeMap<ObjectKey, CacheEntry<T>>,
     /// The built-in index by owner uid.
     owned: Index<T>,
     indexes: HashMap<usize, Index<T>>,
 }
 
-struct Inner<T> {
-    contents: RwLock<Contents<T>>,
+struct SharedInformerState<T> {
+    contents: RwLock<IndexedCache<T>>,
     subscribers: RwLock<BTreeMap<u64, Callback<T>>>,
     next_subscriber: AtomicU64,
     progress: watch::Sender<Progress>,
@@ -132,7 +132,7 @@ struct Inner<T> {
 
 /// A handle to an informer cache. Clones share the cache.
 pub struct Informer<T> {
-    inner: Arc<Inner<T>>,
+    inner: Arc<SharedInformerState<T>>,
 }
 
 impl<T> Clone for Informer<T> {
@@ -169,12 +169,12 @@ impl Drop for Subscription {
 impl<T: Object> Informer<T> {
     /// Creates an informer without a reflector. Tests fill it through [`Sink`].
     pub fn detached() -> Self {
-        let contents = Contents {
+        let contents = IndexedCache {
             objects: BTreeMap::new(),
             owned: Index { of: owner_uids::<T>, keys: HashMap::new() },
             indexes: HashMap::new(),
         };
-        let inner = Inner {
+        let inner = SharedInformerState {
             contents: RwLock::new(contents),
             subscribers: RwLock::default(),
             next_subscriber: AtomicU64::new(0),
@@ -323,7 +323,7 @@ impl<T: Object> Informer<T> {
         }
     }
 
-    fn advance(&self, revision: u64) {
+    fn advance_revision(&self, revision: u64) {
         self.inner.progress.send_if_modified(|progress| {
             let advanced = revision > progress.revision;
             progress.revision = progress.revision.max(revision);
@@ -351,13 +351,17 @@ impl<T> Index<T> {
     }
 }
 
-impl<T> Contents<T> {
+impl<T> IndexedCache<T> {
     fn lookup(&self, index: &Index<T>, value: &str) -> Vec<Arc<T>> {
         let keys = index.keys.get(value).into_iter().flatten();
         keys.filter_map(|key| Some(self.objects.get(key)?.object.clone())).collect()
     }
 
-    fn put(&mut self, key: ObjectKey, entry: Option<CacheEntry<T>>) -> Option<Arc<T>> {
+    fn set_or_remove_entry(
+        &mut self,
+        key: ObjectKey,
+        entry: Option<CacheEntry<T>>,
+    ) -> Option<Arc<T>> {
         let object = entry.as_ref().map(|entry| entry.object.clone());
         let old = match entry {
             Some(entry) => self.objects.insert(key.clone(), entry),
@@ -383,7 +387,7 @@ impl<T: Object> Sink for Informer<T> {
             let Some((key, object)) = Self::decode(&bytes) else { continue };
             missing.remove(&key);
             let entry = CacheEntry { object: object.clone(), at: revision };
-            let old = self.inner.contents.write().put(key, Some(entry));
+            let old = self.inner.contents.write().set_or_remove_entry(key, Some(entry));
             let unchanged = old.as_ref().is_some_and(|old| {
                 let (old, new) = (old.metadata(), object.metadata());
                 old.uid == new.uid && old.resource_version == new.resource_version
@@ -393,7 +397,7 @@ impl<T: Object> Sink for Informer<T> {
             }
         }
         for key in missing {
-            let old = self.inner.contents.write().put(key, None);
+            let old = self.inner.contents.write().set_or_remove_entry(key, None);
             self.notify(old.as_ref(), None);
         }
         self.inner.progress.send_replace(Progress { synced: true, revision });
@@ -402,21 +406,21 @@ impl<T: Object> Sink for Informer<T> {
     fn upsert(&self, object: Bytes) {
         let Some((key, object)) = Self::decode(&object) else { return };
         let entry = CacheEntry::changed(object.clone());
-        let old = self.inner.contents.write().put(key, Some(entry));
+        let old = self.inner.contents.write().set_or_remove_entry(key, Some(entry));
         self.notify(old.as_ref(), Some(&object));
-        self.advance(object.revision());
+        self.advance_revision(object.revision());
     }
 
     fn remove(&self, object: Bytes) {
         let Some((key, object)) = Self::decode(&object) else { return };
-        self.inner.contents.write().put(key, None);
+        self.inner.contents.write().set_or_remove_entry(key, None);
         // Deliver the final state, which may contain new fields such as the deletion timestamp.
         self.notify(Some(&object), None);
-        self.advance(object.revision());
+        self.advance_revision(object.revision());
     }
 
     fn progress(&self, revision: u64) {
-        self.advance(revision);
+        self.advance_revision(revision);
     }
 
     fn revision(&self) -> u64 {
@@ -454,10 +458,10 @@ impl<T: Object> CacheSync for Informer<T> {
 /// The shared informer factory: one informer per type, started on first use.
 #[derive(Clone)]
 pub struct Informers {
-    inner: Arc<Factory>,
+    inner: Arc<InformerFactory>,
 }
 
-struct Factory {
+struct InformerFactory {
     client: SharedClient,
     tasks: Tasks,
     started: Mutex<StartedInformers>,
@@ -474,7 +478,7 @@ impl Informers {
     /// Creates a factory whose informers read through `client` and run under `tasks`.
     pub fn new(client: SharedClient, tasks: &Tasks) -> Self {
         let started = Mutex::default();
-        Self { inner: Arc::new(Factory { client, tasks: tasks.clone(), started }) }
+        Self { inner: Arc::new(InformerFactory { client, tasks: tasks.clone(), started }) }
     }
 
     /// Returns the shared informer of a type, for all namespaces.
@@ -575,7 +579,7 @@ mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use serde_json::json;
 
-    async fn create(client: &SharedClient, namespace: &str, name: &str) -> u64 {
+    async fn create_config_map(client: &SharedClient, namespace: &str, name: &str) -> u64 {
         let body = json!({"metadata": {"name": name, "ownerReferences": [{"uid": "u",
             "apiVersion": "v1", "kind": "Pod", "name": "p"}]}});
         let target = Target::all(&ConfigMap::gvr(), namespace);
@@ -588,7 +592,7 @@ mod tests {
         let server = FakeServer::new(SystemClock::shared());
         let client = server.client();
         let tasks = Tasks::new();
-        create(&client, "a", "one").await;
+        create_config_map(&client, "a", "one").await;
         let informers = Informers::new(client.clone(), &tasks);
         let maps = informers.of::<ConfigMap>();
         maps.synced().await;
@@ -602,7 +606,7 @@ mod tests {
         static BY_NAME: IndexBy<ConfigMap> = IndexBy(|map| vec![map.name().to_owned()]);
         maps.add_index(&BY_NAMESPACE);
         maps.add_index(&BY_NAME);
-        let revision = create(&client, "b", "two").await;
+        let revision = create_config_map(&client, "b", "two").await;
         informers.of::<ConfigMap>().reached(revision).await;
         assert_eq!(maps.list("a").len(), 1);
         assert_eq!(maps.by_index(&BY_NAMESPACE, "b").len(), 1);
@@ -622,7 +626,7 @@ mod tests {
         maps.reached(server.revision()).await;
         assert!(maps.owned_by("u").is_empty());
         drop(subscription);
-        create(&client, "c", "three").await;
+        create_config_map(&client, "c", "three").await;
         maps.reached(server.revision()).await;
         let events = events.lock().clone();
         let received: Vec<_> = events.iter().map(|(name, new)| (name.as_str(), *new)).collect();
@@ -634,7 +638,7 @@ mod tests {
     async fn a_restored_object_replaces_a_newer_cached_one() {
         let server = FakeServer::new(SystemClock::shared());
         let (client, tasks) = (server.client(), Tasks::new());
-        let first = create(&client, "a", "one").await;
+        let first = create_config_map(&client, "a", "one").await;
         let before = server.snapshot();
         let maps = Informers::new(client.clone(), &tasks).of::<ConfigMap>();
         maps.synced().await;

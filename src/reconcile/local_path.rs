@@ -22,7 +22,7 @@ pub const DELETE_DONE: &str = "done";
 pub const DELETE_FAILED: &str = "failed: ";
 
 /// Whether `handle` is a DNS label, and so safe as a file name and in an annotation key.
-pub fn is_handle(handle: &str) -> bool {
+pub fn is_valid_volume_handle(handle: &str) -> bool {
     let allowed = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=63).contains(&handle.len())
         && handle.bytes().all(allowed)

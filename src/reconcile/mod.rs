@@ -121,7 +121,10 @@ pub trait Object:
     fn from_json(bytes: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(bytes).or_else(|_| {
             let mut value = serde_json::from_slice(bytes)?;
-            zero_values::fill(&Gvk::new(Self::GROUP, Self::VERSION, Self::KIND), &mut value);
+            zero_values::add_required_zero_values(
+                &Gvk::new(Self::GROUP, Self::VERSION, Self::KIND),
+                &mut value,
+            );
             serde_json::from_slice(&serde_json::to_vec(&value)?)
         })
     }

@@ -31,13 +31,13 @@ fn container_requests(container: &Container) -> Amounts {
     amounts(container.resources.as_ref().and_then(|all| all.requests.as_ref()))
 }
 
-fn add(into: &mut Amounts, other: &Amounts) {
+fn add_resource_amounts(into: &mut Amounts, other: &Amounts) {
     for (name, more) in other {
         *into.entry(name.clone()).or_insert(0) += more;
     }
 }
 
-fn max_into(into: &mut Amounts, other: &Amounts) {
+fn merge_max_amounts(into: &mut Amounts, other: &Amounts) {
     for (name, floor) in other {
         let have = into.entry(name.clone()).or_insert(0);
         *have = (*have).max(*floor);
@@ -51,26 +51,26 @@ pub fn pod_requests(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else { return Amounts::new() };
     let mut total = Amounts::new();
     for container in &spec.containers {
-        add(&mut total, &container_requests(container));
+        add_resource_amounts(&mut total, &container_requests(container));
     }
     let mut sidecars = Amounts::new();
     let mut peak = Amounts::new();
     for container in spec.init_containers.iter().flatten() {
         let mut step = container_requests(container);
         if container.restart_policy.as_deref() == Some("Always") {
-            add(&mut total, &step);
-            add(&mut sidecars, &step);
+            add_resource_amounts(&mut total, &step);
+            add_resource_amounts(&mut sidecars, &step);
             step = sidecars.clone();
         } else {
-            add(&mut step, &sidecars);
+            add_resource_amounts(&mut step, &sidecars);
         }
-        max_into(&mut peak, &step);
+        merge_max_amounts(&mut peak, &step);
     }
-    max_into(&mut total, &peak);
+    merge_max_amounts(&mut total, &peak);
     if let Some(level) = spec.resources.as_ref().and_then(|all| all.requests.as_ref()) {
         total.extend(amounts(Some(level)));
     }
-    add(&mut total, &amounts(spec.overhead.as_ref()));
+    add_resource_amounts(&mut total, &amounts(spec.overhead.as_ref()));
     total
 }
 

@@ -33,7 +33,7 @@ struct State<K> {
     dropped: u64,
 }
 
-struct Inner<K> {
+struct SharedQueueState<K> {
     state: Mutex<State<K>>,
     wake: Notify,
     retry: Backoff,
@@ -41,7 +41,7 @@ struct Inner<K> {
 
 /// A handle to a work queue. Clones share the queue.
 pub struct Queue<K> {
-    inner: Arc<Inner<K>>,
+    inner: Arc<SharedQueueState<K>>,
 }
 
 impl<K> Clone for Queue<K> {
@@ -73,7 +73,13 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             failures: HashMap::new(),
             dropped: 0,
         };
-        Self { inner: Arc::new(Inner { state: Mutex::new(state), wake: Notify::new(), retry }) }
+        Self {
+            inner: Arc::new(SharedQueueState {
+                state: Mutex::new(state),
+                wake: Notify::new(),
+                retry,
+            }),
+        }
     }
 
     /// Enqueues a key, unless it is already queued.
@@ -136,7 +142,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             let wake = self.inner.wake.notified();
             let due = {
                 let mut state = self.inner.state.lock();
-                state.promote_due(Instant::now());
+                state.enqueue_due_keys(Instant::now());
                 if let Some(key) = state.ready.pop_front() {
                     state.dirty.remove(&key);
                     state.processing.insert(key.clone());
@@ -184,7 +190,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     }
 
     /// The number of keys dropped because the queue was full.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_key_count(&self) -> u64 {
         self.inner.state.lock().dropped
     }
 }
@@ -206,7 +212,7 @@ impl<K: Clone + Ord + Hash> State<K> {
         true
     }
 
-    fn promote_due(&mut self, now: Instant) {
+    fn enqueue_due_keys(&mut self, now: Instant) {
         while let Some((at, _)) = self.delayed.first()
             && *at <= now
             && let Some((_, key)) = self.delayed.pop_first()
@@ -221,7 +227,7 @@ impl<K: Clone + Ord + Hash> State<K> {
 impl<K: Clone + Ord + Hash> Queue<K> {
     #[doc(hidden)]
     pub fn refused(&self) -> u64 {
-        self.dropped()
+        self.dropped_key_count()
     }
 }
 

@@ -83,7 +83,7 @@ impl Recorder {
                 };
                 let Some(pending) = pending else { return };
                 if let Some(write) = correlator.observe(pending, clock.now()) {
-                    send(&client, write).await;
+                    create_or_patch_event(&client, write).await;
                 }
             }
         });
@@ -122,7 +122,7 @@ struct EventWrite {
     repeated: bool,
 }
 
-async fn send(client: &SharedClient, write: EventWrite) {
+async fn create_or_patch_event(client: &SharedClient, write: EventWrite) {
     let event = &write.event;
     if write.repeated {
         let body = json!({"count": event.count, "message": event.message,
@@ -182,7 +182,7 @@ impl Correlator {
     }
 
     fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<EventWrite> {
-        let object_key = identity(&pending.regarding);
+        let object_key = involved_object_key(&pending.regarding);
         let similar_key: SimilarKey =
             (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
         // Limited per container and reason, so that frequent events cannot starve a rare warning.
@@ -261,7 +261,7 @@ impl Correlator {
     }
 }
 
-fn identity(reference: &ObjectReference) -> String {
+fn involved_object_key(reference: &ObjectReference) -> String {
     let parts = [
         &reference.kind,
         &reference.namespace,
@@ -298,7 +298,7 @@ impl<K: std::hash::Hash + Eq + Clone, V> LruMap<K, V> {
 mod tests {
     use super::*;
 
-    fn pending(message: &str) -> PendingEvent {
+    fn pending_event(message: &str) -> PendingEvent {
         let regarding = ObjectReference {
             kind: Some("Pod".to_owned()),
             namespace: Some("ns".to_owned()),
@@ -317,9 +317,9 @@ mod tests {
     fn a_repeated_event_increments_the_count() {
         let mut correlator = correlator();
         let now = Timestamp::from_second(1_700_000_000).unwrap();
-        let first = correlator.observe(pending("again"), now).unwrap();
+        let first = correlator.observe(pending_event("again"), now).unwrap();
         let later = now + SignedDuration::from_secs(5);
-        let second = correlator.observe(pending("again"), later).unwrap();
+        let second = correlator.observe(pending_event("again"), later).unwrap();
         assert!(!first.repeated && second.repeated);
         assert_eq!(first.event.metadata.name, second.event.metadata.name);
         assert_eq!(first.event.name(), format!("p.{:x}", now.as_nanosecond()));
@@ -334,7 +334,7 @@ mod tests {
         let now = Timestamp::from_second(1_700_000_000).unwrap();
         let mut written = Vec::new();
         for number in 0..40 {
-            written.extend(correlator.observe(pending(&format!("try {number}")), now));
+            written.extend(correlator.observe(pending_event(&format!("try {number}")), now));
         }
         assert_eq!(written.len(), 25);
         let combined = written.iter().filter(|write| {
@@ -343,7 +343,7 @@ mod tests {
         assert_eq!(combined.count(), 25 - 9);
         assert_eq!(written[24].event.count, Some(16));
         let later = now + SignedDuration::from_secs(300);
-        assert!(correlator.observe(pending("more"), later).is_some());
-        assert!(correlator.observe(pending("more"), later).is_none());
+        assert!(correlator.observe(pending_event("more"), later).is_some());
+        assert!(correlator.observe(pending_event("more"), later).is_none());
     }
 }

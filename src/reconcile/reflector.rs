@@ -157,7 +157,9 @@ impl Reflector {
             match self.watch_once(needs_list).await {
                 Ok(()) => needs_list = false,
                 Err(Error::Expired(_)) if !needs_list => needs_list = true,
-                Err(error) if self.is_removed(&error) => tokio::time::sleep(NOT_SERVED_RETRY).await,
+                Err(error) if self.is_resource_removed(&error) => {
+                    tokio::time::sleep(NOT_SERVED_RETRY).await
+                }
                 Err(error) => {
                     if last_retry.elapsed() > RETRY_RESET_AFTER {
                         failures = 0;
@@ -173,7 +175,7 @@ impl Reflector {
 
     /// Whether the error only means that the API no longer serves the resource, and the sink expects
     /// that.
-    fn is_removed(&self, error: &Error) -> bool {
+    fn is_resource_removed(&self, error: &Error) -> bool {
         self.sink.may_be_removed() && error.status().is_some_and(Status::is_not_found)
     }
 
@@ -181,14 +183,14 @@ impl Reflector {
     async fn watch_once(&self, needs_list: bool) -> Result<(), Error> {
         let watch = match needs_list {
             true => self.list_and_watch().await?,
-            false => self.resume().await?,
+            false => self.resume_watch().await?,
         };
-        self.consume(watch)
+        self.process_watch_events(watch)
             .await
             .map_err(|status| Error::from_watch_status(status, Error::WatchStream))
     }
 
-    async fn resume(&self) -> Result<Watch, Error> {
+    async fn resume_watch(&self) -> Result<Watch, Error> {
         let options = ListOptions {
             resource_version: self.sink.revision().to_string(),
             ..self.scope.options()
@@ -210,7 +212,7 @@ impl Reflector {
             }
         }
         self.paginated_list().await.map_err(Error::InitialList)?;
-        self.resume().await
+        self.resume_watch().await
     }
 
     async fn watch_list(&self) -> Result<Watch, Status> {
@@ -225,7 +227,7 @@ impl Reflector {
             match event? {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => items.push(bytes),
                 WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
-                    self.replace(items, resource_version);
+                    self.replace_cache_contents(items, resource_version);
                     return Ok(watch);
                 }
                 // The initial events contain no deletions, and a bookmark among them cannot be resumed
@@ -243,7 +245,7 @@ impl Reflector {
             let page = self.client.list(&self.scope.target, &options).await?;
             items.extend(page.items);
             if page.continue_token.is_empty() {
-                self.replace(items, page.resource_version);
+                self.replace_cache_contents(items, page.resource_version);
                 return Ok(());
             }
             options.continue_token = page.continue_token;
@@ -252,7 +254,7 @@ impl Reflector {
 
     /// Decoding a large list can take a second, so other tasks on this worker thread, such as a new
     /// leader's scheduler, are moved to another thread first.
-    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+    fn replace_cache_contents(&self, items: Vec<Bytes>, revision: u64) {
         let can_move = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
         match can_move && items.len() as u64 > PAGE_OBJECTS {
             true => tokio::task::block_in_place(|| self.sink.replace(items, revision)),
@@ -260,7 +262,7 @@ impl Reflector {
         }
     }
 
-    async fn consume(&self, mut watch: Watch) -> Result<(), Status> {
+    async fn process_watch_events(&self, mut watch: Watch) -> Result<(), Status> {
         let (started, mut had_events) = (Instant::now(), false);
         while let Some(event) = watch.next().await {
             had_events = true;
@@ -306,9 +308,9 @@ mod tests {
         assert_eq!(source, Some(&Status::unauthorized()));
     }
 
-    struct Discard;
+    struct NoopSink;
 
-    impl Sink for Discard {
+    impl Sink for NoopSink {
         fn replace(&self, _: Vec<Bytes>, _: u64) {}
         fn upsert(&self, _: Bytes) {}
         fn remove(&self, _: Bytes) {}
@@ -323,14 +325,14 @@ mod tests {
         let reflector = Reflector {
             client: FakeServer::new(SystemClock::shared()).client(),
             scope: Scope::all(Target::all(&Gvr::new("", "v1", "pods"), "")),
-            sink: Arc::new(Discard),
+            sink: Arc::new(NoopSink),
             must_list: Mutex::new(false),
         };
         let closed = futures::stream::empty().boxed();
-        assert_eq!(reflector.consume(closed).await.unwrap_err().code, 503);
+        assert_eq!(reflector.process_watch_events(closed).await.unwrap_err().code, 503);
         let one_event = futures::stream::iter([Ok(WatchEvent::Added(Bytes::new()))]).boxed();
-        reflector.consume(one_event).await.unwrap();
+        reflector.process_watch_events(one_event).await.unwrap();
         let idle = futures::stream::pending().take_until(tokio::time::sleep(STABLE_WATCH_AGE));
-        reflector.consume(idle.boxed()).await.unwrap();
+        reflector.process_watch_events(idle.boxed()).await.unwrap();
     }
 }

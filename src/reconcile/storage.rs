@@ -29,7 +29,7 @@ pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Fields that claims and volumes have in common.
-pub(crate) trait Bindable {
+pub(crate) trait ClaimOrVolume {
     /// `status.phase`.
     fn phase(&self) -> &str;
     /// The StorageClass, or "".
@@ -49,7 +49,7 @@ pub(crate) trait Bindable {
 
 macro_rules! bindable {
     ($kind:ty) => {
-        impl Bindable for $kind {
+        impl ClaimOrVolume for $kind {
             fn phase(&self) -> &str {
                 self.status.as_ref().and_then(|it| it.phase.as_deref()).unwrap_or("Pending")
             }
@@ -74,21 +74,25 @@ bindable!(PersistentVolume);
 bindable!(PersistentVolumeClaim);
 
 /// Parses a storage quantity; zero if it is absent or invalid.
-pub(crate) fn size(
+pub(crate) fn parse_storage_quantity(
     quantity: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
 ) -> Quantity {
     quantity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).unwrap_or(Quantity::ZERO)
 }
 
 /// The size that a claim requests.
-pub(crate) fn request(claim: &PersistentVolumeClaim) -> Quantity {
+pub(crate) fn requested_storage(claim: &PersistentVolumeClaim) -> Quantity {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    size(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
+    parse_storage_quantity(
+        resources.and_then(|resources| resources.requests.as_ref()?.get("storage")),
+    )
 }
 
 /// The size of a volume.
 pub(crate) fn capacity(volume: &PersistentVolume) -> Quantity {
-    size(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage")))
+    parse_storage_quantity(
+        volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage")),
+    )
 }
 
 /// `spec.volumeName`, or "".
@@ -97,7 +101,7 @@ pub(crate) fn volume_name(claim: &PersistentVolumeClaim) -> &str {
 }
 
 /// `spec.csi`.
-pub(crate) fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
 
@@ -117,12 +121,15 @@ pub(crate) fn claim_uid(volume: &PersistentVolume) -> &str {
 }
 
 /// Whether the volume is bound to or reserved for this claim.
-pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn is_reserved_for_claim(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> bool {
     claim_key(volume) == Some(claim.key()) && ["", claim.uid()].contains(&claim_uid(volume))
 }
 
 /// Returns a copy of the volume with `spec.claimRef` set to the claim.
-pub(crate) fn bound_to(
+pub(crate) fn with_claim_ref(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> PersistentVolume {
@@ -136,15 +143,15 @@ pub(crate) fn bound_to(
 }
 
 /// Returns the reason why a volume cannot be bound to a claim. A pre-bound volume may have another class.
-pub(crate) fn mismatch(
+pub(crate) fn binding_mismatch_reason(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Option<&'static str> {
     let checks = [
         (volume.is_deleting(), "the volume is marked for deletion"),
-        (capacity(volume) < request(claim), "requested PV is too small"),
+        (capacity(volume) < requested_storage(claim), "requested PV is too small"),
         (
-            volume.class() != claim.class() && !is_for(volume, claim),
+            volume.class() != claim.class() && !is_reserved_for_claim(volume, claim),
             "storageClassName does not match",
         ),
         (
@@ -166,7 +173,7 @@ pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
 }
 
 /// The claims of a pod, each with whether it belongs to a generic ephemeral volume.
-pub(crate) fn claims_of(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
+pub(crate) fn pod_claim_keys(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
     let mut claims = BTreeSet::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         if let Some(source) = &volume.persistent_volume_claim {
@@ -180,7 +187,10 @@ pub(crate) fn claims_of(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
 }
 
 /// Fails unless the claim of an ephemeral volume was created for this pod.
-pub(crate) fn check_owner(claim: &PersistentVolumeClaim, pod: &Pod) -> Result<(), String> {
+pub(crate) fn check_ephemeral_claim_owner(
+    claim: &PersistentVolumeClaim,
+    pod: &Pod,
+) -> Result<(), String> {
     if claim.controller().is_some_and(|owner| owner.uid == pod.uid()) {
         return Ok(());
     }
@@ -188,14 +198,15 @@ pub(crate) fn check_owner(claim: &PersistentVolumeClaim, pod: &Pod) -> Result<()
 }
 
 /// Whether a pod references this claim and may use it.
-pub(crate) fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    let claims = claims_of(pod);
+pub(crate) fn pod_uses_claim(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let claims = pod_claim_keys(pod);
     claims.contains(&(claim.key(), false))
-        || (claims.contains(&(claim.key(), true)) && check_owner(claim, pod).is_ok())
+        || (claims.contains(&(claim.key(), true))
+            && check_ephemeral_claim_owner(claim, pod).is_ok())
 }
 
 static PODS_BY_CLAIM: IndexBy<Pod> =
-    IndexBy(|pod| claims_of(pod).iter().map(|(key, _)| key.to_string()).collect());
+    IndexBy(|pod| pod_claim_keys(pod).iter().map(|(key, _)| key.to_string()).collect());
 static VOLUMES_BY_CLAIM: IndexBy<PersistentVolume> =
     IndexBy(|volume| claim_key(volume).iter().map(ObjectKey::to_string).collect());
 static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
@@ -209,7 +220,7 @@ static ATTACHMENTS_BY_NODE: IndexBy<VolumeAttachment> =
 
 /// The shared informers that concern storage.
 #[derive(Clone)]
-pub(crate) struct Caches {
+pub(crate) struct StorageInformers {
     pub(crate) claims: Informer<PersistentVolumeClaim>,
     pub(crate) volumes: Informer<PersistentVolume>,
     pub(crate) classes: Informer<StorageClass>,
@@ -219,7 +230,7 @@ pub(crate) struct Caches {
     pub(crate) nodes: Informer<Node>,
 }
 
-impl Caches {
+impl StorageInformers {
     pub(crate) fn new(informers: &Informers) -> Self {
         let caches = Self {
             claims: informers.of(),
@@ -238,7 +249,7 @@ impl Caches {
     }
 
     /// The caches to wait for before starting.
-    pub(crate) fn all(&self) -> Vec<Arc<dyn CacheSync>> {
+    pub(crate) fn caches_to_sync(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.claims.clone()),
             Arc::new(self.volumes.clone()),
@@ -251,17 +262,20 @@ impl Caches {
     }
 
     /// The pods that reference a claim.
-    pub(crate) fn pods_naming(&self, claim: &ObjectKey) -> Vec<Arc<Pod>> {
+    pub(crate) fn pods_referencing_claim(&self, claim: &ObjectKey) -> Vec<Arc<Pod>> {
         self.pods.by_index(&PODS_BY_CLAIM, &claim.to_string())
     }
 
     /// The volumes whose `claimRef` has this key, regardless of its uid.
-    pub(crate) fn volumes_naming(&self, claim: &ObjectKey) -> Vec<Arc<PersistentVolume>> {
+    pub(crate) fn volumes_referencing_claim(
+        &self,
+        claim: &ObjectKey,
+    ) -> Vec<Arc<PersistentVolume>> {
         self.volumes.by_index(&VOLUMES_BY_CLAIM, &claim.to_string())
     }
 
     /// The VolumeAttachments of a node.
-    pub(crate) fn attachments_on(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
+    pub(crate) fn attachments_on_node(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
         self.attachments.by_index(&ATTACHMENTS_BY_NODE, node)
     }
 
@@ -274,22 +288,27 @@ impl Caches {
     }
 
     /// The volume of a claim, if the two reference each other.
-    pub(crate) fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<Arc<PersistentVolume>> {
+    pub(crate) fn bound_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Option<Arc<PersistentVolume>> {
         self.volumes.get("", volume_name(claim)).filter(|volume| claim_uid(volume) == claim.uid())
     }
 
     /// A matching volume that is pre-bound to the claim, preferring one that has the claim's uid.
-    pub(crate) fn reserved_for(
+    pub(crate) fn find_prebound_volume(
         &self,
         claim: &PersistentVolumeClaim,
     ) -> Option<Arc<PersistentVolume>> {
-        let mut volumes = self.volumes_naming(&claim.key());
-        volumes.retain(|volume| is_for(volume, claim) && mismatch(volume, claim).is_none());
+        let mut volumes = self.volumes_referencing_claim(&claim.key());
+        volumes.retain(|volume| {
+            is_reserved_for_claim(volume, claim) && binding_mismatch_reason(volume, claim).is_none()
+        });
         volumes.into_iter().min_by_key(|volume| claim_uid(volume).is_empty())
     }
 
     /// The available volumes that match a claim: fewest access modes first, then smallest.
-    pub(crate) fn available_for(
+    pub(crate) fn matching_available_volumes(
         &self,
         claim: &PersistentVolumeClaim,
     ) -> Vec<Arc<PersistentVolume>> {
@@ -301,7 +320,7 @@ impl Caches {
         let mut volumes = self.volumes.by_index(&FREE_BY_CLASS, claim.class());
         volumes.retain(|volume| {
             selector.matches_labels(volume.metadata.labels.as_ref())
-                && mismatch(volume, claim).is_none()
+                && binding_mismatch_reason(volume, claim).is_none()
         });
         volumes.sort_by_cached_key(|volume| (volume.modes().len(), capacity(volume)));
         volumes

@@ -10,7 +10,7 @@ use crate::object::{Gvk, Value};
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Adds the zero values that typed decoding needs to an object of a built-in kind.
-pub(super) fn fill(gvk: &Gvk, object: &mut Value) {
+pub(super) fn add_required_zero_values(gvk: &Gvk, object: &mut Value) {
     if let Some(root) = schema::builtin().root(gvk) {
         fill_value(root.schemas, &Type::Struct(root.id), object);
     }
@@ -52,21 +52,23 @@ mod tests {
 
     /// Builds a value with every struct, list and map of `ty`. Each scalar is `null`, and each list and
     /// map has an extra `null` entry.
-    fn skeleton(ty: &Type) -> Value {
+    fn sample_value_for_type(ty: &Type) -> Value {
         match ty {
             Type::Struct(id) => {
                 let fields = schema::builtin().get(*id).fields.iter();
-                fields.map(|field| (field.name.to_string(), skeleton(&field.ty))).collect()
+                fields
+                    .map(|field| (field.name.to_string(), sample_value_for_type(&field.ty)))
+                    .collect()
             }
-            Type::List(list) => json!([null, skeleton(&list.item)]),
-            Type::Map(map) => json!({"a": null, "b": skeleton(&map.item)}),
+            Type::List(list) => json!([null, sample_value_for_type(&list.item)]),
+            Type::Map(map) => json!({"a": null, "b": sample_value_for_type(&map.item)}),
             _ => Value::Null,
         }
     }
 
-    fn assert_readable<T: Object>() {
+    fn assert_decodable<T: Object>() {
         let root = schema::builtin().root(&Gvk::new(T::GROUP, T::VERSION, T::KIND)).unwrap();
-        let body = skeleton(&Type::Struct(root.id)).to_string();
+        let body = sample_value_for_type(&Type::Struct(root.id)).to_string();
         let stored = decode::json(body.as_bytes(), Some(root), Validation::Strict).unwrap().value;
         let read = T::from_json(stored.to_string().as_bytes());
         assert!(read.is_ok(), "{}: {read:?}", T::KIND);
@@ -74,22 +76,22 @@ mod tests {
 
     #[test]
     fn objects_with_every_scalar_missing_are_readable() {
-        assert_readable::<core::v1::Service>();
-        assert_readable::<core::v1::Pod>();
-        assert_readable::<core::v1::Node>();
-        assert_readable::<core::v1::Secret>();
-        assert_readable::<core::v1::Namespace>();
-        assert_readable::<core::v1::PersistentVolume>();
-        assert_readable::<core::v1::ResourceQuota>();
-        assert_readable::<apps::v1::Deployment>();
-        assert_readable::<apps::v1::StatefulSet>();
-        assert_readable::<apps::v1::ControllerRevision>();
-        assert_readable::<batch::v1::CronJob>();
-        assert_readable::<certificates::v1::CertificateSigningRequest>();
-        assert_readable::<discovery::v1::EndpointSlice>();
-        assert_readable::<events::v1::Event>();
-        assert_readable::<policy::v1::PodDisruptionBudget>();
-        assert_readable::<storage::v1::VolumeAttachment>();
+        assert_decodable::<core::v1::Service>();
+        assert_decodable::<core::v1::Pod>();
+        assert_decodable::<core::v1::Node>();
+        assert_decodable::<core::v1::Secret>();
+        assert_decodable::<core::v1::Namespace>();
+        assert_decodable::<core::v1::PersistentVolume>();
+        assert_decodable::<core::v1::ResourceQuota>();
+        assert_decodable::<apps::v1::Deployment>();
+        assert_decodable::<apps::v1::StatefulSet>();
+        assert_decodable::<apps::v1::ControllerRevision>();
+        assert_decodable::<batch::v1::CronJob>();
+        assert_decodable::<certificates::v1::CertificateSigningRequest>();
+        assert_decodable::<discovery::v1::EndpointSlice>();
+        assert_decodable::<events::v1::Event>();
+        assert_decodable::<policy::v1::PodDisruptionBudget>();
+        assert_decodable::<storage::v1::VolumeAttachment>();
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub enum Command {
     /// Run a worker node that connects to existing masters
     Agent(Box<AgentOptions>),
     /// Manage join tokens
-    Token(Box<token::Token>),
+    Token(Box<token::TokenCommand>),
     /// Manage the masters of a cluster
     Member(Box<member::Member>),
     /// Back up and restore a cluster
@@ -159,7 +159,11 @@ pub fn flag_names(role: &str) -> Vec<String> {
 }
 
 /// Drops the file's flags that are also set on the command line or in the environment.
-pub fn without_overridden(role: &str, from_file: Vec<String>, given: &[OsString]) -> Vec<String> {
+pub fn drop_overridden_flags(
+    role: &str,
+    from_file: Vec<String>,
+    given: &[OsString],
+) -> Vec<String> {
     let command = Cli::command();
     let role = command.find_subcommand(role);
     let in_environment = |name: &str| {
@@ -195,7 +199,7 @@ mod tests {
     fn the_command_line_overrides_the_file() {
         let file = vec!["--https-port=1".to_owned(), "--tls-san=a".to_owned()];
         let given = [OsString::from("--https-port"), OsString::from("2")];
-        assert_eq!(without_overridden("server", file, &given), ["--tls-san=a"]);
+        assert_eq!(drop_overridden_flags("server", file, &given), ["--tls-san=a"]);
         assert!(flag_names("server").contains(&"cluster-dns".to_owned()));
     }
 

@@ -31,7 +31,7 @@ pub const EXIT_BAD_CONFIG: i32 = 64;
 pub fn main(arguments: Vec<OsString>) -> i32 {
     let arguments = match merge_config_file(arguments) {
         Ok(arguments) => arguments,
-        Err(error) => return bad_config(&error),
+        Err(error) => return report_config_error(&error),
     };
     let parsed = Cli::command().try_get_matches_from(arguments);
     let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
@@ -45,7 +45,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Command::Server(flags) => {
             let cli::ServerOptions { options, disable } = *flags;
             if let Err(error) = options.validate() {
-                return bad_config(&error);
+                return report_config_error(&error);
             }
             start_logging(options.log_format, options.verbose);
             run(server::run(options, disable), 0)
@@ -53,7 +53,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Command::Agent(options) => {
             let cli::AgentOptions { options, kubelet_port } = *options;
             if let Err(error) = options.validate() {
-                return bad_config(&error);
+                return report_config_error(&error);
             }
             start_logging(options.log_format, options.verbose);
             run(agent::run(options, kubelet_port), 0)
@@ -73,7 +73,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
     }
 }
 
-fn bad_config(error: &dyn std::error::Error) -> i32 {
+fn report_config_error(error: &dyn std::error::Error) -> i32 {
     eprintln!("error: {}", format_error_chain(error));
     EXIT_BAD_CONFIG
 }
@@ -137,11 +137,11 @@ fn merge_config_file(arguments: Vec<OsString>) -> Result<Vec<OsString>, config::
         return Ok(arguments);
     }
     let given = cli::config_argument(&arguments).map(std::path::PathBuf::from);
-    let Some(path) = given.or_else(config::default_file) else { return Ok(arguments) };
+    let Some(path) = given.or_else(config::default_config_file) else { return Ok(arguments) };
     let allowed = cli::flag_names(role);
     let mut merged: Vec<OsString> = arguments[..2].to_vec();
     let from_file = config::file_arguments(&path, &allowed)?;
-    let cached = cli::without_overridden(role, from_file, &arguments[2..]);
+    let cached = cli::drop_overridden_flags(role, from_file, &arguments[2..]);
     merged.extend(cached.into_iter().map(OsString::from));
     merged.extend_from_slice(&arguments[2..]);
     Ok(merged)

@@ -89,6 +89,7 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
         node.listen(listener);
     }
     node.set_storage_dir(options.data_dir.join(runtime::volumes::STORAGE));
-    node.with_log_links(runtime::node::log_links::LogLinks::of(&options.data_dir)).start();
+    node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
+        .start();
     Ok(Started { streams, network })
 }

@@ -3,12 +3,12 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The signals that start a graceful shutdown: SIGTERM and SIGINT.
-pub struct Signals {
+pub struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Signals {
+impl ShutdownSignals {
     /// Installs the handlers, which replace the default action of terminating the process.
     pub fn new() -> std::io::Result<Self> {
         let terminate = signal(SignalKind::terminate())?;

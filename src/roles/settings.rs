@@ -11,7 +11,7 @@ use crate::api::pki;
 use crate::client::{SharedClient, Target};
 use crate::config::Server;
 use crate::membership::agent::CLUSTER;
-use crate::membership::outage::Outage;
+use crate::membership::outage::MasterOutageTracker;
 use crate::net;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
@@ -55,7 +55,7 @@ impl ClusterSettings {
     }
 
     /// Returns the `data` of the ConfigMap [`CONFIG_MAP`].
-    pub fn to_data(&self) -> Value {
+    pub fn to_config_map_data(&self) -> Value {
         json!({
             "clusterCIDR": self.cluster_cidr.to_string(),
             "serviceCIDR": self.service_cidr.to_string(),
@@ -65,7 +65,7 @@ impl ClusterSettings {
         })
     }
 
-    /// Parses the output of [`Self::to_data`].
+    /// Parses the output of [`Self::to_config_map_data`].
     pub fn read(data: &Value) -> anyhow::Result<Self> {
         let text = |name: &str| {
             let text = meta::text(data, &[name]);
@@ -83,9 +83,13 @@ impl ClusterSettings {
 }
 
 /// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value.
-pub fn adopt(options: &mut Server, cluster: &ClusterSettings) -> anyhow::Result<()> {
-    let (own, defaults) = (ClusterSettings::of(options).to_data(), Server::defaults()?);
-    let (theirs, defaults) = (cluster.to_data(), ClusterSettings::of(&defaults).to_data());
+pub fn apply_cluster_settings(
+    options: &mut Server,
+    cluster: &ClusterSettings,
+) -> anyhow::Result<()> {
+    let (own, defaults) = (ClusterSettings::of(options).to_config_map_data(), Server::defaults()?);
+    let (theirs, defaults) =
+        (cluster.to_config_map_data(), ClusterSettings::of(&defaults).to_config_map_data());
     for (name, flag) in SETTINGS {
         let (own, theirs) = (&own[name], &theirs[name]);
         anyhow::ensure!(
@@ -110,7 +114,7 @@ pub fn check_settings(
 ) -> anyhow::Result<()> {
     let known = objects.get("configmaps", "", "kube-system", CONFIG_MAP);
     let Some(known) = known.filter(|_| store.members().voters.len() > 1) else { return Ok(()) };
-    let own = ClusterSettings::of(options).to_data();
+    let own = ClusterSettings::of(options).to_config_map_data();
     for (name, flag) in SETTINGS {
         let (own, theirs) = (&own[name], &known["data"][name]);
         anyhow::ensure!(own == theirs, "--{flag} is {own}, but the other masters have {theirs}");
@@ -124,7 +128,7 @@ const RETRY: Backoff =
 
 /// Returns the cluster settings for an agent. Cached settings are used at once and verified in the
 /// background, so the agent can start without a master.
-pub async fn for_agent(
+pub async fn load_agent_settings(
     client: &SharedClient,
     directory: &Path,
     tasks: &Tasks,
@@ -164,7 +168,7 @@ pub async fn for_agent(
 async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
     let config_maps = Gvr::new("", "v1", "configmaps");
     let target = Target::object(&config_maps, "kube-system", CONFIG_MAP);
-    let (mut failures, mut outage) = (0, Outage::default());
+    let (mut failures, mut outage) = (0, MasterOutageTracker::default());
     loop {
         match client.get(&target).await {
             Ok(mut object) => return Ok(object["data"].take()),
@@ -191,7 +195,7 @@ mod tests {
             cluster_domain: "cluster.local".to_owned(),
             pod_network: net::PodNetworkMode::HostGw,
         };
-        let mut data = cluster.to_data();
+        let mut data = cluster.to_config_map_data();
         assert_eq!(ClusterSettings::read(&data).unwrap(), cluster);
         data["clusterDNS"] = json!("nowhere");
         assert!(ClusterSettings::read(&data).is_err());
@@ -205,10 +209,10 @@ mod tests {
             cluster_dns: "10.99.0.10".parse().unwrap(),
             ..ClusterSettings::of(&options)
         };
-        adopt(&mut options, &cluster).unwrap();
+        apply_cluster_settings(&mut options, &cluster).unwrap();
         assert_eq!(ClusterSettings::of(&options), cluster);
         options.cluster_domain = "example.org".to_owned();
-        let error = adopt(&mut options, &cluster).unwrap_err();
+        let error = apply_cluster_settings(&mut options, &cluster).unwrap_err();
         assert!(error.to_string().contains("--cluster-domain"), "{error}");
     }
 }

@@ -167,7 +167,7 @@ async fn watch_engine(
     links: Option<&LogLinks>,
 ) -> anyhow::Result<()> {
     let forward = |message| async move {
-        anyhow::Ok(sender.send(link_logs(host, links, message).await?).await?)
+        anyhow::Ok(sender.send(update_log_symlinks(host, links, message).await?).await?)
     };
     let result = async {
         let info = host.engine.info().await?;
@@ -204,7 +204,7 @@ async fn watch_engine(
 
 /// Updates the container log symlinks under `/var/log` for a container event or relist, and passes the
 /// update on.
-async fn link_logs(
+async fn update_log_symlinks(
     host: &Host,
     links: Option<&LogLinks>,
     message: EngineUpdate,
@@ -214,7 +214,7 @@ async fn link_logs(
     let update = move || {
         match &message {
             EngineUpdate::Listed(all) => links.sync(Path::new(&docker), all),
-            EngineUpdate::Event(event) => links.apply(Path::new(&docker), event),
+            EngineUpdate::Event(event) => links.apply_container_event(Path::new(&docker), event),
         }
         message
     };
@@ -241,7 +241,7 @@ impl SyncLoop {
             tokio::select! {
                 update = engine_updates.recv() => match update {
                     Some(EngineUpdate::Listed(all)) => self.handle_relist(all),
-                    Some(EngineUpdate::Event(event)) => self.dispatch(event),
+                    Some(EngineUpdate::Event(event)) => self.dispatch_engine_event(event),
                     None => return,
                 },
                 changed = changes.changed() => if changed.is_err() { return },
@@ -253,7 +253,7 @@ impl SyncLoop {
         }
     }
 
-    fn dispatch(&mut self, event: EngineEvent) {
+    fn dispatch_engine_event(&mut self, event: EngineEvent) {
         let Some(uid) = event.labels.get(labels::POD_UID) else { return };
         if let Some(mailbox) = self.workers.lock().get(uid) {
             mailbox.send(Event::Engine(event));
@@ -326,13 +326,13 @@ impl SyncLoop {
         let (host, workers) = (self.host.clone(), self.workers.clone());
         let retry_orphans = self.retry_orphans.clone();
         self.host.tasks.spawn_once("orphans", async move {
-            let mut found = PodResources::find(&host, containers).await;
+            let mut found = CleanupCandidates::find(&host, containers).await;
             match list_pod_uids(&host).await {
                 Ok(pods) => {
                     alive.extend(pods);
                     // Recently deleted pods whose workers are still terminating them.
                     alive.extend(workers.lock().keys().cloned());
-                    found.exclude(&alive);
+                    found.exclude_live_pods(&alive);
                     found.remove(&host).await;
                 }
                 Err(status) => {
@@ -360,7 +360,7 @@ async fn list_pod_uids(host: &Host) -> Result<Vec<String>, Status> {
 /// The containers, networks and directories of pods on this host, as candidates for orphan cleanup. They
 /// are collected before the pods are listed from the API, so a pod that starts during the cleanup is
 /// never affected.
-struct PodResources {
+struct CleanupCandidates {
     containers: Vec<Container>,
     /// Uids of pods that have a network attached.
     networks: Vec<String>,
@@ -368,11 +368,11 @@ struct PodResources {
     directories: Vec<String>,
 }
 
-impl PodResources {
+impl CleanupCandidates {
     async fn find(host: &Host, containers: Vec<Container>) -> Self {
         let networks = host.network.list().await;
         let directories =
-            directories(&host.config.data_dir.join("pods")).await.unwrap_or_else(|error| {
+            dir_entry_names(&host.config.data_dir.join("pods")).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to list pod directories");
                 Vec::new()
             });
@@ -380,7 +380,7 @@ impl PodResources {
     }
 
     /// Removes the resources of the pods in `alive` from the cleanup candidates.
-    fn exclude(&mut self, alive: &BTreeSet<String>) {
+    fn exclude_live_pods(&mut self, alive: &BTreeSet<String>) {
         let gone = |uid: &String| !alive.contains(uid);
         self.containers.retain(|one| one.labels.get(labels::POD_UID).is_none_or(gone));
         self.networks.retain(gone);
@@ -424,7 +424,7 @@ async fn detach_orphaned_network(host: &Host, uid: &str) {
 }
 
 async fn remove_orphaned_directory(host: &Host, uid: &str) {
-    if let Err(error) = volumes::manager::release(host, uid).await {
+    if let Err(error) = volumes::manager::unmount_pod_volumes(host, uid).await {
         // Expected until the CSI driver has registered. The volume manager retries, and warns itself.
         tracing::debug!(%error, "failed to unmount orphaned pod volumes");
         return;
@@ -437,7 +437,7 @@ async fn remove_orphaned_directory(host: &Host, uid: &str) {
 }
 
 /// Returns the entry names of a directory.
-async fn directories(dir: &Path) -> std::io::Result<Vec<String>> {
+async fn dir_entry_names(dir: &Path) -> std::io::Result<Vec<String>> {
     let (mut dir, mut names) = (tokio::fs::read_dir(dir).await?, Vec::new());
     while let Some(entry) = dir.next_entry().await? {
         names.push(entry.file_name().to_string_lossy().into_owned());

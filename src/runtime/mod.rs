@@ -175,7 +175,7 @@ pub type SharedHost = Arc<Host>;
 
 impl Host {
     /// Returns the node values that the downward API exposes.
-    pub fn downward_info(&self) -> pod::env::DownwardNodeInfo {
+    pub fn downward_api_node_info(&self) -> pod::env::DownwardNodeInfo {
         pod::env::DownwardNodeInfo {
             name: self.config.name.clone(),
             ip: self.config.ip.to_string(),
@@ -207,11 +207,11 @@ impl Host {
 
     /// Records an event about a pod.
     pub fn pod_event(&self, model: &PodModel, kind: EventType, reason: &str, message: String) {
-        self.recorder.event(&reference(model, None), kind, reason, message);
+        self.recorder.event(&pod_object_reference(model, None), kind, reason, message);
     }
 
     /// Records an event about a container of a pod.
-    pub fn container_event(
+    pub fn record_container_event(
         &self,
         model: &PodModel,
         unit: &PodContainer,
@@ -219,7 +219,7 @@ impl Host {
         reason: &str,
         message: String,
     ) {
-        self.recorder.event(&reference(model, Some(unit)), kind, reason, message);
+        self.recorder.event(&pod_object_reference(model, Some(unit)), kind, reason, message);
     }
 }
 
@@ -235,7 +235,7 @@ fn orphan_span(uid: &str) -> tracing::Span {
     tracing::info_span!(parent: None, "pod", %uid)
 }
 
-fn reference(model: &PodModel, unit: Option<&PodContainer>) -> core::ObjectReference {
+fn pod_object_reference(model: &PodModel, unit: Option<&PodContainer>) -> core::ObjectReference {
     let metadata = &model.pod.metadata;
     core::ObjectReference {
         api_version: Some("v1".to_owned()),
@@ -252,7 +252,7 @@ fn reference(model: &PodModel, unit: Option<&PodContainer>) -> core::ObjectRefer
 impl Host {
     #[doc(hidden)]
     pub fn facts(&self) -> pod::env::DownwardNodeInfo {
-        self.downward_info()
+        self.downward_api_node_info()
     }
 
     #[doc(hidden)]
@@ -269,6 +269,6 @@ impl Host {
         reason: &str,
         message: String,
     ) {
-        self.container_event(model, unit, kind, reason, message);
+        self.record_container_event(model, unit, kind, reason, message);
     }
 }

@@ -78,12 +78,12 @@ impl EquivalenceClass {
             let generation = table.row(row).generation();
             if self.generations[row] != generation {
                 self.generations[row] = generation;
-                self.evaluate(pod, table, row, plugins);
+                self.run_plugins_on_node(pod, table, row, plugins);
             }
         }
     }
 
-    fn evaluate(
+    fn run_plugins_on_node(
         &mut self,
         pod: &PodInfo,
         table: &NodeTable,
@@ -158,7 +158,7 @@ impl EquivalenceCache {
     }
 
     /// Caches a class for the next equivalent pod.
-    pub fn put_back(&mut self, mut class: EquivalenceClass) {
+    pub fn return_to_cache(&mut self, mut class: EquivalenceClass) {
         if self.classes.len() >= CLASSES_MAX
             && let Some(oldest) = self.classes.values().min_by_key(|class| class.last_used)
         {
@@ -190,6 +190,6 @@ impl EquivalenceClass {
 impl EquivalenceCache {
     #[doc(hidden)]
     pub fn give_back(&mut self, class: EquivalenceClass) {
-        self.put_back(class)
+        self.return_to_cache(class)
     }
 }

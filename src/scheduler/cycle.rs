@@ -102,7 +102,7 @@ impl Diagnosis {
         format!("0/{nodes} nodes are available: {}.", texts.join(", "))
     }
 
-    fn plugins(&self) -> Vec<&'static str> {
+    fn rejecting_plugins(&self) -> Vec<&'static str> {
         let failures: BTreeSet<usize> = self.rows.iter().map(|(_, index)| *index).collect();
         let mut names: Vec<_> = failures.iter().map(|index| self.failures[*index].plugin).collect();
         names.sort_unstable();
@@ -129,12 +129,12 @@ pub fn schedule(
     cluster.table.begin_decision();
     let mut class = cluster.classes.take(pod);
     class.refresh(pod, &cluster.table, plugins);
-    let decision = decide(pod, cluster, plugins, &class, tie_break);
-    cluster.classes.put_back(class);
+    let decision = run_scheduling_cycle(pod, cluster, plugins, &class, tie_break);
+    cluster.classes.return_to_cache(class);
     decision
 }
 
-fn decide(
+fn run_scheduling_cycle(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
     plugins: &[Box<dyn Plugin>],
@@ -150,16 +150,16 @@ fn decide(
         return Decision::Bind(state.cluster.table.row(row).name().to_owned());
     }
     let mut diagnosis = Diagnosis { failures: class.failures().to_vec(), rows: Vec::new() };
-    let feasible = find_feasible(&mut state, class, &mut diagnosis);
+    let feasible = find_feasible_nodes(&mut state, class, &mut diagnosis);
     if feasible.is_empty() {
-        return Decision::Unschedulable(unschedulable(state, &diagnosis, tie_break));
+        return Decision::Unschedulable(build_unschedulable_result(state, &diagnosis, tie_break));
     }
     drop(state);
     Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break))
 }
 
 /// Returns the indexes of the feasible nodes, and records why each other node was rejected.
-fn find_feasible(
+fn find_feasible_nodes(
     state: &mut CycleState<'_>,
     class: &EquivalenceClass,
     diagnosis: &mut Diagnosis,
@@ -184,7 +184,7 @@ fn find_feasible(
     feasible
 }
 
-fn unschedulable(
+fn build_unschedulable_result(
     mut state: CycleState<'_>,
     diagnosis: &Diagnosis,
     tie_break: u64,
@@ -202,7 +202,7 @@ fn unschedulable(
             (Nomination::Keep, Vec::new())
         }
     };
-    Unschedulable { message, refused_by: diagnosis.plugins(), nominate, victims }
+    Unschedulable { message, refused_by: diagnosis.rejecting_plugins(), nominate, victims }
 }
 
 fn select_node(

@@ -39,15 +39,15 @@ impl<'a> CycleState<'a> {
 
     /// Simulates adding `other` to the node at `row`.
     pub fn add(&mut self, row: usize, other: &PodInfo) {
-        self.shift(row, other, 1);
+        self.add_or_remove_pod(row, other, 1);
     }
 
     /// Simulates removing `other` from the node at `row`.
     pub fn remove(&mut self, row: usize, other: &PodInfo) {
-        self.shift(row, other, -1);
+        self.add_or_remove_pod(row, other, -1);
     }
 
-    fn shift(&mut self, row: usize, other: &PodInfo, sign: i64) {
+    fn add_or_remove_pod(&mut self, row: usize, other: &PodInfo, sign: i64) {
         self.cluster.table.adjust_requested(row, other, sign);
         for (_, state) in &mut self.states {
             state.shift(self.cluster, row, other, sign);
@@ -62,7 +62,7 @@ impl<'a> CycleState<'a> {
         Ok(())
     }
 
-    fn filter(&self, row: usize) -> Result<(), PluginFailure> {
+    fn run_filters(&self, row: usize) -> Result<(), PluginFailure> {
         let node = self.cluster.table.row(row);
         for plugin in self.plugins {
             let result = plugin.filter(self.pod, &node);
@@ -78,11 +78,11 @@ impl<'a> CycleState<'a> {
         let nominated = self.cluster.nominated.with_priority_at_least(self.pod, name);
         if !nominated.is_empty() {
             nominated.iter().for_each(|other| self.add(row, other));
-            let result = self.filter(row);
+            let result = self.run_filters(row);
             nominated.iter().for_each(|other| self.remove(row, other));
             result?;
         }
-        self.filter(row)
+        self.run_filters(row)
     }
 }
 

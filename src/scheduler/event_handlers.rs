@@ -29,7 +29,7 @@ pub(super) struct EventHandlers {
 
 impl EventHandlers {
     /// Waits until all caches have synced.
-    pub(super) async fn synced(&self) {
+    pub(super) async fn wait_for_cache_sync(&self) {
         for informer in &self.informers {
             informer.synced().await;
         }
@@ -55,29 +55,31 @@ impl Scheduler {
     /// Registers the event handlers for everything that scheduling depends on.
     pub(super) fn add_event_handlers(self: &Arc<Self>) -> EventHandlers {
         let mut handlers = EventHandlers::default();
-        self.on::<Namespace>(&mut handlers, |this, event| {
+        self.register_handler::<Namespace>(&mut handlers, |this, event| {
             this.update_cache(event, namespace_changed)
         });
-        self.on::<Service>(&mut handlers, |this, event| this.update_cache(event, service_changed));
-        self.on::<ReplicaSet>(&mut handlers, |this, event| {
+        self.register_handler::<Service>(&mut handlers, |this, event| {
+            this.update_cache(event, service_changed)
+        });
+        self.register_handler::<ReplicaSet>(&mut handlers, |this, event| {
             this.update_cache(event, replica_set_changed)
         });
-        self.on::<StatefulSet>(&mut handlers, |this, event| {
+        self.register_handler::<StatefulSet>(&mut handlers, |this, event| {
             this.update_cache(event, stateful_set_changed)
         });
-        self.on::<ReplicationController>(&mut handlers, |this, event| {
+        self.register_handler::<ReplicationController>(&mut handlers, |this, event| {
             this.update_cache(event, replication_controller_changed);
         });
-        self.on::<PodDisruptionBudget>(&mut handlers, |this, event| {
+        self.register_handler::<PodDisruptionBudget>(&mut handlers, |this, event| {
             this.update_cache(event, budget_changed);
         });
         self.add_storage_handlers(&mut handlers);
-        self.on::<Node>(&mut handlers, Self::node_changed);
-        self.on::<Pod>(&mut handlers, Self::pod_changed);
+        self.register_handler::<Node>(&mut handlers, Self::node_changed);
+        self.register_handler::<Pod>(&mut handlers, Self::pod_changed);
         handlers
     }
 
-    pub(super) fn on<T: Object>(
+    pub(super) fn register_handler<T: Object>(
         self: &Arc<Self>,
         handlers: &mut EventHandlers,
         handler: fn(&Self, InformerEvent<'_, T>),
@@ -145,7 +147,7 @@ impl Scheduler {
         let was_nominated = state.cluster.nominated.node_of(&info.uid).is_some();
         state.cluster.nominated.remove(&info.uid);
         let removed = state.cluster.remove_pod(&info.uid);
-        self.volumes.notify(&info.uid);
+        self.volumes.wake_waiting_pod(&info.uid);
         // Deleting a nominated pod also frees resources.
         let removed = removed.as_deref().or(was_nominated.then_some(info));
         if removed.is_some() {

@@ -51,7 +51,7 @@ struct Candidate {
 /// Looks for lower-priority pods whose removal makes the pod schedulable.
 pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64) -> Preemption {
     let potential = diagnosis.resolvable();
-    if let Some(reason) = ineligibility(state, &potential) {
+    if let Some(reason) = ineligibility_reason(state, &potential) {
         return Preemption::NotAllowed(reason.to_owned());
     }
     let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
@@ -74,7 +74,7 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
             Err(refusal) => failed.push(*row, refusal),
         }
     }
-    match candidates.into_iter().min_by_key(Candidate::cost) {
+    match candidates.into_iter().min_by_key(Candidate::preemption_cost) {
         Some(best) => {
             let node = state.cluster.table.row(best.row).name().to_owned();
             Preemption::Possible { node, victims: best.victims }
@@ -85,7 +85,7 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
 
 /// Returns the reason if the pod is not eligible to preempt. A pod whose victims are still terminating on
 /// its nominated node waits for them. `potential` has the rows where preemption might help.
-fn ineligibility(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static str> {
+fn ineligibility_reason(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static str> {
     let (pod, cluster) = (state.pod, &state.cluster);
     let policy = pod.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
     if policy == Some("Never") {
@@ -105,7 +105,7 @@ fn start_time(pod: &PodInfo) -> Timestamp {
 }
 
 /// Orders the most important pod first (upstream's `MoreImportantPod`).
-fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, Timestamp, String) {
+fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, Timestamp, String) {
     (Reverse(pod.priority), start_time(pod), pod.uid.clone())
 }
 
@@ -113,7 +113,7 @@ impl Candidate {
     /// The sort key of a candidate node, as in upstream's `pickOneNodeForPreemption`. It prefers the
     /// fewest PDB violations, then the lowest maximum victim priority, the lowest sum of priorities, the
     /// fewest victims, and the latest start time of the highest-priority victims.
-    fn cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
+    fn preemption_cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
         let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
         // Offset to be non-negative, so that more victims with negative priorities do not lower the sum.
         let sum = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
@@ -142,7 +142,7 @@ fn select_victims(
         lower.iter().for_each(|other| state.add(row, other));
         return Err(failed);
     }
-    lower.sort_by_cached_key(importance);
+    lower.sort_by_cached_key(importance_sort_key);
     let (violating, non_violating) = split_by_budget(lower, budgets);
     let (mut victims, mut violations) = (Vec::new(), 0);
     let violating = violating.into_iter().map(|other| (other, 1));
@@ -155,7 +155,7 @@ fn select_victims(
         }
     }
     victims.iter().for_each(|other| state.add(row, other));
-    victims.sort_by_cached_key(importance);
+    victims.sort_by_cached_key(importance_sort_key);
     Ok(Candidate { row, victims, violations })
 }
 
@@ -168,7 +168,7 @@ fn split_by_budget(
     pods.into_iter().partition(|pod| {
         let mut violates = false;
         for (budget, allowed) in budgets.iter().zip(&mut allowed) {
-            if budget.covers(pod) {
+            if budget.applies_to_pod(pod) {
                 *allowed -= 1;
                 violates |= *allowed < 0;
             }

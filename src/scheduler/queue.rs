@@ -31,11 +31,11 @@ struct QueuedPod {
     /// All failed attempts, for the backoff.
     failures: u32,
     failed_bindings: u32,
-    state: State,
+    state: QueuedPodState,
 }
 
 #[derive(Debug, Clone)]
-enum State {
+enum QueuedPodState {
     /// In the active queue, with this sort key.
     Ready(Rank),
     /// Returned by `pop` and being scheduled.
@@ -69,15 +69,15 @@ impl Queue {
         if let Some(queued) = self.pods.get_mut(&uid) {
             queued.info = info;
             match (&queued.state, gated) {
-                (State::InFlight | State::Backoff { .. }, false) => {}
-                (_, true) => self.transition(&uid, State::Gated),
+                (QueuedPodState::InFlight | QueuedPodState::Backoff { .. }, false) => {}
+                (_, true) => self.set_pod_state(&uid, QueuedPodState::Gated),
                 // The update may have made the pod schedulable or changed its priority.
                 (_, false) => self.make_ready(&uid),
             }
             return;
         }
         self.arrivals += 1;
-        let state = State::Gated;
+        let state = QueuedPodState::Gated;
         let queued =
             QueuedPod { info, arrival: self.arrivals, failures: 0, failed_bindings: 0, state };
         self.pods.insert(uid.clone(), queued);
@@ -95,7 +95,7 @@ impl Queue {
 
     /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, uid: &str) {
-        self.transition(uid, State::Gated);
+        self.set_pod_state(uid, QueuedPodState::Gated);
         self.pods.remove(uid);
     }
 
@@ -105,7 +105,7 @@ impl Queue {
         self.expire_timers(now);
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
         let uid = next?.1.clone();
-        self.transition(&uid, State::InFlight);
+        self.set_pod_state(&uid, QueuedPodState::InFlight);
         self.pods.get(&uid).map(|queued| queued.info.clone())
     }
 
@@ -120,20 +120,23 @@ impl Queue {
     ) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         queued.failures += 1;
-        self.transition(uid, State::Unschedulable { by, wakes, until: now + UNSCHEDULABLE_MAX });
+        self.set_pod_state(
+            uid,
+            QueuedPodState::Unschedulable { by, wakes, until: now + UNSCHEDULABLE_MAX },
+        );
     }
 
     /// Requeues a pod with backoff after its binding failed.
-    pub fn mark_failed(&mut self, uid: &str, now: Duration) {
+    pub fn mark_binding_failed(&mut self, uid: &str, now: Duration) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         queued.failures += 1;
         queued.failed_bindings += 1;
         let until = now + POD_BACKOFF.exact(queued.failures);
-        self.transition(uid, State::Backoff { until, early: None });
+        self.set_pod_state(uid, QueuedPodState::Backoff { until, early: None });
     }
 
     /// The number of times that binding a queued pod has failed.
-    pub(super) fn failed_bindings(&self, uid: &str) -> u32 {
+    pub(super) fn failed_binding_count(&self, uid: &str) -> u32 {
         self.pods.get(uid).map_or(0, |queued| queued.failed_bindings)
     }
 
@@ -147,7 +150,9 @@ impl Queue {
     ) {
         let by_event_kind = kinds.iter().filter_map(|kind| self.by_event_kind.get(kind)).flatten();
         let may_fit = |uid: &&String| match self.pods.get(*uid) {
-            Some(QueuedPod { info, state: State::Unschedulable { by, .. }, .. }) => helps(info, by),
+            Some(QueuedPod { info, state: QueuedPodState::Unschedulable { by, .. }, .. }) => {
+                helps(info, by)
+            }
             _ => false,
         };
         let woken: Vec<String> = by_event_kind.filter(may_fit).cloned().collect();
@@ -157,10 +162,10 @@ impl Queue {
     /// Moves an unschedulable pod to backoff.
     pub fn wake(&mut self, uid: &str, now: Duration) {
         let Some(queued) = self.pods.get(uid) else { return };
-        if let State::Unschedulable { .. } = queued.state {
+        if let QueuedPodState::Unschedulable { .. } = queued.state {
             let until = now + POD_BACKOFF.exact(queued.failures);
-            let early = Some(queued.rank());
-            self.transition(uid, State::Backoff { until, early });
+            let early = Some(queued.priority_sort_key());
+            self.set_pod_state(uid, QueuedPodState::Backoff { until, early });
         }
     }
 
@@ -193,49 +198,49 @@ impl Queue {
 
     fn make_ready(&mut self, uid: &str) {
         let Some(queued) = self.pods.get(uid) else { return };
-        self.transition(uid, State::Ready(queued.rank()));
+        self.set_pod_state(uid, QueuedPodState::Ready(queued.priority_sort_key()));
     }
 
     /// Moves a pod to a new state and updates the indexes.
-    fn transition(&mut self, uid: &str, next: State) {
+    fn set_pod_state(&mut self, uid: &str, next: QueuedPodState) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         match std::mem::replace(&mut queued.state, next.clone()) {
-            State::Ready(rank) => {
+            QueuedPodState::Ready(rank) => {
                 self.active.remove(&rank);
             }
-            State::Backoff { until, early } => {
+            QueuedPodState::Backoff { until, early } => {
                 self.timers.remove(&(until, uid.to_owned()));
                 early.map(|rank| self.early.remove(&rank));
             }
-            State::Unschedulable { until, wakes, .. } => {
+            QueuedPodState::Unschedulable { until, wakes, .. } => {
                 self.timers.remove(&(until, uid.to_owned()));
                 for kind in wakes {
                     self.by_event_kind.entry(kind).or_default().remove(uid);
                 }
             }
-            State::InFlight | State::Gated => {}
+            QueuedPodState::InFlight | QueuedPodState::Gated => {}
         }
         match next {
-            State::Ready(rank) => {
+            QueuedPodState::Ready(rank) => {
                 self.active.insert(rank, uid.to_owned());
             }
-            State::Backoff { until, early } => {
+            QueuedPodState::Backoff { until, early } => {
                 self.timers.insert((until, uid.to_owned()));
                 early.map(|rank| self.early.insert(rank, uid.to_owned()));
             }
-            State::Unschedulable { until, wakes, .. } => {
+            QueuedPodState::Unschedulable { until, wakes, .. } => {
                 self.timers.insert((until, uid.to_owned()));
                 for kind in wakes {
                     self.by_event_kind.entry(kind).or_default().insert(uid.to_owned());
                 }
             }
-            State::InFlight | State::Gated => {}
+            QueuedPodState::InFlight | QueuedPodState::Gated => {}
         }
     }
 }
 
 impl QueuedPod {
-    fn rank(&self) -> Rank {
+    fn priority_sort_key(&self) -> Rank {
         (Reverse(self.info.priority), self.arrival)
     }
 }
@@ -270,7 +275,7 @@ impl Queue {
 
     #[doc(hidden)]
     pub fn failed(&mut self, uid: &str, now: Duration) {
-        self.mark_failed(uid, now)
+        self.mark_binding_failed(uid, now)
     }
 }
 
@@ -333,7 +338,7 @@ mod tests {
         let mut queue = Queue::default();
         queue.put(pod("a", 0), false);
         queue.pop(T0).unwrap();
-        queue.mark_failed("a", T0);
+        queue.mark_binding_failed("a", T0);
         assert!(queue.pop(Duration::from_millis(999)).is_none());
         assert!(queue.pop(Duration::from_secs(1)).is_some());
     }

@@ -21,7 +21,7 @@ use super::framework::{ClusterEvent, EventKind, Plugin};
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
-use super::volumes::Volumes;
+use super::volumes::VolumePluginState;
 use crate::client::SharedClient;
 use crate::reconcile::Object;
 use crate::reconcile::informer::Informers;
@@ -49,7 +49,7 @@ pub struct Context {
     pub clock: SharedClock,
 }
 
-pub(super) struct State {
+pub(super) struct ClusterAndQueue {
     pub(super) cluster: Cluster,
     pub(super) queue: Queue,
 }
@@ -57,14 +57,14 @@ pub(super) struct State {
 pub(super) struct Scheduler {
     pub(super) context: Context,
     pub(super) plugins: Vec<Box<dyn Plugin>>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<ClusterAndQueue>,
     pub(super) wake: Notify,
     pub(super) recorder: Recorder,
-    pub(super) volumes: Arc<Volumes>,
+    pub(super) volumes: Arc<VolumePluginState>,
 }
 
 /// The asynchronous work that follows a scheduling cycle.
-enum Work {
+enum PostCycleAction {
     /// API writes, which count towards [`WRITES_MAX`].
     Write(BoxFuture<'static, ()>),
     /// Waiting for a pod's PVCs to be bound. This may take minutes, so it does not count towards
@@ -76,12 +76,15 @@ enum Work {
 pub fn start(context: Context, tasks: &Tasks) {
     let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
     tasks.spawn("scheduler", RESTART, move |stop| {
-        let volumes = Volumes::new(&context.informers);
+        let volumes = VolumePluginState::new(&context.informers);
         let scheduler = Arc::new(Scheduler {
             context: context.clone(),
             plugins: plugins::all().into_iter().chain(volumes.plugins()).collect(),
             volumes,
-            state: Mutex::new(State { cluster: Cluster::default(), queue: Queue::default() }),
+            state: Mutex::new(ClusterAndQueue {
+                cluster: Cluster::default(),
+                queue: Queue::default(),
+            }),
             wake: Notify::new(),
             recorder: recorder.clone(),
         });
@@ -96,7 +99,7 @@ impl Scheduler {
     async fn run(self: Arc<Self>, stop: CancellationToken) {
         let handlers = self.add_event_handlers();
         // Scheduling before the caches have synced would overcommit nodes.
-        handlers.synced().await;
+        handlers.wait_for_cache_sync().await;
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;
@@ -106,8 +109,8 @@ impl Scheduler {
                 tie_break = tie_break.wrapping_add(1);
                 let Some(work) = self.clone().schedule_one(tie_break) else { break };
                 match work {
-                    Work::Write(write) => writes.push(write),
-                    Work::Wait(wait) => waits.push(wait),
+                    PostCycleAction::Write(write) => writes.push(write),
+                    PostCycleAction::Wait(wait) => waits.push(wait),
                 }
                 decided += 1;
             }
@@ -130,7 +133,7 @@ impl Scheduler {
     }
 
     /// Runs one scheduling cycle, if a pod is ready, and returns the work that follows from it.
-    fn schedule_one(self: Arc<Self>, tie_break: u64) -> Option<Work> {
+    fn schedule_one(self: Arc<Self>, tie_break: u64) -> Option<PostCycleAction> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let pod = state.queue.pop(now)?;
@@ -148,25 +151,25 @@ impl Scheduler {
                 drop(state);
                 let Some(reserved) = self.volumes.reserve(&pod, &node) else {
                     let bind = async move { self.bind(pod, node).await };
-                    return Some(Work::Write(Box::pin(bind.instrument(span))));
+                    return Some(PostCycleAction::Write(Box::pin(bind.instrument(span))));
                 };
                 let bind = async move { self.bind_with_volumes(pod, &reserved).await };
-                Some(Work::Wait(Box::pin(bind.instrument(span))))
+                Some(PostCycleAction::Wait(Box::pin(bind.instrument(span))))
             }
             Decision::Unschedulable(why) => {
                 tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
-                let events = self.registered_events(&why);
+                let events = self.requeue_event_kinds(&why);
                 state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, now);
                 let displaced = state.nominate(&pod, &why, now);
                 drop(state);
                 let report = async move { self.handle_unschedulable(pod, why, displaced).await };
-                Some(Work::Write(Box::pin(report.instrument(span))))
+                Some(PostCycleAction::Write(Box::pin(report.instrument(span))))
             }
         }
     }
 
     /// The kinds of events that may make the pod schedulable.
-    fn registered_events(&self, why: &Unschedulable) -> Vec<EventKind> {
+    fn requeue_event_kinds(&self, why: &Unschedulable) -> Vec<EventKind> {
         let rejecting =
             self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
         let mut wakes: Vec<EventKind> =
@@ -179,7 +182,7 @@ impl Scheduler {
     }
 }
 
-impl State {
+impl ClusterAndQueue {
     /// Requeues the unschedulable pods that the event may help.
     pub(super) fn on_cluster_event(
         &mut self,
@@ -247,7 +250,11 @@ mod tests {
                 "resources": {"requests": {"cpu": cpu}}}]}})
     }
 
-    async fn until(pods: &Informer<Pod>, name: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+    async fn wait_for_pod(
+        pods: &Informer<Pod>,
+        name: &str,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
         let changed = Arc::new(Notify::new());
         let notify = changed.clone();
         let _subscription = pods.subscribe(move |_| notify.notify_one());
@@ -279,14 +286,15 @@ mod tests {
         let nodes = Target::all(&Gvr::new("", "v1", "nodes"), "");
         client.create(&nodes, node("small", "500m"), &options).await.unwrap();
         client.create(&pods, pod("a", "1"), &options).await.unwrap();
-        let rejected = until(&informer, "a", |pod| pod["status"]["conditions"].is_array()).await;
+        let rejected =
+            wait_for_pod(&informer, "a", |pod| pod["status"]["conditions"].is_array()).await;
         assert_eq!(
             rejected["status"]["conditions"][0]["message"],
             "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: \
              1 Preemption is not helpful for scheduling."
         );
         client.create(&nodes, node("big", "4"), &options).await.unwrap();
-        let bound = until(&informer, "a", |pod| pod["spec"]["nodeName"].is_string()).await;
+        let bound = wait_for_pod(&informer, "a", |pod| pod["spec"]["nodeName"].is_string()).await;
         assert_eq!(bound["spec"]["nodeName"], "big");
         tasks.shutdown().await;
     }

@@ -13,7 +13,7 @@ use super::framework::Plugin;
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
-use super::run::{Context, NAME, Scheduler, State};
+use super::run::{ClusterAndQueue, Context, NAME, Scheduler};
 use crate::client::fake::FakeServer;
 use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SystemClock;
@@ -32,11 +32,11 @@ pub fn node(name: &str, cpu: &str, more: Value) -> Arc<Node> {
 
 /// A pod in the namespace "default" whose uid and `name` label equal its name.
 pub fn pod(name: &str, cpu: &str, spec: Value) -> Arc<PodInfo> {
-    labelled(name, cpu, json!({"name": name}), spec)
+    pod_with_labels(name, cpu, json!({"name": name}), spec)
 }
 
 /// A pod with these labels.
-pub fn labelled(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc<PodInfo> {
+pub fn pod_with_labels(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc<PodInfo> {
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}});
     let mut full_spec = json!({"containers": [container]});
     full_spec.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
@@ -55,22 +55,22 @@ pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let client = FakeServer::new(clock.clone()).client();
     let informers = Informers::new(client.clone(), tasks);
     Scheduler {
-        volumes: super::volumes::Volumes::new(&informers),
+        volumes: super::volumes::VolumePluginState::new(&informers),
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
         context: Context { informers, client, clock },
         plugins: plugins::all(),
-        state: Mutex::new(State { cluster: Cluster::default(), queue: Queue::default() }),
+        state: Mutex::new(ClusterAndQueue { cluster: Cluster::default(), queue: Queue::default() }),
         wake: Notify::new(),
     }
 }
 
 /// A scheduler cache with the default plugins.
-pub struct World {
+pub struct SchedulerFixture {
     pub cluster: Cluster,
     plugins: Vec<Box<dyn Plugin>>,
 }
 
-impl World {
+impl SchedulerFixture {
     /// Creates a cluster of 4-CPU nodes. The name "a/x" is the node "x" in zone "a".
     pub fn with(nodes: &[&str]) -> Self {
         let mut world = Self { cluster: Cluster::default(), plugins: plugins::all() };
@@ -92,13 +92,13 @@ impl World {
     }
 
     /// Runs one scheduling cycle.
-    pub fn decide(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
+    pub fn run_cycle(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
         schedule(pod, &mut self.cluster, &self.plugins, tie_break)
     }
 
     /// Returns the node that wins for every tie-break, or "" if there is a tie.
-    pub fn choice(&mut self, pod: &Arc<PodInfo>) -> String {
-        let choose = |tie_break| match self.decide(pod, tie_break) {
+    pub fn best_node_unless_tied(&mut self, pod: &Arc<PodInfo>) -> String {
+        let choose = |tie_break| match self.run_cycle(pod, tie_break) {
             Decision::Bind(node) => node,
             Decision::Unschedulable(why) => panic!("{}", why.message),
         };
@@ -109,8 +109,8 @@ impl World {
     }
 
     /// Schedules a pod and assumes it on the selected node.
-    pub fn place(&mut self, pod: Arc<PodInfo>, tie_break: u64) -> String {
-        match self.decide(&pod, tie_break) {
+    pub fn schedule_and_assume(&mut self, pod: Arc<PodInfo>, tie_break: u64) -> String {
+        match self.run_cycle(&pod, tie_break) {
             Decision::Bind(node) => {
                 self.run(pod, &node);
                 node
@@ -120,8 +120,8 @@ impl World {
     }
 
     /// Runs a cycle that must find the pod unschedulable.
-    pub fn unschedulable(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
-        match self.decide(pod, 0) {
+    pub fn expect_unschedulable(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
+        match self.run_cycle(pod, 0) {
             Decision::Unschedulable(why) => why,
             Decision::Bind(node) => panic!("bound to {node}"),
         }

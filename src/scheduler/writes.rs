@@ -26,11 +26,11 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 /// After this many failed bindings of one pod, transient errors are logged as warnings.
 const PERSISTENT_FAILURES: u32 = 5;
 
-fn target(pod: &PodInfo) -> Target {
+fn pod_api_target(pod: &PodInfo) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), &pod.key.0, &pod.key.1)
 }
 
-fn truncated(message: &str) -> String {
+fn truncate_message(message: &str) -> String {
     if message.len() <= MESSAGE_BYTES_MAX {
         return message.to_owned();
     }
@@ -48,21 +48,21 @@ impl Scheduler {
             "metadata": {"name": name, "namespace": namespace, "uid": pod.uid},
             "target": {"kind": "Node", "name": node},
         });
-        let target = target(&pod).sub("binding");
+        let target = pod_api_target(&pod).sub("binding");
         match self.context.client.create(&target, body, &WriteOptions::default()).await {
             Ok(_) => {
                 let message = format!("Successfully assigned {namespace}/{name} to {node}");
                 let regarding = reference_to(&*pod.pod);
                 self.recorder.event(&regarding, EventType::Normal, "Scheduled", message);
             }
-            Err(status) => self.bind_failed(&pod, &node, &status),
+            Err(status) => self.handle_bind_failure(&pod, &node, &status),
         }
     }
 
-    fn bind_failed(&self, pod: &PodInfo, node: &str, status: &Status) {
+    fn handle_bind_failure(&self, pod: &PodInfo, node: &str, status: &Status) {
         self.forget_assumed(pod, status.is_not_found());
         let is_persistent =
-            self.state.lock().queue.failed_bindings(&pod.uid) >= PERSISTENT_FAILURES;
+            self.state.lock().queue.failed_binding_count(&pod.uid) >= PERSISTENT_FAILURES;
         let pod = pod.pod.key();
         log_failure!(status, is_persistent, %pod, node, error = %status, "failed to bind pod");
     }
@@ -78,7 +78,7 @@ impl Scheduler {
         if is_deleted {
             state.queue.remove(&pod.uid);
         } else {
-            state.queue.mark_failed(&pod.uid, now);
+            state.queue.mark_binding_failed(&pod.uid, now);
         }
         // No informer event will announce the freed resources, so notify the queue here.
         if removed.is_some() {
@@ -98,9 +98,9 @@ impl Scheduler {
         displaced: Vec<Arc<PodInfo>>,
     ) {
         let regarding = reference_to(&*pod.pod);
-        let message = truncated(&why.message);
+        let message = truncate_message(&why.message);
         self.recorder.event(&regarding, EventType::Warning, "FailedScheduling", message);
-        self.write_unschedulable(&pod, &why).await;
+        self.write_unschedulable_status(&pod, &why).await;
         let Nomination::Node(node) = &why.nominate else { return };
         for other in displaced {
             let status = json!({"nominatedNodeName": null});
@@ -114,7 +114,7 @@ impl Scheduler {
         }
     }
 
-    async fn write_unschedulable(&self, pod: &PodInfo, why: &Unschedulable) {
+    async fn write_unschedulable_status(&self, pod: &PodInfo, why: &Unschedulable) {
         let status = pod.pod.status.as_ref();
         let conditions = status.and_then(|status| status.conditions.as_ref());
         let is_current = |condition: &PodCondition| {
@@ -131,7 +131,7 @@ impl Scheduler {
         if nominated.is_none() && conditions.into_iter().flatten().any(is_current) {
             return;
         }
-        let mut status = json!({"conditions": [self.condition(
+        let mut status = json!({"conditions": [self.build_pod_condition(
             pod, "PodScheduled", "False", "Unschedulable", &why.message,
         )]});
         if let Some(node) = nominated {
@@ -140,7 +140,7 @@ impl Scheduler {
         self.log_patch_error(pod, self.patch_status(pod, status).await);
     }
 
-    fn condition(
+    fn build_pod_condition(
         &self,
         pod: &PodInfo,
         kind: &str,
@@ -164,7 +164,7 @@ impl Scheduler {
 
     async fn patch_status(&self, pod: &PodInfo, status: Value) -> Result<Value> {
         let body = json!({"metadata": {"uid": pod.uid}, "status": status});
-        let (target, options) = (target(pod).sub("status"), WriteOptions::default());
+        let (target, options) = (pod_api_target(pod).sub("status"), WriteOptions::default());
         self.context.client.patch(&target, PatchKind::Strategic, body, &options).await
     }
 
@@ -184,11 +184,12 @@ impl Scheduler {
         }
         let message = format!("{NAME}: preempting to accommodate a higher priority pod");
         let reason = "PreemptionByScheduler";
-        let condition = self.condition(victim, "DisruptionTarget", "True", reason, &message);
+        let condition =
+            self.build_pod_condition(victim, "DisruptionTarget", "True", reason, &message);
         let marked = self.patch_status(victim, json!({"conditions": [condition]})).await;
         let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
         let deleted = match marked {
-            Ok(_) => self.context.client.delete(&target(victim), &options).await,
+            Ok(_) => self.context.client.delete(&pod_api_target(victim), &options).await,
             Err(status) => Err(status),
         };
         match deleted {
@@ -233,7 +234,7 @@ mod tests {
             state.queue.mark_unschedulable("waits", by, vec![EventKind::PodLeft], T0);
             assert!(state.queue.pop(T0).is_none());
         }
-        scheduler.bind_failed(&bound, "n", &Status::unavailable("no leader"));
+        scheduler.handle_bind_failure(&bound, "n", &Status::unavailable("no leader"));
         let next = scheduler.state.lock().queue.pop(T0);
         assert_eq!(next.unwrap().uid, "waits");
     }

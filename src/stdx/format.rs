@@ -16,7 +16,7 @@ pub(crate) const SUPPORTED: u32 = 1;
 pub(crate) const MARKER: &str = "format-version";
 
 /// The error message for data, described by `what`, that only a newer release can read.
-pub(crate) fn newer_release(what: &str) -> String {
+pub(crate) fn newer_release_message(what: &str) -> String {
     format!(
         "{what} was written by a newer release of clusterd; this release supports format version \
          {SUPPORTED}. The data is not damaged, do not remove it: run the newer release"
@@ -24,29 +24,29 @@ pub(crate) fn newer_release(what: &str) -> String {
 }
 
 /// If `dir` is marked with an unsupported format version, returns a description of it to pass to
-/// [`newer_release`].
-pub(crate) fn unsupported(dir: &Path) -> io::Result<Option<String>> {
-    let version = read(dir)?;
+/// [`newer_release_message`].
+pub(crate) fn describe_unsupported_format(dir: &Path) -> io::Result<Option<String>> {
+    let version = read_format_version(dir)?;
     Ok((version > SUPPORTED).then(|| format!("{} (format version {version})", dir.display())))
 }
 
 /// Refuses a directory that a newer release has marked.
-pub(crate) fn check(dir: &Path) -> io::Result<()> {
-    match unsupported(dir)? {
-        Some(what) => Err(io::Error::new(ErrorKind::Unsupported, newer_release(&what))),
+pub(crate) fn check_format_version(dir: &Path) -> io::Result<()> {
+    match describe_unsupported_format(dir)? {
+        Some(what) => Err(io::Error::new(ErrorKind::Unsupported, newer_release_message(&what))),
         None => Ok(()),
     }
 }
 
 /// Durably raises the version of a directory. It is never lowered.
-pub(crate) fn mark(dir: &Path, version: u32) -> io::Result<()> {
-    if version <= read(dir)? {
+pub(crate) fn raise_format_version(dir: &Path, version: u32) -> io::Result<()> {
+    if version <= read_format_version(dir)? {
         return Ok(());
     }
     files::replace(&dir.join(MARKER), format!("{version}\n").as_bytes())
 }
 
-fn read(dir: &Path) -> io::Result<u32> {
+fn read_format_version(dir: &Path) -> io::Result<u32> {
     let path = dir.join(MARKER);
     let failed = |why: &str| io::Error::other(format!("cannot read {}: {why}", path.display()));
     match std::fs::read_to_string(&path) {

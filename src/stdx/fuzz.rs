@@ -11,14 +11,15 @@ const CASES: u64 = 3_000;
 /// A fuzz target stops after this many failing inputs.
 const FAILURES_MAX: usize = 5;
 
-fn setting(name: &str, default: u64) -> u64 {
+fn env_u64_or_default(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
 /// Calls `check` with mutations of `corpus`, into which `words` are spliced. `check` panics on a wrong
 /// result and returns whether the parser accepted the input. Both outcomes must occur.
 pub(crate) fn run(corpus: &[impl AsRef<[u8]>], words: &[&str], check: impl Fn(&[u8]) -> bool) {
-    let (seed, cases) = (setting("FUZZ_SEED", 1), setting("FUZZ_CASES", CASES));
+    let (seed, cases) =
+        (env_u64_or_default("FUZZ_SEED", 1), env_u64_or_default("FUZZ_CASES", CASES));
     let mut random = StdRng::seed_from_u64(seed);
     let (mut accepted, mut failures) = (0, Vec::new());
     for _ in 0..cases {

@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 /// Appends the metrics of `registry` to `out`.
-pub(crate) fn write(registry: &Registry, out: &mut String) {
+pub(crate) fn append_registry_metrics(registry: &Registry, out: &mut String) {
     // Writing to a string cannot fail.
     let _ = prometheus_text::encode(out, registry);
 }
@@ -16,36 +16,36 @@ pub(crate) fn write(registry: &Registry, out: &mut String) {
 /// A metric family whose values are read at scrape time. It is a counter if its name ends with `_total`,
 /// and otherwise a gauge.
 #[derive(Debug)]
-pub(crate) struct Family {
+pub(crate) struct ScrapeTimeFamily {
     name: String,
     help: String,
     samples: Vec<(Vec<(&'static str, String)>, f64)>,
 }
 
-impl Family {
+impl ScrapeTimeFamily {
     pub(crate) fn new(name: impl Into<String>, help: impl Into<String>) -> Self {
         Self { name: name.into(), help: help.into(), samples: Vec::new() }
     }
 
-    pub(crate) fn add(&mut self, labels: &[(&'static str, &str)], value: f64) {
+    pub(crate) fn add_sample(&mut self, labels: &[(&'static str, &str)], value: f64) {
         let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned()));
         self.samples.push((labels.collect(), value));
     }
 
-    pub(crate) fn with(mut self, labels: &[(&'static str, &str)], value: f64) -> Self {
-        self.add(labels, value);
+    pub(crate) fn with_sample(mut self, labels: &[(&'static str, &str)], value: f64) -> Self {
+        self.add_sample(labels, value);
         self
     }
 
     pub(crate) fn write(self, out: &mut String) {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));
-        write(&registry, out);
+        append_registry_metrics(&registry, out);
     }
 
     /// Writes each sample with a timestamp in Unix milliseconds, which the library cannot do.
     /// metrics-server computes CPU rates from these timestamps.
-    pub(crate) fn write_at(self, out: &mut String, timestamp: i64) {
+    pub(crate) fn write_with_timestamp(self, out: &mut String, timestamp: i64) {
         let mut text = String::new();
         self.write(&mut text);
         for line in text.split_terminator('\n') {
@@ -57,7 +57,7 @@ impl Family {
     }
 }
 
-impl Collector for Family {
+impl Collector for ScrapeTimeFamily {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let (name, kind) = match self.name.strip_suffix("_total") {
             Some(name) => (name, MetricType::Counter),
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn writes_counters_gauges_and_timestamps() {
         let mut out = String::new();
-        Family::new("a_total", "A.").with(&[("x", "1\"\n")], 2.0).write(&mut out);
-        Family::new("b", "B.").with(&[], -0.5).write_at(&mut out, 7);
+        ScrapeTimeFamily::new("a_total", "A.").with_sample(&[("x", "1\"\n")], 2.0).write(&mut out);
+        ScrapeTimeFamily::new("b", "B.").with_sample(&[], -0.5).write_with_timestamp(&mut out, 7);
         assert_eq!(
             out,
             "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"1\\\"\\n\"} 2\n\

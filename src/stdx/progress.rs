@@ -23,13 +23,13 @@ const BYTES_UNKNOWN_TOTAL_TEMPLATE: &str = "{msg} {bytes} ({bytes_per_sec})";
 const ITEMS_TEMPLATE: &str = "{msg} [{wide_bar}] {pos}/{len} ({elapsed})";
 
 /// Returns a bar that counts bytes. Without a `total`, it shows only the count and the rate.
-pub(crate) fn bytes(message: &str, total: Option<u64>) -> ProgressBar {
+pub(crate) fn byte_progress_bar(message: &str, total: Option<u64>) -> ProgressBar {
     let template = if total.is_some() { BYTES_TEMPLATE } else { BYTES_UNKNOWN_TOTAL_TEMPLATE };
     new_bar(message, total, template)
 }
 
 /// Returns a bar that counts up to `total` items.
-pub(crate) fn items(message: &str, total: u64) -> ProgressBar {
+pub(crate) fn item_progress_bar(message: &str, total: u64) -> ProgressBar {
     new_bar(message, Some(total), ITEMS_TEMPLATE)
 }
 

@@ -39,10 +39,10 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 /// A group of supervised tasks. Clones refer to the same group.
 #[derive(Clone)]
 pub struct Tasks {
-    inner: Arc<Inner>,
+    inner: Arc<TaskGroupState>,
 }
 
-struct Inner {
+struct TaskGroupState {
     stop: CancellationToken,
     fatal: Mutex<Option<String>>,
     running: Mutex<Vec<(String, JoinHandle<()>)>>,
@@ -62,8 +62,12 @@ impl Tasks {
     }
 
     fn build(stop: CancellationToken, parent: Option<Tasks>) -> Self {
-        let inner =
-            Inner { stop, fatal: Mutex::new(None), running: Mutex::new(Vec::new()), parent };
+        let inner = TaskGroupState {
+            stop,
+            fatal: Mutex::new(None),
+            running: Mutex::new(Vec::new()),
+            parent,
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -102,7 +106,7 @@ impl Tasks {
                 if stop.is_cancelled() {
                     return;
                 }
-                let reason = describe(result);
+                let reason = stringify_task_error(result);
                 if started.elapsed() > HEALTHY_AFTER {
                     failures = 0;
                 }
@@ -144,7 +148,7 @@ impl Tasks {
         F: FnMut() -> Fut + Send + 'static,
         Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        self.spawn(name, policy, move |stop| until_stopped(make().boxed(), stop));
+        self.spawn(name, policy, move |stop| run_until_stopped(make().boxed(), stop));
     }
 
     /// Runs a future once, under [`Policy::Once`].
@@ -196,7 +200,7 @@ impl Tasks {
     }
 }
 
-async fn until_stopped(run: TaskFuture, stop: CancellationToken) -> anyhow::Result<()> {
+async fn run_until_stopped(run: TaskFuture, stop: CancellationToken) -> anyhow::Result<()> {
     tokio::select! {
         biased;
         () = stop.cancelled() => Ok(()),
@@ -208,7 +212,7 @@ type TaskFuture = BoxFuture<'static, anyhow::Result<()>>;
 type Factory = Box<dyn FnMut(CancellationToken) -> TaskFuture + Send>;
 type TaskResult = Result<anyhow::Result<()>, Box<dyn std::any::Any + Send>>;
 
-fn describe(result: TaskResult) -> Result<(), String> {
+fn stringify_task_error(result: TaskResult) -> Result<(), String> {
     match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(format!("{error:#}")),

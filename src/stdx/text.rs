@@ -19,7 +19,7 @@ pub(crate) fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Reads a text in UTF-8, or in UTF-16 with a byte order mark, to its end.
-pub(crate) fn read(mut input: impl io::Read) -> io::Result<String> {
+pub(crate) fn read_utf8_or_utf16(mut input: impl io::Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
     io::read_to_string(&*to_utf8(&bytes))
@@ -32,9 +32,9 @@ mod tests {
     #[test]
     fn all_encodings_give_the_same_text() {
         for bytes in [&b"a\xc3\xa9"[..], b"\xef\xbb\xbfa\xc3\xa9", b"\xff\xfea\0\xe9\0"] {
-            assert_eq!(read(bytes).unwrap(), "aé");
+            assert_eq!(read_utf8_or_utf16(bytes).unwrap(), "aé");
         }
-        assert_eq!(read(&b"\xfe\xff\0a\0\xe9"[..]).unwrap(), "aé");
-        assert!(read(&b"\xff\xfea"[..]).is_err());
+        assert_eq!(read_utf8_or_utf16(&b"\xfe\xff\0a\0\xe9"[..]).unwrap(), "aé");
+        assert!(read_utf8_or_utf16(&b"\xff\xfea"[..]).is_err());
     }
 }

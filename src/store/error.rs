@@ -99,7 +99,7 @@ pub enum Error {
     #[error("store I/O error: {0}")]
     Disk(String),
     /// The data named in the text is intact, but only a newer clusterd release can read it.
-    #[error("{}", crate::stdx::format::newer_release(.0))]
+    #[error("{}", crate::stdx::format::newer_release_message(.0))]
     UnsupportedVersion(String),
 }
 

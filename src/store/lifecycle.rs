@@ -22,13 +22,14 @@ use super::encoding::rows;
 use super::error::{Error, IoContext};
 use super::raft::node::{Node, NodeArgs};
 use super::raft::storage::{
-    INITIAL_POSITION, Identity, LogStore, add_identity, add_log_start, add_members,
-    add_snapshot_request, decode_members, encode_members, next_session, read_identity, to_members,
+    INITIAL_POSITION, LogStore, MemberIdentity, add_identity_to_batch, add_log_start,
+    add_members_to_batch, add_snapshot_request, decode_members, encode_members,
+    increment_session_number, read_identity, to_members,
 };
-use super::raft::{ConfState, HelperThreads, Input};
+use super::raft::{ConfState, HelperThreads, RaftThreadInput};
 use super::recovery::corruption;
-use super::shared::{Leadership, SessionInfo, Shared};
-use super::state::apply::{Applier, Work};
+use super::shared::{Leadership, SessionInfo, SharedStoreState};
+use super::state::apply::{Applier, ApplyRequest};
 use super::state::machine::State;
 use super::version;
 use crate::stdx::tasks::{Policy, Tasks};
@@ -41,18 +42,18 @@ pub(super) const LOCK_FILE: &str = "lock";
 const WRITE_BYTES: usize = 1024 * 1024;
 
 /// What the Raft thread reports once recovery has finished.
-type Recovered = Result<Arc<Shared>, Error>;
+type Recovered = Result<Arc<SharedStoreState>, Error>;
 
 /// Starts the threads. Returns after recovery and, if this member is the only voter, after it has become
 /// leader.
 pub(super) async fn start(
     config: Config,
     tasks: &Tasks,
-) -> Result<(Arc<Shared>, Sender<Input>), Error> {
+) -> Result<(Arc<SharedStoreState>, Sender<RaftThreadInput>), Error> {
     let (inputs, input_rx) = channel();
     let (recovered, recovery) = oneshot::channel();
     let (exit_tx, end) = oneshot::channel::<()>();
-    let thread = RaftThread { config, inputs: inputs.clone(), tasks: tasks.clone() };
+    let thread = RaftThreadArgs { config, inputs: inputs.clone(), tasks: tasks.clone() };
     let body = move || {
         let _exit_tx = exit_tx;
         thread.run(&input_rx, recovered)
@@ -65,7 +66,7 @@ pub(super) async fn start(
         let (end, inputs) = (end.take(), stop_inputs.clone());
         async move {
             stop.cancelled().await;
-            let _ = inputs.send(Input::Stop);
+            let _ = inputs.send(RaftThreadInput::Stop);
             if let Some(end) = end {
                 // Resolves when the thread has closed the directory and dropped its sender.
                 let _ = end.await;
@@ -105,21 +106,21 @@ fn spawn_thread(
 }
 
 /// The arguments of the Raft thread.
-struct RaftThread {
+struct RaftThreadArgs {
     config: Config,
-    inputs: Sender<Input>,
+    inputs: Sender<RaftThreadInput>,
     tasks: Tasks,
 }
 
-impl RaftThread {
+impl RaftThreadArgs {
     /// Recovers, reports the result and runs Raft. Then stops the apply thread and closes the directory.
     fn run(
         self,
-        inputs: &Receiver<Input>,
+        inputs: &Receiver<RaftThreadInput>,
         recovered: oneshot::Sender<Recovered>,
     ) -> Result<(), Error> {
         let opened = self.open();
-        let (_lock, Recovery { disk, log, shared, state, .. }) = match opened {
+        let (_lock, RecoveredStore { disk, log, shared, state, .. }) = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 // The caller reports this error: a failure to open is not a crash.
@@ -150,7 +151,7 @@ impl RaftThread {
             let _ = recovered.send(Ok(shared.clone()));
             node.run(inputs)
         });
-        let _ = work.send(Work::Stop);
+        let _ = work.send(ApplyRequest::Stop);
         let _ = apply.join();
         match end {
             // The apply thread has already reported its error.
@@ -159,18 +160,18 @@ impl RaftThread {
         }
     }
 
-    fn open(&self) -> Result<(File, Recovery), Error> {
+    fn open(&self) -> Result<(File, RecoveredStore), Error> {
         let config = &self.config;
         let lock = create_and_lock(config)?;
-        Ok((lock, open(config, rand::rng().random())?))
+        Ok((lock, open_and_recover(config, rand::rng().random())?))
     }
 }
 
 /// Opens and recovers a data directory that the caller has locked. If the state database is corrupt and
 /// the leader can send a snapshot, or only the event history is corrupt, the affected files are replaced.
-pub(super) fn open(config: &Config, salt: u64) -> Result<Recovery, Error> {
+pub(super) fn open_and_recover(config: &Config, salt: u64) -> Result<RecoveredStore, Error> {
     let started = Instant::now();
-    let disk = Arc::new(corruption::open(config)?);
+    let disk = Arc::new(corruption::open_or_quarantine(config)?);
     let opened = started.elapsed();
     let mut recovery = recover(config, disk, salt)?;
     if recovery.has_corrupt_rows {
@@ -198,11 +199,11 @@ fn create_and_lock(config: &Config) -> Result<File, Error> {
     for dir in config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
         File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
     }
-    lock(&config.dir)
+    lock_data_dir(&config.dir)
 }
 
 /// Bootstraps a new cluster with `contents` in a directory that is not in use and holds no store.
-pub(super) fn bootstrap_with(config: &Config, contents: State) -> Result<(), Error> {
+pub(super) fn bootstrap_from_state(config: &Config, contents: State) -> Result<(), Error> {
     let _lock = create_and_lock(config)?;
     let disk = Disk::open(&config.dir)?;
     if let Some(found) = read_identity(&disk)? {
@@ -214,10 +215,10 @@ pub(super) fn bootstrap_with(config: &Config, contents: State) -> Result<(), Err
 }
 
 /// The log and state recovered from disk.
-pub(super) struct Recovery {
+pub(super) struct RecoveredStore {
     pub(super) disk: Arc<Disk>,
     pub(super) log: LogStore,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedStoreState>,
     pub(super) state: State,
     /// Some rows of the state are corrupt.
     pub(super) has_corrupt_rows: bool,
@@ -225,7 +226,11 @@ pub(super) struct Recovery {
 
 /// Loads and validates the log and the state. An empty disk bootstraps a new cluster or joins an existing
 /// one. `salt` randomizes this member's election timeouts.
-pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Recovery, Error> {
+pub(super) fn recover(
+    config: &Config,
+    disk: Arc<Disk>,
+    salt: u64,
+) -> Result<RecoveredStore, Error> {
     let identity = match read_identity(&disk)? {
         Some(found) => check_identity(config, found)?,
         // The state on disk has applied entries, so this is not a new directory: its Raft log was lost.
@@ -237,12 +242,13 @@ pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Rec
     };
     let (state, has_corrupt_rows) = corruption::load_state(config, &disk)?;
     let members = to_members(&decode_members(&state.members)?);
-    let Identity { cluster_id, node_id: member } = identity;
-    let session = SessionInfo { member, session: next_session(&disk)?, salt, cluster_id };
-    let shared = Arc::new(Shared::new(session, members, state.clone()));
+    let MemberIdentity { cluster_id, node_id: member } = identity;
+    let session =
+        SessionInfo { member, session: increment_session_number(&disk)?, salt, cluster_id };
+    let shared = Arc::new(SharedStoreState::new(session, members, state.clone()));
     let _ = shared.disk.set(Arc::downgrade(&disk));
     let log = LogStore::load(disk.clone(), shared.clone())?;
-    Ok(Recovery { disk, log, shared, state, has_corrupt_rows })
+    Ok(RecoveredStore { disk, log, shared, state, has_corrupt_rows })
 }
 
 /// Runs the Raft thread's background jobs, such as state hashing, on operating system threads.
@@ -263,7 +269,7 @@ impl HelperThreads for OsThreads {
 }
 
 /// Fails all pending writes and ends all watches when the Raft thread exits, even on a panic.
-struct CloseGuard(Arc<Shared>);
+struct CloseGuard(Arc<SharedStoreState>);
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
@@ -274,8 +280,10 @@ impl Drop for CloseGuard {
     }
 }
 
-pub(super) fn lock(dir: &Path) -> Result<File, Error> {
-    if let Some(what) = format::unsupported(dir).io_context("read the format marker in", dir)? {
+pub(super) fn lock_data_dir(dir: &Path) -> Result<File, Error> {
+    if let Some(what) =
+        format::describe_unsupported_format(dir).io_context("read the format marker in", dir)?
+    {
         return Err(Error::UnsupportedVersion(what));
     }
     let path = dir.join(LOCK_FILE);
@@ -292,7 +300,7 @@ pub(super) fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
-fn check_identity(config: &Config, found: Identity) -> Result<Identity, Error> {
+fn check_identity(config: &Config, found: MemberIdentity) -> Result<MemberIdentity, Error> {
     let foreign = |what, found: &str, expected: &str| Error::Foreign {
         dir: config.dir.clone(),
         what,
@@ -310,13 +318,14 @@ fn check_identity(config: &Config, found: Identity) -> Result<Identity, Error> {
 }
 
 /// Initializes a member that joins an existing cluster. It starts without membership, log or state.
-fn join_cluster(config: &Config, disk: &Disk) -> Result<Identity, Error> {
+fn join_cluster(config: &Config, disk: &Disk) -> Result<MemberIdentity, Error> {
     if config.cluster_id.is_empty() {
         return Err(Error::Invalid("joining a cluster requires its cluster id".to_owned()));
     }
-    let identity = Identity { cluster_id: config.cluster_id.clone(), node_id: config.node_id };
+    let identity =
+        MemberIdentity { cluster_id: config.cluster_id.clone(), node_id: config.node_id };
     let mut batch = Batch::default();
-    add_identity(disk, &mut batch, &identity);
+    add_identity_to_batch(disk, &mut batch, &identity);
     add_log_start(disk, &mut batch, (0, 0));
     add_snapshot_request(disk, &mut batch);
     disk.write_log(batch, true)?;
@@ -325,12 +334,16 @@ fn join_cluster(config: &Config, disk: &Disk) -> Result<Identity, Error> {
 
 /// Initializes a new cluster whose state is `contents`. All initial members write identical rows, so they
 /// are consistent from the start.
-fn bootstrap_cluster(config: &Config, disk: &Disk, contents: State) -> Result<Identity, Error> {
+fn bootstrap_cluster(
+    config: &Config,
+    disk: &Disk,
+    contents: State,
+) -> Result<MemberIdentity, Error> {
     let cluster_id = match config.cluster_id.is_empty() {
         true => ids::uid(),
         false => config.cluster_id.clone(),
     };
-    let identity = Identity { cluster_id, node_id: config.node_id };
+    let identity = MemberIdentity { cluster_id, node_id: config.node_id };
     let voters = match config.voters.is_empty() {
         true => vec![config.node_id],
         false => config.voters.clone(),
@@ -338,23 +351,25 @@ fn bootstrap_cluster(config: &Config, disk: &Disk, contents: State) -> Result<Id
     let members = ConfState { voters, ..ConfState::default() };
     let (index, term) = INITIAL_POSITION;
     let state = State { index, term, members: encode_members(&members).into(), ..contents };
-    disk.mark_version(version::of(&state))?;
+    disk.set_min_required_version(version::stored_cluster_version(&state))?;
     // The cluster and member ids are written last. If they are missing after a crash, the next start
     // repeats the bootstrap.
     let mut batch = Batch::default();
-    disk.add_clear(&mut batch);
+    disk.add_delete_all_state(&mut batch);
     disk.write_state(batch)?;
     let mut rest = Some(Vec::new());
     while let Some(from) = rest {
         let mut batch = Batch::default();
-        rest = rows::page(&state, &from, WRITE_BYTES, |row| disk.add(&mut batch, row))?;
+        rest = rows::emit_row_page(&state, &from, WRITE_BYTES, |row| {
+            disk.add_state_row(&mut batch, row)
+        })?;
         disk.write_state(batch)?;
     }
     disk.flush_state()?;
     let mut batch = Batch::default();
-    add_identity(disk, &mut batch, &identity);
+    add_identity_to_batch(disk, &mut batch, &identity);
     add_log_start(disk, &mut batch, INITIAL_POSITION);
-    add_members(disk, &mut batch, &members, INITIAL_POSITION.0);
+    add_members_to_batch(disk, &mut batch, &members, INITIAL_POSITION.0);
     disk.write_log(batch, true)?;
     Ok(identity)
 }

@@ -8,7 +8,7 @@
 use tokio::sync::oneshot;
 
 use super::error::Error;
-use super::raft::Input;
+use super::raft::RaftThreadInput;
 use super::raft::storage::{decode_members, to_members};
 use super::{Leadership, Store};
 
@@ -172,7 +172,7 @@ impl Store {
                 if reached(&members.borrow_and_update(), &leadership.borrow_and_update()) {
                     return Ok(());
                 }
-                match self.request_step(goal).await? {
+                match self.request_membership_step(goal).await? {
                     // A removed member may never receive the log entry that removes it.
                     Some(ChangeStatus::Done)
                         if goal == MembershipGoal::Removed(self.shared.member) =>
@@ -196,9 +196,14 @@ impl Store {
     }
 
     /// Asks the leader for the next step towards `goal`. Returns `None` if no leader responded.
-    async fn request_step(&self, goal: MembershipGoal) -> Result<Option<ChangeStatus>, Error> {
+    async fn request_membership_step(
+        &self,
+        goal: MembershipGoal,
+    ) -> Result<Option<ChangeStatus>, Error> {
         let (reply, response) = oneshot::channel();
-        self.inputs.send(Input::MembershipRequest(goal, reply)).map_err(|_| Error::Closed)?;
+        self.inputs
+            .send(RaftThreadInput::MembershipRequest(goal, reply))
+            .map_err(|_| Error::Closed)?;
         let timeout = self.retry_interval * RESPONSE_INTERVALS;
         Ok(tokio::time::timeout(timeout, response).await.ok().and_then(Result::ok))
     }

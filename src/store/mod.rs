@@ -106,8 +106,8 @@ pub use self::{
     last_log_position as look_alone, quarantine as set_aside,
 };
 use raft::wire::{MessageError, PeerMessage};
-use raft::{Input, Proposal};
-use shared::{Shared, Waiter};
+use raft::{Proposal, RaftThreadInput};
+use shared::{SharedStoreState, TxnWaiter};
 use state::machine::{self, State};
 use state::{expiry, lease};
 
@@ -117,8 +117,8 @@ const PERMIT_BYTES: usize = 1024;
 /// A handle to the store. Clones are cheap and refer to the same store.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
-    inputs: Sender<Input>,
+    shared: Arc<SharedStoreState>,
+    inputs: Sender<RaftThreadInput>,
     budget: Arc<Semaphore>,
     budget_max: u32,
     read_timeout: Duration,
@@ -133,14 +133,18 @@ impl Store {
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Store, Error> {
         let (shared, inputs) = lifecycle::start(config.clone(), tasks).await?;
         let store = Store::from_parts(shared, inputs, &config);
-        expiry::spawn(&store, config.clock, tasks);
-        lease::spawn(&store, tasks);
-        encryption::spawn(&store, tasks);
+        expiry::spawn_key_expiry_task(&store, config.clock, tasks);
+        lease::spawn_lease_expiry_task(&store, tasks);
+        encryption::spawn_reencryption_task(&store, tasks);
         Ok(store)
     }
 
     /// Creates a handle to the Raft thread that receives `inputs`.
-    fn from_parts(shared: Arc<Shared>, inputs: Sender<Input>, config: &Config) -> Self {
+    fn from_parts(
+        shared: Arc<SharedStoreState>,
+        inputs: Sender<RaftThreadInput>,
+        config: &Config,
+    ) -> Self {
         let permits = (config.proposals_bytes_max / PERMIT_BYTES).max(1);
         let budget = Arc::new(Semaphore::new(permits));
         let budget_max = u32::try_from(permits).unwrap_or(u32::MAX);
@@ -158,8 +162,12 @@ impl Store {
     /// durable and visible on this member. After [`Error::Unknown`] or [`Error::Timeout`] it may have
     /// been applied; after any other error it was not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnReply, Error> {
-        txn.check().map_err(Error::Invalid)?;
-        self.require_version(version::required(&txn.compares, &txn.success, &txn.failure))?;
+        txn.validate_limits().map_err(Error::Invalid)?;
+        self.require_version(version::version_required_by_txn(
+            &txn.compares,
+            &txn.success,
+            &txn.failure,
+        ))?;
         let bytes = command::encode_txn(&txn);
         if bytes.len() > TXN_BYTES_MAX {
             return Err(Error::Invalid(format!(
@@ -182,9 +190,9 @@ impl Store {
             }
         };
         let (reply, response) = oneshot::channel();
-        let waiter = Waiter { reply, _permit: permit };
+        let waiter = TxnWaiter { reply, _permit: permit };
         let proposal = Proposal { bytes, only_deletes, deferrable, waiter };
-        self.inputs.send(Input::Propose(proposal)).map_err(|_| Error::Closed)?;
+        self.inputs.send(RaftThreadInput::Propose(proposal)).map_err(|_| Error::Closed)?;
         match tokio::time::timeout_at(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Closed)?,
             Err(_) => Err(Error::Timeout),
@@ -208,12 +216,12 @@ impl Store {
     pub fn lease(&self, id: i64) -> Option<(Lease, Duration)> {
         let lease = self.shared.state.load().leases.get(id)?;
         let ttl = Duration::from_secs(lease.ttl);
-        Some((lease, self.shared.lessor.remaining(id).unwrap_or(ttl)))
+        Some((lease, self.shared.lessor.remaining_ttl(id).unwrap_or(ttl)))
     }
 
     /// Returns the keys attached to a lease.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
-        self.shared.state.load().leases.keys(id)
+        self.shared.state.load().leases.attached_keys(id)
     }
 
     /// Returns all leases, ordered by id.
@@ -224,7 +232,7 @@ impl Store {
     /// Returns this member's applied state without waiting. It may lag behind the leader.
     pub fn view(&self, keyspace: Keyspace) -> View {
         let state = self.shared.state.load();
-        let space = state.space(keyspace);
+        let space = state.keyspace_state(keyspace);
         View { revision: space.revision, map: space.map.clone() }
     }
 
@@ -236,7 +244,7 @@ impl Store {
         }
         let read = async {
             let (reply, response) = oneshot::channel();
-            self.inputs.send(Input::Read(reply)).map_err(|_| Error::Closed)?;
+            self.inputs.send(RaftThreadInput::Read(reply)).map_err(|_| Error::Closed)?;
             let index = response.await.map_err(|_| Error::Closed)??;
             let mut applied = self.shared.applied.subscribe();
             applied.wait_for(|applied| *applied >= index).await.map_err(|_| Error::Closed)?;
@@ -248,13 +256,13 @@ impl Store {
     /// Returns the keyspace as of `revision`. Fails if the revision is compacted or in the future.
     pub fn view_at(&self, keyspace: Keyspace, revision: u64) -> Result<View, Error> {
         let state = self.shared.state.load_full();
-        let space = state.space(keyspace);
+        let space = state.keyspace_state(keyspace);
         let requested = revision;
         space.check_revision(requested)?;
         if requested == space.revision {
             return Ok(View { revision, map: space.map.clone() });
         }
-        Ok(self.shared.old_view(keyspace, space, revision))
+        Ok(self.shared.view_at_revision(keyspace, space, revision))
     }
 
     /// Waits until this member has applied `revision`. Returns [`Error::Future`] on timeout.
@@ -264,7 +272,7 @@ impl Store {
         revision: u64,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let current = || self.shared.state.load().space(keyspace).revision;
+        let current = || self.shared.state.load().keyspace_state(keyspace).revision;
         let mut applied = self.shared.applied.subscribe();
         let reached = applied.wait_for(|_| current() >= revision);
         match tokio::time::timeout(timeout, reached).await {
@@ -281,21 +289,21 @@ impl Store {
     /// Delivers a message sent by a peer's [`Transport`]. `from` is the authenticated id of the peer.
     /// Rejects a message from another cluster, for another member, or with a different sender id.
     pub fn deliver(&self, from: u64, message: &[u8]) -> Result<(), Error> {
-        Ok(self.receive(from, message)?)
+        Ok(self.receive_peer_message(from, message)?)
     }
 
     /// Like [`Self::deliver`], with an error that distinguishes the reasons for a rejection.
-    fn receive(&self, from: u64, message: &[u8]) -> Result<(), MessageError> {
+    fn receive_peer_message(&self, from: u64, message: &[u8]) -> Result<(), MessageError> {
         let wire =
             PeerMessage::decode(message, self.shared.cluster_tag, (from, self.shared.member))?;
-        self.inputs.send(Input::Message(from, wire)).map_err(|_| Error::Closed.into())
+        self.inputs.send(RaftThreadInput::Message(from, wire)).map_err(|_| Error::Closed.into())
     }
 
     /// Reports that another member's process has exited while its host is still reachable. If it was the
     /// leader, a new one is elected within a few ticks. A false report costs at most one election.
     pub fn report_member_down(&self, member: u64) {
         // If the Raft thread has stopped, there is no election to start.
-        let _ = self.inputs.send(Input::MemberDown(member));
+        let _ = self.inputs.send(RaftThreadInput::MemberDown(member));
     }
 
     // Former name, kept for compatibility.
@@ -311,7 +319,7 @@ impl Store {
 
     /// Returns the oldest revision that can be read ([`Store::view_at`]) or watched from.
     pub fn oldest_revision(&self, keyspace: Keyspace) -> u64 {
-        self.shared.state.load().space(keyspace).compacted
+        self.shared.state.load().keyspace_state(keyspace).compacted
     }
 
     /// Returns the active alarms with their member ids: `CORRUPT` for any member, `NOSPACE` for this one.

@@ -90,15 +90,15 @@ impl Alarm {
 }
 
 /// A caller waiting for the result of a transaction.
-pub(super) struct Waiter {
+pub(super) struct TxnWaiter {
     pub(super) reply: oneshot::Sender<Result<TxnReply, Error>>,
     /// The transaction's share of the limit on in-flight proposal bytes, released when the reply is sent.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// A group of transactions that share one log entry and have not been applied yet.
-pub(super) struct PendingGroup {
-    pub(super) waiters: Vec<Waiter>,
+pub(super) struct PendingTxnBatch {
+    pub(super) waiters: Vec<TxnWaiter>,
     pub(super) only_deletes: bool,
     /// The encoded command, for resending. `None` on a sole voter, where it cannot be lost.
     pub(super) data: Option<Arc<Vec<u8>>>,
@@ -111,7 +111,7 @@ pub(super) struct PendingGroup {
     pub(super) retry_at: u64,
 }
 
-impl PendingGroup {
+impl PendingTxnBatch {
     /// Fails all waiters with `reason`. If one of the earlier `attempts` may have reached a log, they get
     /// [`Error::Unknown`] instead.
     pub(super) fn reject(self, attempts: u64, reason: &Error) {
@@ -137,7 +137,7 @@ pub(super) struct SessionInfo {
     pub(super) cluster_id: String,
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedStoreState {
     /// The newest cluster version that this member supports. Tests raise it to act as a later release.
     pub(super) supported_version: AtomicU32,
     pub(super) member: u64,
@@ -156,12 +156,12 @@ pub(super) struct Shared {
     pub(super) consistency: watch::Sender<Vec<Consistency>>,
     pub(super) watchers: WatchRegistry,
     /// Transaction batches that have been submitted but not applied, by sequence number.
-    pub(super) pending: Mutex<BTreeMap<u64, PendingGroup>>,
+    pub(super) pending: Mutex<BTreeMap<u64, PendingTxnBatch>>,
     pub(super) expiry: ExpiryIndex,
     pub(super) lessor: Lessor,
     /// This member is the leader and the only member, so its applied state is linearizable.
     pub(super) sole_member: AtomicBool,
-    pub(super) counters: Counters,
+    pub(super) counters: StoreCounters,
     /// The open data directory. It is closed when the store's threads exit.
     pub(super) disk: OnceLock<Weak<Disk>>,
     /// The directory's encryption status.
@@ -171,7 +171,7 @@ pub(super) struct Shared {
 }
 
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct StoreCounters {
     /// The last log index whose effects were written to RocksDB, flushed or not.
     pub(super) written_index: AtomicU64,
     pub(super) flushed_index: AtomicU64,
@@ -184,7 +184,7 @@ pub(super) struct Counters {
     pub(super) disk_critical: AtomicBool,
 }
 
-impl Shared {
+impl SharedStoreState {
     pub(super) fn new(info: SessionInfo, members: Members, state: State) -> Self {
         let SessionInfo { member, session, salt, cluster_id } = info;
         let expiry = ExpiryIndex::default();
@@ -193,7 +193,8 @@ impl Shared {
         lessor.load(&state.leases);
         let watchers = WatchRegistry::default();
         watchers.publish(&state, std::iter::empty());
-        let counters = Counters { written_index: state.index.into(), ..Counters::default() };
+        let counters =
+            StoreCounters { written_index: state.index.into(), ..StoreCounters::default() };
         Self {
             member,
             session,
@@ -226,7 +227,7 @@ impl Shared {
     }
 
     /// Returns the keyspace at a past revision, which must not be compacted.
-    pub(super) fn old_view(
+    pub(super) fn view_at_revision(
         &self,
         keyspace: Keyspace,
         space: &KeyspaceState,
@@ -237,7 +238,7 @@ impl Shared {
         if let Some((_, view)) = self.old_views.lock().iter().find(is_match) {
             return view.clone();
         }
-        let view = View { revision, map: space.map_at(revision) };
+        let view = View { revision, map: space.entries_at_revision(revision) };
         let mut cached = self.old_views.lock();
         cached.truncate(OLD_VIEWS_MAX - 1);
         cached.push_front((keyspace, view.clone()));
@@ -287,7 +288,7 @@ impl Shared {
             keys: sum(|space| space.map.len()),
             history_events: sum(|space| space.history.len()),
             history_bytes: sum(|space| space.history_bytes),
-            watched_ranges: self.watchers.ranges() as u64,
+            watched_ranges: self.watchers.watched_range_count() as u64,
             disk_memory_bytes: load(&self.counters.disk_memory_bytes),
             disk_full: self.is_disk_full(),
         }
@@ -308,7 +309,7 @@ impl ExpiryIndex {
         let mut due = self.due.lock();
         due.clear();
         for keyspace in Keyspace::ALL {
-            let entries = state.space(keyspace).map.values();
+            let entries = state.keyspace_state(keyspace).map.values();
             due.extend(entries.filter_map(|entry| {
                 entry.expires_at_ms.map(|at| (at, keyspace, entry.key.clone()))
             }));
@@ -340,12 +341,12 @@ impl ExpiryIndex {
     }
 
     /// Returns the earliest expiry time.
-    pub(super) fn next(&self) -> Option<u64> {
+    pub(super) fn earliest_expiry(&self) -> Option<u64> {
         self.due.lock().first().map(|first| first.0)
     }
 
     /// Returns up to `limit` keys that have expired at `now`.
-    pub(super) fn due(&self, now: u64, limit: usize) -> Vec<(Keyspace, Bytes)> {
+    pub(super) fn expired_keys(&self, now: u64, limit: usize) -> Vec<(Keyspace, Bytes)> {
         let due = self.due.lock();
         let found = due.iter().take_while(|(at, ..)| *at <= now).take(limit);
         found.map(|(_, keyspace, key)| (*keyspace, key.clone())).collect()

@@ -91,7 +91,7 @@ impl KeyRange {
     }
 
     /// Returns whether the range covers exactly one key.
-    pub(super) fn is_key(&self) -> bool {
+    pub(super) fn is_single_key(&self) -> bool {
         let end = self.end.as_ref().and_then(|end| end.strip_suffix(&[0]));
         end == Some(&self.start[..])
     }
@@ -312,31 +312,32 @@ impl Txn {
         use LeaseOp::Grant;
         let adds =
             |op: &Op| matches!(op, Op::Put { .. } | Op::PutLeased { .. } | Op::Lease(Grant { .. }));
-        !self.success.iter().chain(&self.failure).any(|op| op.any(&adds))
+        !self.success.iter().chain(&self.failure).any(|op| op.any_op_matches(&adds))
     }
 
     pub(super) fn only_reads(&self) -> bool {
         let writes = |op: &Op| !matches!(op, Op::Get { .. } | Op::Look { .. } | Op::Nested(_));
-        !self.success.iter().chain(&self.failure).any(|op| op.any(&writes))
+        !self.success.iter().chain(&self.failure).any(|op| op.any_op_matches(&writes))
     }
 
     /// Validates the transaction against all limits, so that applying it cannot fail halfway.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn validate_limits(&self) -> Result<(), String> {
         let ops = || self.success.iter().chain(&self.failure);
-        let operations = self.compares.len() + ops().map(|op| op.count(0)).sum::<usize>();
+        let operations =
+            self.compares.len() + ops().map(|op| op.count_ops_and_compares(0)).sum::<usize>();
         if operations > TXN_OPERATIONS_MAX {
             return Err(format!(
                 "{operations} operations exceed the limit of {TXN_OPERATIONS_MAX}"
             ));
         }
         let leased = |op: &Op| matches!(op, Op::Lease(_) | Op::PutLeased { .. });
-        if self.keyspace != Keyspace::Etcd && ops().any(|op| op.any(&leased)) {
+        if self.keyspace != Keyspace::Etcd && ops().any(|op| op.any_op_matches(&leased)) {
             return Err("leases are only supported in the etcd keyspace".to_owned());
         }
-        if operations > 1 && ops().any(|op| op.any(&|op| matches!(op, Op::Lease(_)))) {
+        if operations > 1 && ops().any(|op| op.any_op_matches(&|op| matches!(op, Op::Lease(_)))) {
             return Err("a lease operation must be the only operation".to_owned());
         }
-        ops().try_for_each(Op::check)?;
+        ops().try_for_each(Op::validate_limits)?;
         self.compares.iter().filter_map(Compare::key).try_for_each(check_key)
     }
 }
@@ -380,30 +381,30 @@ impl Op {
     }
 
     /// Returns whether `test` holds for this operation or any nested one.
-    fn any(&self, test: &dyn Fn(&Op) -> bool) -> bool {
-        let inner = |nested: &Nested| nested.ops().any(|op| op.any(test));
+    fn any_op_matches(&self, test: &dyn Fn(&Op) -> bool) -> bool {
+        let inner = |nested: &Nested| nested.ops().any(|op| op.any_op_matches(test));
         test(self) || matches!(self, Op::Nested(nested) if inner(nested))
     }
 
     /// Counts the operations and comparisons. Returns more than the limit if nesting is too deep.
-    fn count(&self, depth: usize) -> usize {
+    fn count_ops_and_compares(&self, depth: usize) -> usize {
         let Op::Nested(nested) = self else { return 1 };
         if depth >= NESTING_MAX {
             return TXN_OPERATIONS_MAX + 1;
         }
-        nested
-            .ops()
-            .fold(1 + nested.compares.len(), |sum, op| sum.saturating_add(op.count(depth + 1)))
+        nested.ops().fold(1 + nested.compares.len(), |sum, op| {
+            sum.saturating_add(op.count_ops_and_compares(depth + 1))
+        })
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate_limits(&self) -> Result<(), String> {
         match self {
             Op::PutLeased { key, value, .. } => {
                 check_key(key)?;
                 value.as_ref().map_or(Ok(()), check_value)
             }
             Op::Nested(nested) => {
-                nested.ops().try_for_each(Op::check)?;
+                nested.ops().try_for_each(Op::validate_limits)?;
                 nested.compares.iter().filter_map(Compare::key).try_for_each(check_key)
             }
             Op::Lease(LeaseOp::Grant { id: 0, .. }) => Err("the lease id must not be 0".to_owned()),
@@ -462,7 +463,12 @@ impl Entry {
     pub fn value_at_revision(&self, revision: u64) -> Bytes {
         let Some(slot) = self.slot else { return self.value.clone() };
         let start = slot.offset as usize;
-        splice(&self.value[..start], &self.value[start + slot.digits as usize..], revision).0
+        concat_with_revision(
+            &self.value[..start],
+            &self.value[start + slot.digits as usize..],
+            revision,
+        )
+        .0
     }
 
     /// Estimates the entry's memory use, for the history limit.
@@ -476,7 +482,7 @@ impl Entry {
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// Concatenates `before`, the digits of `revision` and `after`. Also returns the number of digits.
-pub(super) fn splice(before: &[u8], after: &[u8], revision: u64) -> (Bytes, u8) {
+pub(super) fn concat_with_revision(before: &[u8], after: &[u8], revision: u64) -> (Bytes, u8) {
     let digits = revision.to_string();
     let mut value = Vec::with_capacity(before.len() + digits.len() + after.len());
     value.extend_from_slice(before);

@@ -23,23 +23,23 @@ const REPORT_PREFIX: &str = "version/members/";
 /// The newest version that each member supports; `None` for a member that did not report.
 pub(crate) type Reports = BTreeMap<u64, Option<u32>>;
 
-fn number(entry: &Entry) -> Option<u32> {
+fn parse_version_entry(entry: &Entry) -> Option<u32> {
     std::str::from_utf8(&entry.value).ok()?.parse().ok()
 }
 
-fn report_key(member: u64) -> String {
+fn member_version_key(member: u64) -> String {
     format!("{REPORT_PREFIX}{member:016x}")
 }
 
 /// Returns the cluster version of a state.
-pub(super) fn of(state: &State) -> u32 {
-    let entry = state.space(SPACE).map.get(CLUSTER_KEY.as_bytes());
-    entry.map_or(INITIAL, |entry| number(entry).unwrap_or(u32::MAX))
+pub(super) fn stored_cluster_version(state: &State) -> u32 {
+    let entry = state.keyspace_state(SPACE).map.get(CLUSTER_KEY.as_bytes());
+    entry.map_or(INITIAL, |entry| parse_version_entry(entry).unwrap_or(u32::MAX))
 }
 
 /// Rejects a state whose cluster version is above `supported`.
-pub(super) fn check(state: &State, supported: u32) -> Result<(), Error> {
-    match of(state) {
+pub(super) fn check_version_supported(state: &State, supported: u32) -> Result<(), Error> {
+    match stored_cluster_version(state) {
         version if version <= supported => Ok(()),
         version => Err(Error::UnsupportedVersion(format!("data of cluster version {version}"))),
     }
@@ -47,7 +47,7 @@ pub(super) fn check(state: &State, supported: u32) -> Result<(), Error> {
 
 /// The cluster version that the encoding of a transaction needs. The matches are exhaustive so that
 /// a new operation or comparison has to name its version.
-pub(super) fn required(compares: &[Compare], success: &[Op], failure: &[Op]) -> u32 {
+pub(super) fn version_required_by_txn(compares: &[Compare], success: &[Op], failure: &[Op]) -> u32 {
     let compares = compares.iter().map(|compare| match compare {
         Compare::ModRevision { .. }
         | Compare::CreateRevision { .. }
@@ -57,7 +57,9 @@ pub(super) fn required(compares: &[Compare], success: &[Op], failure: &[Op]) -> 
         | Compare::Each { .. } => INITIAL,
     });
     let ops = success.iter().chain(failure).map(|op| match op {
-        Op::Nested(inner) => required(&inner.compares, &inner.success, &inner.failure),
+        Op::Nested(inner) => {
+            version_required_by_txn(&inner.compares, &inner.success, &inner.failure)
+        }
         Op::Put { .. }
         | Op::Delete { .. }
         | Op::DeleteRange { .. }
@@ -73,7 +75,7 @@ pub(super) fn required(compares: &[Compare], success: &[Op], failure: &[Op]) -> 
 impl Store {
     /// The cluster version as applied on this member.
     pub(crate) fn cluster_version(&self) -> u32 {
-        of(&self.shared.state.load())
+        stored_cluster_version(&self.shared.state.load())
     }
 
     /// Fails unless the cluster version allows an encoding that was introduced in `version`.
@@ -88,7 +90,7 @@ impl Store {
     }
 
     /// Rejects a member whose release does not support the current cluster version.
-    pub(crate) fn admit_version(&self, supported: u32) -> Result<(), String> {
+    pub(crate) fn check_member_version(&self, supported: u32) -> Result<(), String> {
         let version = self.cluster_version();
         if supported >= version {
             return Ok(());
@@ -119,7 +121,7 @@ impl Store {
     }
 
     async fn report_version(&self) -> Result<(), Error> {
-        let (view, key) = (self.view(SPACE), report_key(self.member_id()));
+        let (view, key) = (self.view(SPACE), member_version_key(self.member_id()));
         let revision = |key: &str| view.get(key.as_bytes()).map(|entry| entry.mod_revision);
         if revision(POLL_KEY) > revision(&key) {
             let supported = self.shared.supported_version.load(Ordering::Relaxed);
@@ -134,7 +136,10 @@ impl Store {
         self.txn(Txn::new(SPACE).then(clear).then(Op::put(POLL_KEY, ""))).await?;
         let reports = || -> Reports {
             let view = self.view(SPACE);
-            let report = |id| view.get(report_key(id).as_bytes()).and_then(|entry| number(&entry));
+            let report = |id| {
+                view.get(member_version_key(id).as_bytes())
+                    .and_then(|entry| parse_version_entry(&entry))
+            };
             self.members().ids().map(|id| (id, report(id))).collect()
         };
         let mut applied = self.shared.applied.subscribe();

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
 use super::error::Error;
-use super::shared::Shared;
+use super::shared::SharedStoreState;
 use super::state::machine::{KeyspaceState, State};
 use super::txn::{Event, KeyRange, Keyspace};
 
@@ -60,14 +60,14 @@ impl ChangeLog {
 /// All watched ranges, indexed so that an event wakes only the watchers that it affects.
 #[derive(Default)]
 pub(super) struct WatchRegistry {
-    groups: Mutex<Groups>,
+    groups: Mutex<WatchGroupIndex>,
     /// Per keyspace, the revision up to which events have been added to the `ChangeLog` of each watched
     /// range.
     recorded: [AtomicU64; 3],
 }
 
 #[derive(Default)]
-struct Groups {
+struct WatchGroupIndex {
     /// Single-key ranges.
     keys: [HashMap<Bytes, Weak<WatchGroup>>; 3],
     /// Prefix ranges. They are looked up by truncating the changed key to each length in `lengths`.
@@ -84,18 +84,18 @@ struct Groups {
 }
 
 /// Collects the watched ranges whose watchers must be woken for one batch of events.
-struct Dispatch<'a> {
+struct WakeupCollector<'a> {
     state: &'a State,
     batch: u64,
     woken: Vec<Arc<WatchGroup>>,
 }
 
-impl Dispatch<'_> {
-    fn record(&mut self, group: Arc<WatchGroup>, revision: u64) {
+impl WakeupCollector<'_> {
+    fn record_range_change(&mut self, group: Arc<WatchGroup>, revision: u64) {
         let mut change_log = group.change_log.lock();
         change_log.changes.push_back(revision);
         if group.batch.swap(self.batch, Ordering::Relaxed) != self.batch {
-            change_log.compact(self.state.space(group.keyspace).compacted);
+            change_log.compact(self.state.keyspace_state(group.keyspace).compacted);
             drop(change_log);
             self.woken.push(group);
         }
@@ -108,7 +108,7 @@ impl WatchRegistry {
         if let Some(group) = groups.find(keyspace, range) {
             return group;
         }
-        groups.sweep();
+        groups.remove_unwatched_ranges();
         let group = Arc::new(WatchGroup {
             keyspace,
             range: range.clone(),
@@ -120,7 +120,7 @@ impl WatchRegistry {
             }),
         });
         let member = Arc::downgrade(&group);
-        if range.is_key() {
+        if range.is_single_key() {
             groups.keys[keyspace.index()].insert(range.start.clone(), member);
         } else if range.is_prefix() {
             groups.prefixes[keyspace.index()].insert(range.start.clone(), member);
@@ -140,21 +140,21 @@ impl WatchRegistry {
     ) {
         let mut groups = self.groups.lock();
         groups.batch += 1;
-        let mut dispatch = Dispatch { state, batch: groups.batch, woken: Vec::new() };
+        let mut dispatch = WakeupCollector { state, batch: groups.batch, woken: Vec::new() };
         for (keyspace, revision, key) in events {
             if let Some(group) = groups.keys[keyspace.index()].get(key).and_then(Weak::upgrade) {
-                dispatch.record(group, revision);
+                dispatch.record_range_change(group, revision);
             }
             let prefixes = &groups.prefixes[keyspace.index()];
             for length in groups.lengths.iter().take_while(|length| **length <= key.len()) {
                 if let Some(group) = prefixes.get(&key[..*length]).and_then(Weak::upgrade) {
-                    dispatch.record(group, revision);
+                    dispatch.record_range_change(group, revision);
                 }
             }
             let others = groups.others.iter().filter_map(Weak::upgrade);
             others
                 .filter(|group| group.keyspace == keyspace && group.range.contains(key))
-                .for_each(|group| dispatch.record(group, revision));
+                .for_each(|group| dispatch.record_range_change(group, revision));
         }
         let mut was_behind = false;
         for (recorded, space) in self.recorded.iter().zip(&state.spaces) {
@@ -169,10 +169,10 @@ impl WatchRegistry {
     }
 
     /// Catches up with a state installed from a snapshot, and wakes the affected watchers.
-    pub(super) fn replace(&self, state: &State) {
+    pub(super) fn catch_up_after_snapshot(&self, state: &State) {
         let recorded = self.recorded.each_ref().map(|recorded| recorded.load(Ordering::Acquire));
         for group in self.groups.lock().all() {
-            let compacted = state.space(group.keyspace).compacted;
+            let compacted = state.keyspace_state(group.keyspace).compacted;
             if compacted > recorded[group.keyspace.index()] {
                 *group.change_log.lock() =
                     ChangeLog { last_compacted: compacted, changes: VecDeque::new() };
@@ -180,7 +180,7 @@ impl WatchRegistry {
         }
         let events = Keyspace::ALL.into_iter().flat_map(|keyspace| {
             let from = (recorded[keyspace.index()] + 1, 0);
-            let events = state.space(keyspace).history.range(from..);
+            let events = state.keyspace_state(keyspace).history.range(from..);
             events.map(move |(event_id, event)| (keyspace, event_id.0, &event.entry.key[..]))
         });
         self.publish(state, events);
@@ -209,19 +209,19 @@ impl WatchRegistry {
     }
 
     /// Returns the number of watched ranges.
-    pub(super) fn ranges(&self) -> usize {
+    pub(super) fn watched_range_count(&self) -> usize {
         self.groups.lock().all().count()
     }
 }
 
-impl Groups {
+impl WatchGroupIndex {
     fn all(&self) -> impl Iterator<Item = Arc<WatchGroup>> {
         let hashed = self.keys.iter().chain(&self.prefixes).flat_map(HashMap::values);
         hashed.chain(&self.others).filter_map(Weak::upgrade)
     }
 
     fn find(&self, keyspace: Keyspace, range: &KeyRange) -> Option<Arc<WatchGroup>> {
-        if range.is_key() {
+        if range.is_single_key() {
             return self.keys[keyspace.index()].get(&range.start).and_then(Weak::upgrade);
         }
         if range.is_prefix() {
@@ -238,7 +238,7 @@ impl Groups {
 
     /// Removes ranges without watchers each time the number of ranges has doubled. This keeps the cost of
     /// adding a watcher amortized constant, even with 100,000 of them.
-    fn sweep(&mut self) {
+    fn remove_unwatched_ranges(&mut self) {
         if self.len() < self.sweep_at {
             return;
         }
@@ -253,7 +253,7 @@ impl Groups {
 
 /// A watch on a key range. It delivers each event exactly once, in revision order.
 pub struct Watcher {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     group: Arc<WatchGroup>,
     /// All events of the range up to and including this revision have been delivered.
     cursor: u64,
@@ -262,14 +262,14 @@ pub struct Watcher {
 
 impl Watcher {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedStoreState>,
         keyspace: Keyspace,
         range: KeyRange,
         after: u64,
     ) -> Result<Self, Error> {
         let group = shared.watchers.register(keyspace, &range);
         let state = shared.state.load();
-        let space = state.space(keyspace);
+        let space = state.keyspace_state(keyspace);
         let cursor = if after == 0 { space.revision } else { after };
         if cursor < space.compacted {
             return Err(Error::Compacted { requested: cursor, oldest: space.compacted });
@@ -321,11 +321,11 @@ impl Watcher {
     /// Returns the events that are available now, possibly none, without waiting.
     pub fn take(&mut self) -> Result<Vec<Event>, Error> {
         let state = self.shared.state.load_full();
-        self.take_from(&state)
+        self.next_event_batch(&state)
     }
 
-    fn take_from(&mut self, state: &State) -> Result<Vec<Event>, Error> {
-        let space = state.space(self.group.keyspace);
+    fn next_event_batch(&mut self, state: &State) -> Result<Vec<Event>, Error> {
+        let space = state.keyspace_state(self.group.keyspace);
         let mut events: Vec<Event> = Vec::new();
         if !self.skip_compacted(space)? || self.cursor >= space.revision {
             return Ok(events);
@@ -367,7 +367,7 @@ impl Watcher {
     /// bookmark. It advances past changes to other keys, but not past undelivered events.
     pub fn progress(&mut self) -> u64 {
         let state = self.shared.state.load_full();
-        let space = state.space(self.group.keyspace);
+        let space = state.keyspace_state(self.group.keyspace);
         if self.skip_compacted(space).is_ok_and(|recorded| recorded) && self.cursor < space.revision
         {
             let undelivered = space.history.range((self.cursor + 1, 0)..);

@@ -135,7 +135,7 @@ fn each_external_crate_has_one_owner() {
 fn lengths() -> BTreeMap<String, usize> {
     let mut lengths = BTreeMap::new();
     for (path, text) in sources() {
-        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or("");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or("");
         let total = code.lines().count();
         if total > LINES_MAX {
             lengths.insert(path.clone(), total);

@@ -20,7 +20,7 @@ const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
 
 /// Parses a CSR's subject into its common name and organizations.
-fn subject(object: &Value) -> std::result::Result<(String, Vec<String>), String> {
+fn parse_csr_subject(object: &Value) -> std::result::Result<(String, Vec<String>), String> {
     let malformed = || "PEM block type must be CERTIFICATE REQUEST".to_owned();
     let pem = STANDARD
         .decode(meta::text(object, &["spec", "request"]))
@@ -42,11 +42,11 @@ fn subject(object: &Value) -> std::result::Result<(String, Vec<String>), String>
 
 /// Returns the common name in the subject of a CertificateSigningRequest.
 pub(super) fn common_name(object: &Value) -> std::result::Result<String, String> {
-    Ok(subject(object)?.0)
+    Ok(parse_csr_subject(object)?.0)
 }
 
 /// Returns whether the user may perform `verb` on the signer, by exact name or by `<domain>/*`.
-async fn is_authorized(
+async fn is_authorized_for_signer(
     authorizer: &dyn Authorizer,
     request: &Request,
     verb: &str,
@@ -82,7 +82,7 @@ impl Plugin for CertificateApproval {
         let applies = request.is_sub(GROUP, RESOURCE, "approval");
         let Some(old) = request.old.as_deref().filter(|_| applies) else { return Ok(()) };
         let signer = meta::text(old, &["spec", "signerName"]);
-        if is_authorized(&*self.0, request, "approve", signer).await {
+        if is_authorized_for_signer(&*self.0, request, "approve", signer).await {
             return Ok(());
         }
         let message = format!("user not permitted to approve requests with signerName {signer:?}");
@@ -110,7 +110,7 @@ impl Plugin for CertificateSigning {
             return Ok(());
         }
         let signer = meta::text(old, &["spec", "signerName"]);
-        if is_authorized(&*self.0, request, "sign", signer).await {
+        if is_authorized_for_signer(&*self.0, request, "sign", signer).await {
             return Ok(());
         }
         let message = format!("user not permitted to sign requests with signerName {signer:?}");
@@ -132,7 +132,7 @@ impl Plugin for CertificateSubjectRestriction {
         const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
         let is_new = request.is(GROUP, RESOURCE) && request.operation == Operation::Create;
         let Some(object) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
-        let parsed = subject(object);
+        let parsed = parse_csr_subject(object);
         if parsed.as_ref().is_ok_and(|(_, groups)| groups.iter().any(|name| name == member::GROUP))
         {
             let group = member::GROUP;
@@ -171,10 +171,10 @@ pub(super) mod tests {
             "spec": {"signerName": signer, "request": STANDARD.encode(pem)}})
     }
 
-    struct AllowOnly(&'static str);
+    struct SingleSignerAuthorizer(&'static str);
 
     #[async_trait]
-    impl Authorizer for AllowOnly {
+    impl Authorizer for SingleSignerAuthorizer {
         async fn authorize(&self, attributes: &Attributes) -> Decision {
             if format!("{} {}", attributes.verb, attributes.name) == self.0 {
                 return Decision::Allow(String::new());
@@ -196,11 +196,11 @@ pub(super) mod tests {
         ] {
             let mut approval = update(RESOURCE, GROUP, "", csr.clone(), csr.clone());
             approval.attributes.subresource = "approval".to_owned();
-            let plugin = CertificateApproval(Arc::new(AllowOnly(permission)));
+            let plugin = CertificateApproval(Arc::new(SingleSignerAuthorizer(permission)));
             assert_eq!(plugin.validate(&approval).await.is_ok(), may_approve, "{permission}");
             let mut status = update(RESOURCE, GROUP, "", signed.clone(), csr.clone());
             status.attributes.subresource = "status".to_owned();
-            let plugin = CertificateSigning(Arc::new(AllowOnly(permission)));
+            let plugin = CertificateSigning(Arc::new(SingleSignerAuthorizer(permission)));
             assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{permission}");
             let mut failed = csr.clone();
             failed["status"] = json!({"conditions": [{"type": "Failed", "status": "True"}]});

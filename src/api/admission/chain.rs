@@ -15,14 +15,14 @@ use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 
 /// The server state and request options that policies and webhooks need.
-pub(crate) struct Context<'a> {
+pub(crate) struct AdmissionContext<'a> {
     pub(crate) api: &'a Arc<Api>,
-    pub(crate) options: Options<'a>,
+    pub(crate) options: RequestOptions<'a>,
 }
 
 /// The options of the request under admission.
 #[derive(Clone, Copy)]
-pub(crate) enum Options<'a> {
+pub(crate) enum RequestOptions<'a> {
     /// No options other than the dry-run flag.
     Default,
     Write(&'a WriteOptions),
@@ -47,7 +47,7 @@ impl Reinvocation {
     }
 
     /// Records that a policy or webhook was invoked, and whether it changed the object.
-    pub(crate) fn record(&mut self, id: &str, if_needed: bool, changed: bool) {
+    pub(crate) fn record_invocation(&mut self, id: &str, if_needed: bool, changed: bool) {
         if changed {
             self.record_change();
         }
@@ -69,8 +69,8 @@ fn is_internal(request: &Request) -> bool {
 }
 
 /// Runs the mutating phase. Returns whether a policy or webhook changed the object.
-pub(crate) async fn mutate(
-    cx: &Context<'_>,
+pub(crate) async fn run_mutating_phase(
+    cx: &AdmissionContext<'_>,
     plugins: &[Arc<dyn Plugin>],
     request: &mut Request,
 ) -> Result<bool> {
@@ -97,7 +97,7 @@ pub(crate) async fn mutate(
 
 /// Runs the validating phase.
 pub(crate) async fn validate(
-    cx: &Context<'_>,
+    cx: &AdmissionContext<'_>,
     plugins: &[Arc<dyn Plugin>],
     request: &mut Request,
 ) -> Result<()> {
@@ -131,8 +131,8 @@ pub(crate) async fn admit_unstored(
         dry_run,
         warnings: Vec::new(),
     };
-    let cx = Context { api, options: Options::Default };
-    let result = match mutate(&cx, &[], &mut request).await {
+    let cx = AdmissionContext { api, options: RequestOptions::Default };
+    let result = match run_mutating_phase(&cx, &[], &mut request).await {
         Ok(_) => validate(&cx, &[], &mut request).await,
         Err(status) => Err(status),
     };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 
-use super::{Operation, Plugin, Request, list};
+use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::objects::SharedObjects;
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
@@ -26,13 +26,13 @@ impl LimitRanger {
     }
 
     /// Returns the `spec.limits` entries of all LimitRanges in the request's namespace.
-    fn items(&self, request: &Request) -> Vec<Value> {
+    fn namespace_limits(&self, request: &Request) -> Vec<Value> {
         let namespace = &request.attributes.namespace;
         if namespace.is_empty() {
             return Vec::new();
         }
         let ranges = self.objects.list("limitranges", "", namespace);
-        ranges.iter().flat_map(|range| list(range, &["spec", "limits"]).to_vec()).collect()
+        ranges.iter().flat_map(|range| list_at_path(range, &["spec", "limits"]).to_vec()).collect()
     }
 }
 
@@ -49,7 +49,7 @@ fn applies_to(request: &Request) -> bool {
     is_write && !is_terminating
 }
 
-fn amounts(object: &Value, path: &[&str]) -> Amounts {
+fn quantities_at(object: &Value, path: &[&str]) -> Amounts {
     let map = meta::at(object, path).and_then(Value::as_object).into_iter().flatten();
     map.filter_map(|(name, value)| {
         // Accept numbers too, although canonical objects store quantities as strings.
@@ -61,7 +61,7 @@ fn amounts(object: &Value, path: &[&str]) -> Amounts {
 
 /// Defaults a container's missing requests and limits. Returns descriptions of the changes for the pod's
 /// `kubernetes.io/limit-ranger` annotation.
-fn default_container(
+fn apply_container_defaults(
     container: &mut Value,
     defaults: [(&str, &Value); 2],
     kind: &str,
@@ -85,7 +85,7 @@ fn default_container(
     changes
 }
 
-fn default_pod(pod: &mut Value, items: &[Value]) {
+fn apply_pod_defaults(pod: &mut Value, items: &[Value]) {
     let mut defaults = [Value::Null, Value::Null];
     for item in items.iter().filter(|item| item["type"] == "Container") {
         for (into, field) in defaults.iter_mut().zip(["defaultRequest", "default"]) {
@@ -100,7 +100,7 @@ fn default_pod(pod: &mut Value, items: &[Value]) {
         let containers = pod.get_mut("spec").and_then(|spec| spec.get_mut(field));
         for container in containers.and_then(Value::as_array_mut).into_iter().flatten() {
             let defaults = [("requests", requests), ("limits", limits)];
-            changes.extend(default_container(container, defaults, kind));
+            changes.extend(apply_container_defaults(container, defaults, kind));
         }
     }
     if !changes.is_empty() {
@@ -110,17 +110,17 @@ fn default_pod(pod: &mut Value, items: &[Value]) {
 }
 
 /// The requests and limits of one container, pod or claim.
-struct Usage<'a> {
+struct RequestsAndLimits<'a> {
     kind: &'a str,
     requests: Amounts,
     limits: Amounts,
 }
 
-impl Usage<'_> {
-    fn check(&self, item: &Value, errors: &mut Vec<String>) {
+impl RequestsAndLimits<'_> {
+    fn check_against_limit(&self, item: &Value, errors: &mut Vec<String>) {
         let kind = self.kind;
         let is_claim = kind == "PersistentVolumeClaim";
-        for (name, min) in amounts(item, &["min"]) {
+        for (name, min) in quantities_at(item, &["min"]) {
             let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
             let prefix = format!("minimum {name} usage per {kind} is {min}");
             match (request, limit) {
@@ -134,7 +134,7 @@ impl Usage<'_> {
                 _ => {}
             }
         }
-        for (name, max) in amounts(item, &["max"]) {
+        for (name, max) in quantities_at(item, &["max"]) {
             let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
             let prefix = format!("maximum {name} usage per {kind} is {max}");
             match (request, limit) {
@@ -155,7 +155,7 @@ impl Usage<'_> {
     }
 
     fn check_ratio(&self, item: &Value, errors: &mut Vec<String>) {
-        for (name, max) in amounts(item, &["maxLimitRequestRatio"]) {
+        for (name, max) in quantities_at(item, &["maxLimitRequestRatio"]) {
             let prefix = format!("{name} max limit to request ratio per {} is {max}", self.kind);
             let given = |amounts: &Amounts| {
                 amounts.get(&name).filter(|amount| !amount.is_zero()).map(Quantity::as_f64)
@@ -193,12 +193,12 @@ fn pod_resources(pod: &Value, field: &str) -> Amounts {
         }
     };
     let mut sum = Amounts::new();
-    for container in list(pod, &["spec", "containers"]) {
-        add(&mut sum, &amounts(container, &["resources", field]));
+    for container in list_at_path(pod, &["spec", "containers"]) {
+        add(&mut sum, &quantities_at(container, &["resources", field]));
     }
     let (mut sidecars, mut init_peak) = (Amounts::new(), Amounts::new());
-    for container in list(pod, &["spec", "initContainers"]) {
-        let own = amounts(container, &["resources", field]);
+    for container in list_at_path(pod, &["spec", "initContainers"]) {
+        let own = quantities_at(container, &["resources", field]);
         if meta::text(container, &["restartPolicy"]) == "Always" {
             add(&mut sum, &own);
             add(&mut sidecars, &own);
@@ -210,7 +210,7 @@ fn pod_resources(pod: &Value, field: &str) -> Amounts {
         }
     }
     merge_max(&mut sum, &init_peak);
-    for (name, amount) in amounts(pod, &["spec", "resources", field]) {
+    for (name, amount) in quantities_at(pod, &["spec", "resources", field]) {
         if name == "cpu" || name == "memory" {
             sum.insert(name, amount);
         }
@@ -218,7 +218,7 @@ fn pod_resources(pod: &Value, field: &str) -> Amounts {
     sum
 }
 
-fn check(object: &Value, is_claim: bool, items: &[Value]) -> Vec<String> {
+fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<String> {
     let mut errors = Vec::new();
     for item in items {
         let kind = meta::text(item, &["type"]);
@@ -226,27 +226,28 @@ fn check(object: &Value, is_claim: bool, items: &[Value]) -> Vec<String> {
             let at = |field: &'static str| {
                 let mut path = path.to_vec();
                 path.push(field);
-                amounts(object, &path)
+                quantities_at(object, &path)
             };
-            Usage { kind, requests: at("requests"), limits: at("limits") }
+            RequestsAndLimits { kind, requests: at("requests"), limits: at("limits") }
         };
         match kind {
             "PersistentVolumeClaim" if is_claim => {
-                let requests = amounts(object, &["spec", "resources", "requests"]);
-                Usage { kind, requests, limits: Amounts::new() }.check(item, &mut errors);
+                let requests = quantities_at(object, &["spec", "resources", "requests"]);
+                RequestsAndLimits { kind, requests, limits: Amounts::new() }
+                    .check_against_limit(item, &mut errors);
             }
             "Container" if !is_claim => {
-                let all = list(object, &["spec", "containers"])
+                let all = list_at_path(object, &["spec", "containers"])
                     .iter()
-                    .chain(list(object, &["spec", "initContainers"]));
+                    .chain(list_at_path(object, &["spec", "initContainers"]));
                 for container in all {
-                    usage(container, &["resources"]).check(item, &mut errors);
+                    usage(container, &["resources"]).check_against_limit(item, &mut errors);
                 }
             }
             "Pod" if !is_claim => {
                 let (requests, limits) =
                     (pod_resources(object, "requests"), pod_resources(object, "limits"));
-                Usage { kind, requests, limits }.check(item, &mut errors);
+                RequestsAndLimits { kind, requests, limits }.check_against_limit(item, &mut errors);
             }
             _ => {}
         }
@@ -264,9 +265,9 @@ impl Plugin for LimitRanger {
         if !applies_to(request) || !request.is("", "pods") {
             return Ok(());
         }
-        let items = self.items(request);
+        let items = self.namespace_limits(request);
         if let Some(pod) = &mut request.object {
-            default_pod(pod, &items);
+            apply_pod_defaults(pod, &items);
         }
         Ok(())
     }
@@ -276,7 +277,7 @@ impl Plugin for LimitRanger {
             return Ok(());
         };
         let is_claim = request.is("", "persistentvolumeclaims");
-        let mut errors = check(object, is_claim, &self.items(request));
+        let mut errors = limit_violations(object, is_claim, &self.namespace_limits(request));
         let mut seen = BTreeSet::new();
         errors.retain(|error| seen.insert(error.clone()));
         match errors.as_slice() {
@@ -295,7 +296,7 @@ mod tests {
     use serde_json::json;
     use std::sync::Arc;
 
-    fn plugin(limits: Value) -> LimitRanger {
+    fn plugin_with_limits(limits: Value) -> LimitRanger {
         let range = json!({"metadata": {"namespace": "ns", "name": "l"},
             "spec": {"limits": limits}});
         LimitRanger::new(Arc::new(MemoryObjects::with([("limitranges", "", range)])))
@@ -311,8 +312,10 @@ mod tests {
 
     #[tokio::test]
     async fn missing_resources_are_defaulted_and_annotated() {
-        let plugin = plugin(json!([{"type": "Container", "default": {"cpu": "1", "memory": "1Gi"},
-            "defaultRequest": {"cpu": "100m"}}]));
+        let plugin = plugin_with_limits(
+            json!([{"type": "Container", "default": {"cpu": "1", "memory": "1Gi"},
+            "defaultRequest": {"cpu": "100m"}}]),
+        );
         let spec = json!({"containers": [{"name": "c", "resources": {"limits": {"cpu": "2"}}}]});
         let pod = run(&plugin, "pods", spec).await.unwrap();
         assert_eq!(
@@ -327,7 +330,7 @@ mod tests {
 
     #[tokio::test]
     async fn limits_are_enforced_with_upstream_messages() {
-        let plugin = plugin(json!([
+        let plugin = plugin_with_limits(json!([
             {"type": "Container", "min": {"cpu": "100m"}, "max": {"cpu": "1"},
                 "maxLimitRequestRatio": {"cpu": "2"}},
             {"type": "Pod", "max": {"memory": "1Gi"}},

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use super::chain::Context;
-use super::{Operation, Request, list, review};
+use super::chain::AdmissionContext;
+use super::{Operation, Request, list_at_path, review};
 use crate::api::{object_store, storage};
 use crate::object::selector::Selector;
 use crate::object::status::{Result, Status};
@@ -12,7 +12,7 @@ use crate::object::{Gvk, Gvr, Value, meta};
 
 /// The resource and kind that a rule matched: those of the request, or an equivalent version.
 #[derive(Clone, Debug)]
-pub(crate) struct Match {
+pub(crate) struct MatchedResource {
     pub(crate) gvr: Gvr,
     pub(crate) gvk: Gvk,
 }
@@ -36,18 +36,21 @@ struct Rule {
     scope: String,
 }
 
-fn is_namespaces(gvr: &Gvr) -> bool {
+fn is_namespace_resource(gvr: &Gvr) -> bool {
     gvr.group.is_empty() && gvr.resource == "namespaces"
 }
 
-fn includes(patterns: &[String], text: &str) -> bool {
+fn matches_any_pattern(patterns: &[String], text: &str) -> bool {
     patterns.iter().any(|pattern| pattern == "*" || pattern == text)
 }
 
 impl Rule {
     fn parse(rule: &Value) -> Self {
         let texts = |field: &str| -> Vec<String> {
-            list(rule, &[field]).iter().map(|it| it.as_str().unwrap_or("").to_owned()).collect()
+            list_at_path(rule, &[field])
+                .iter()
+                .map(|it| it.as_str().unwrap_or("").to_owned())
+                .collect()
         };
         Self {
             operations: texts("operations"),
@@ -61,7 +64,8 @@ impl Rule {
 
     /// Checks everything but group and version, which differ between equivalent resources.
     fn matches_resource(&self, request: &Request, gvr: &Gvr) -> bool {
-        let is_cluster_scoped = request.attributes.namespace.is_empty() || is_namespaces(gvr);
+        let is_cluster_scoped =
+            request.attributes.namespace.is_empty() || is_namespace_resource(gvr);
         let in_scope = match self.scope.as_str() {
             "Cluster" => is_cluster_scoped,
             "Namespaced" => !is_cluster_scoped,
@@ -73,27 +77,27 @@ impl Rule {
                 && (subresource == "*" || subresource == request.attributes.subresource)
         };
         in_scope
-            && includes(&self.operations, review::operation_name(request.operation))
+            && matches_any_pattern(&self.operations, review::operation_name(request.operation))
             && self.resources.iter().any(is_resource)
             && (self.names.is_empty() || self.names.contains(&request.name))
     }
 
     fn matches_version(&self, group: &str, version: &str) -> bool {
-        includes(&self.groups, group) && includes(&self.versions, version)
+        matches_any_pattern(&self.groups, group) && matches_any_pattern(&self.versions, version)
     }
 }
 
 impl Matcher {
     /// Compiles a webhook's match criteria. Without rules it matches nothing.
-    pub(crate) fn of_webhook(webhook: &Value) -> Self {
-        let rules = list(webhook, &["rules"]).iter().map(Rule::parse).collect();
-        Self { rules: Some(rules), ..Self::of_constraints(webhook) }
+    pub(crate) fn from_webhook(webhook: &Value) -> Self {
+        let rules = list_at_path(webhook, &["rules"]).iter().map(Rule::parse).collect();
+        Self { rules: Some(rules), ..Self::from_constraints(webhook) }
     }
 
     /// Compiles `matchConstraints` or `matchResources`. Without rules it matches every resource.
-    pub(crate) fn of_constraints(constraints: &Value) -> Self {
+    pub(crate) fn from_constraints(constraints: &Value) -> Self {
         let rules = |field: &str| -> Vec<Rule> {
-            list(constraints, &[field]).iter().map(Rule::parse).collect()
+            list_at_path(constraints, &[field]).iter().map(Rule::parse).collect()
         };
         let selector = |field: &str| match &constraints[field] {
             Value::Null => Ok(Selector::everything()),
@@ -111,31 +115,31 @@ impl Matcher {
     /// Returns the resource and kind that the request matches, or `None` if it does not match.
     pub(crate) async fn matches(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &Request,
-    ) -> Result<Option<Match>> {
+    ) -> Result<Option<MatchedResource>> {
         let Some(gvr) = &request.attributes.gvr else { return Ok(None) };
         let found = match &self.rules {
-            Some(rules) => self.find(rules, cx, request, gvr),
-            None => Some(Match { gvr: gvr.clone(), gvk: request.gvk.clone() }),
+            Some(rules) => self.find_rule_match(rules, cx, request, gvr),
+            None => Some(MatchedResource { gvr: gvr.clone(), gvk: request.gvk.clone() }),
         };
         let matches = found.is_some()
-            && self.find(&self.excluded, cx, request, gvr).is_none()
+            && self.find_rule_match(&self.excluded, cx, request, gvr).is_none()
             && self.selects_object(request)?
             && self.selects_namespace(cx, request).await?;
         Ok(found.filter(|_| matches))
     }
 
-    fn find(
+    fn find_rule_match(
         &self,
         rules: &[Rule],
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &Request,
         gvr: &Gvr,
-    ) -> Option<Match> {
+    ) -> Option<MatchedResource> {
         let mut rules = rules.iter().filter(|rule| rule.matches_resource(request, gvr));
         if rules.clone().any(|rule| rule.matches_version(&gvr.group, &gvr.version)) {
-            return Some(Match { gvr: gvr.clone(), gvk: request.gvk.clone() });
+            return Some(MatchedResource { gvr: gvr.clone(), gvk: request.gvk.clone() });
         }
         if !self.equivalent {
             return None;
@@ -151,7 +155,7 @@ impl Matcher {
             })?;
             // The `scale` subresource has the kind Scale in every version of its parent resource.
             let gvk = if request.gvk == own.gvk { &other.gvk } else { &request.gvk };
-            Some(Match { gvr: other.gvr(), gvk: gvk.clone() })
+            Some(MatchedResource { gvr: other.gvr(), gvk: gvk.clone() })
         })
     }
 
@@ -164,7 +168,11 @@ impl Matcher {
         Ok(selector.is_everything() || objects.any(|it| selector.matches(meta::labels(it))))
     }
 
-    async fn selects_namespace(&self, cx: &Context<'_>, request: &Request) -> Result<bool> {
+    async fn selects_namespace(
+        &self,
+        cx: &AdmissionContext<'_>,
+        request: &Request,
+    ) -> Result<bool> {
         let selector = self.namespaces.as_ref().map_err(Status::internal)?;
         if let Some(object) = request.object.as_ref().filter(|_| request.is("", "namespaces")) {
             return Ok(selector.matches(meta::labels(object)));
@@ -173,14 +181,14 @@ impl Matcher {
         if name.is_empty() || selector.is_everything() {
             return Ok(true);
         }
-        let namespace = namespace(cx, name).await?;
+        let namespace = get_namespace(cx, name).await?;
         Ok(selector.matches(meta::labels(&namespace)))
     }
 }
 
 /// Looks up a Namespace. A cache miss falls back to a consistent read, in case it was just created
 /// through another master.
-pub(crate) async fn namespace(cx: &Context<'_>, name: &str) -> Result<Arc<Value>> {
+pub(crate) async fn get_namespace(cx: &AdmissionContext<'_>, name: &str) -> Result<Arc<Value>> {
     let key = storage::key("namespaces", "", "", name);
     let mut entry = cx.api.data.cached().get(&key);
     if entry.is_none() {

@@ -126,12 +126,12 @@ pub fn plugins(
 }
 
 /// Returns the list at `path`, or an empty slice.
-fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
+fn list_at_path<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Appends to the list at `path`, creating it if necessary.
-fn push(object: &mut Value, path: &[&str], item: Value) {
+fn append_at_path(object: &mut Value, path: &[&str], item: Value) {
     if let Some(slot) = meta::at_mut(object, path) {
         match slot {
             Value::Array(list) => list.push(item),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Operation, Plugin, Request, list};
+use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::authz::node::{NODE_PREFIX, ReferenceKind, node_of, references};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
@@ -92,7 +92,7 @@ impl NodeRestriction {
                 self.check_token(node, request).await
             }
             ("coordination.k8s.io", "leases") => check_lease(node, request),
-            ("storage.k8s.io", "csinodes") if name_of(request) != node => {
+            ("storage.k8s.io", "csinodes") if target_object_name(request) != node => {
                 reject("can only access CSINode with the same name as the requesting node")
             }
             ("resource.k8s.io", "resourceslices") => check_resource_slice(node, request),
@@ -115,7 +115,7 @@ impl NodeRestriction {
         match request.operation {
             Operation::Create => self.check_pod_create(node, request),
             Operation::Delete => {
-                let pod = self.stored_pod(request, name_of(request))?;
+                let pod = self.stored_pod(request, target_object_name(request))?;
                 if meta::text(&pod, &["spec", "nodeName"]) == node {
                     return Ok(());
                 }
@@ -217,7 +217,7 @@ impl NodeRestriction {
 
     /// Allows only token audiences that the pod's volumes reference or the authorizer permits.
     async fn check_audience(&self, request: &Request, body: &Value, pod: &Value) -> Check {
-        let audience = match list(body, &["spec", "audiences"]) {
+        let audience = match list_at_path(body, &["spec", "audiences"]) {
             [] => "",
             [one] => one.as_str().unwrap_or(""),
             _ => return reject("node may only request 0 or 1 audiences"),
@@ -242,8 +242,8 @@ impl NodeRestriction {
     }
 
     fn pod_references_audience(&self, pod: &Value, audience: &str) -> bool {
-        list(pod, &["spec", "volumes"]).iter().any(|volume| {
-            let projected = list(volume, &["projected", "sources"]).iter().any(|source| {
+        list_at_path(pod, &["spec", "volumes"]).iter().any(|volume| {
+            let projected = list_at_path(volume, &["projected", "sources"]).iter().any(|source| {
                 source.get("serviceAccountToken").is_some_and(|token| {
                     token.is_object() && meta::text(token, &["audience"]) == audience
                 })
@@ -273,7 +273,7 @@ impl NodeRestriction {
             .then(|| self.objects.get("csidrivers", "storage.k8s.io", "", &driver))
             .flatten();
         driver.is_some_and(|driver| {
-            list(&driver, &["spec", "tokenRequests"])
+            list_at_path(&driver, &["spec", "tokenRequests"])
                 .iter()
                 .any(|token_request| meta::text(token_request, &["audience"]) == audience)
         })
@@ -281,7 +281,7 @@ impl NodeRestriction {
 }
 
 /// Returns the name of the target object: from the body for a create, otherwise from the URL.
-fn name_of(request: &Request) -> &str {
+fn target_object_name(request: &Request) -> &str {
     match request.name.as_str() {
         "" => request.attributes.name.as_str(),
         name => name,
@@ -290,9 +290,9 @@ fn name_of(request: &Request) -> &str {
 
 /// Returns the resource type of an API object that the pod references, if there is any.
 fn referenced_resource(pod: &Value) -> Option<&'static str> {
-    let projects_token = list(pod, &["spec", "volumes"])
+    let projects_token = list_at_path(pod, &["spec", "volumes"])
         .iter()
-        .flat_map(|volume| list(volume, &["projected", "sources"]))
+        .flat_map(|volume| list_at_path(volume, &["projected", "sources"]))
         .any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object));
     let needs: BTreeSet<&str> = references(pod)
         .into_iter()
@@ -358,7 +358,7 @@ fn check_claim_status(node: &str, request: &Request) -> Check {
 }
 
 fn check_node(node: &str, request: &Request) -> Check {
-    let name = name_of(request);
+    let name = target_object_name(request);
     if name != node {
         return reject(format!("node {node:?} is not allowed to modify node {name:?}"));
     }
@@ -427,7 +427,7 @@ fn check_lease(node: &str, request: &Request) -> Check {
             "can only access leases in the {LEASE_NAMESPACE:?} system namespace"
         ));
     }
-    if name_of(request) != node {
+    if target_object_name(request) != node {
         return reject("can only access node lease with the same name as the requesting node");
     }
     Ok(())

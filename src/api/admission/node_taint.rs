@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use serde_json::json;
 
-use super::{Operation, Plugin, Request, list, push};
+use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::object::meta;
 use crate::object::status::Result;
 
@@ -23,13 +23,13 @@ impl Plugin for TaintNodesByCondition {
             return Ok(());
         }
         let Some(node) = &mut request.object else { return Ok(()) };
-        let is_tainted = list(node, &["spec", "taints"]).iter().any(|taint| {
+        let is_tainted = list_at_path(node, &["spec", "taints"]).iter().any(|taint| {
             let text = |field: &str| meta::text(taint, &[field]);
             text("key") == NOT_READY && text("effect") == "NoSchedule"
         });
         if !is_tainted {
             let taint = json!({"key": NOT_READY, "effect": "NoSchedule"});
-            push(node, &["spec", "taints"], taint);
+            append_at_path(node, &["spec", "taints"], taint);
         }
         Ok(())
     }

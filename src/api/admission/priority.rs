@@ -28,7 +28,7 @@ impl Priority {
             .min_by_key(|class| class.get("value").and_then(Value::as_i64))
     }
 
-    fn admit_new(&self, request: &Request, pod: &mut Value) -> Result<()> {
+    fn admit_new_pod(&self, request: &Request, pod: &mut Value) -> Result<()> {
         let name = meta::text(pod, &["spec", "priorityClassName"]).to_owned();
         let class = if name.is_empty() {
             self.default_class()
@@ -80,7 +80,7 @@ impl Plugin for Priority {
         }
         let Some(mut pod) = request.object.take() else { return Ok(()) };
         let result = match request.operation {
-            Operation::Create => self.admit_new(request, &mut pod),
+            Operation::Create => self.admit_new_pod(request, &mut pod),
             Operation::Update => {
                 for field in ["priority", "preemptionPolicy"] {
                     let path = ["spec", field];
@@ -127,7 +127,7 @@ mod tests {
     use crate::api::objects::MemoryObjects;
     use serde_json::json;
 
-    fn class(name: &str, value: i64, default: bool, policy: &str) -> Value {
+    fn priority_class(name: &str, value: i64, default: bool, policy: &str) -> Value {
         let mut class =
             json!({"metadata": {"name": name}, "value": value, "globalDefault": default});
         if !policy.is_empty() {
@@ -136,15 +136,18 @@ mod tests {
         class
     }
 
-    fn plugin(classes: Vec<Value>) -> Priority {
+    fn plugin_with_classes(classes: Vec<Value>) -> Priority {
         let all = classes.into_iter().map(|class| ("priorityclasses", GROUP, class));
         Priority::new(Arc::new(MemoryObjects::with(all)))
     }
 
     #[tokio::test]
     async fn pod_priority_is_resolved_from_its_class() {
-        let none = plugin(Vec::new());
-        let some = plugin(vec![class("high", 1000, false, "Never"), class("mid", 10, true, "")]);
+        let none = plugin_with_classes(Vec::new());
+        let some = plugin_with_classes(vec![
+            priority_class("high", 1000, false, "Never"),
+            priority_class("mid", 10, true, ""),
+        ]);
         for (plugin, spec, expected) in [
             (&none, json!({}), Ok((0, "", "PreemptLowerPriority"))),
             (&some, json!({}), Ok((10, "mid", "PreemptLowerPriority"))),
@@ -181,18 +184,19 @@ mod tests {
 
     #[tokio::test]
     async fn update_keeps_priority_and_a_second_default_is_rejected() {
-        let plugin = plugin(vec![class("mid", 10, true, "")]);
+        let plugin = plugin_with_classes(vec![priority_class("mid", 10, true, "")]);
         let old = json!({"metadata": {"name": "p"}, "spec": {"priority": 7}});
         let new = json!({"metadata": {"name": "p"}, "spec": {}});
         let mut request = update("pods", "", "ns", new, old);
         plugin.admit(&mut request).await.unwrap();
         assert_eq!(request.object.unwrap()["spec"]["priority"], 7);
-        let second = self::request("priorityclasses", GROUP, "", class("second", 1, true, ""));
+        let second =
+            self::request("priorityclasses", GROUP, "", priority_class("second", 1, true, ""));
         let status = plugin.validate(&second).await.unwrap_err();
         assert!(status.message.ends_with(
             "PriorityClass mid is already marked as default. Only one default can exist"
         ));
-        let same = class("mid", 10, true, "");
+        let same = priority_class("mid", 10, true, "");
         let same = update("priorityclasses", GROUP, "", same.clone(), same);
         assert_eq!(plugin.validate(&same).await, Ok(()));
     }

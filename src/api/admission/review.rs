@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use super::chain::{Context, Options};
-use super::matching::Match;
+use super::chain::{AdmissionContext, RequestOptions};
+use super::matching::MatchedResource;
 use super::{Operation, Request};
 use crate::api::handlers;
 use crate::api::kind::Kind;
@@ -19,7 +19,7 @@ use crate::object::{Gvk, Gvr, Value, meta};
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
 /// The new and the old object in the matched version; null where there is none.
-pub(crate) struct Versioned<'a> {
+pub(crate) struct VersionedObjects<'a> {
     pub(crate) object: Cow<'a, Value>,
     pub(crate) old: Cow<'a, Value>,
 }
@@ -34,18 +34,18 @@ pub(super) fn operation_name(operation: Operation) -> &'static str {
 }
 
 /// Converts the request's objects to the matched version.
-pub(crate) async fn versioned<'a>(
-    cx: &Context<'_>,
+pub(crate) async fn convert_request_objects<'a>(
+    cx: &AdmissionContext<'_>,
     request: &'a Request,
-    to: &Match,
-) -> Result<Versioned<'a>> {
-    let object = in_version(cx, request.object.as_ref(), &request.gvk, &to.gvk).await?;
-    let old = in_version(cx, request.old.as_deref(), &request.gvk, &to.gvk).await?;
-    Ok(Versioned { object, old })
+    to: &MatchedResource,
+) -> Result<VersionedObjects<'a>> {
+    let object = object_in_version(cx, request.object.as_ref(), &request.gvk, &to.gvk).await?;
+    let old = object_in_version(cx, request.old.as_deref(), &request.gvk, &to.gvk).await?;
+    Ok(VersionedObjects { object, old })
 }
 
-async fn in_version<'a>(
-    cx: &Context<'_>,
+async fn object_in_version<'a>(
+    cx: &AdmissionContext<'_>,
     object: Option<&'a Value>,
     from: &Gvk,
     to: &Gvk,
@@ -53,15 +53,20 @@ async fn in_version<'a>(
     match object {
         None => Ok(Cow::Owned(Value::Null)),
         Some(object) if from == to && object.get("kind").is_some() => Ok(Cow::Borrowed(object)),
-        Some(object) => convert(cx, object.clone(), from, to).await.map(Cow::Owned),
+        Some(object) => convert_object_version(cx, object.clone(), from, to).await.map(Cow::Owned),
     }
 }
 
-fn served_kind(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
+fn served_kind(cx: &AdmissionContext<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
     cx.api.registry.load().kind(gvk).cloned()
 }
 
-async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> Result<Value> {
+async fn convert_object_version(
+    cx: &AdmissionContext<'_>,
+    mut object: Value,
+    from: &Gvk,
+    to: &Gvk,
+) -> Result<Value> {
     if from != to {
         let (from, to) =
             served_kind(cx, from).zip(served_kind(cx, to)).ok_or_else(Status::no_such_path)?;
@@ -75,19 +80,23 @@ async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> R
 /// Replaces the request's object by `patched`, which is in the matched version, after pruning and
 /// defaulting it. Returns whether the object changed.
 pub(crate) async fn replace_object(
-    cx: &Context<'_>,
+    cx: &AdmissionContext<'_>,
     request: &mut Request,
-    matched: &Match,
+    matched: &MatchedResource,
     patched: Value,
 ) -> Result<bool> {
-    let patched = conform(cx, &matched.gvk, patched).map_err(Status::internal)?;
-    let object = Some(convert(cx, patched, &matched.gvk, &request.gvk).await?);
+    let patched = check_patched_object(cx, &matched.gvk, patched).map_err(Status::internal)?;
+    let object = Some(convert_object_version(cx, patched, &matched.gvk, &request.gvk).await?);
     let changed = object != request.object;
     request.object = object;
     Ok(changed)
 }
 
-fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Result<Value, String> {
+fn check_patched_object(
+    cx: &AdmissionContext<'_>,
+    gvk: &Gvk,
+    mut object: Value,
+) -> std::result::Result<Value, String> {
     if !object.is_object() || meta::gvk(&object).is_some_and(|patched| patched != *gvk) {
         return Err(format!("the patched object is not a {} of {}", gvk.kind, gvk.api_version()));
     }
@@ -101,7 +110,7 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
         meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
     }
     if let Some(kind) = served_kind(cx, gvk) {
-        return handlers::conform(&kind, object);
+        return handlers::prune_and_default(&kind, object);
     }
     if let Some(root) = schema::builtin().root(gvk) {
         object = decode::value(object, root, decode::Validation::Ignore)?.value;
@@ -111,7 +120,11 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
 }
 
 /// Builds the AdmissionRequest without `uid`, `object` and `oldObject`.
-pub(crate) fn admission_request(cx: &Context<'_>, request: &Request, matched: &Match) -> Value {
+pub(crate) fn admission_request(
+    cx: &AdmissionContext<'_>,
+    request: &Request,
+    matched: &MatchedResource,
+) -> Value {
     let kind = |it: &Gvk| json!({"group": it.group, "version": it.version, "kind": it.kind});
     let resource =
         |it: &Gvr| json!({"group": it.group, "version": it.version, "resource": it.resource});
@@ -124,7 +137,7 @@ pub(crate) fn admission_request(cx: &Context<'_>, request: &Request, matched: &M
         "operation": operation_name(request.operation),
         "userInfo": user_info(&attributes.user),
         "dryRun": request.dry_run,
-        "options": options(cx.options, request),
+        "options": admission_request_options(cx.options, request),
     });
     set_unless_empty(&mut value, "subResource", &attributes.subresource);
     set_unless_empty(&mut value, "requestSubResource", &attributes.subresource);
@@ -148,7 +161,7 @@ fn user_info(user: &User) -> Value {
     info
 }
 
-fn options(options: Options<'_>, request: &Request) -> Value {
+fn admission_request_options(options: RequestOptions<'_>, request: &Request) -> Value {
     let kind = match request.operation {
         Operation::Create => "CreateOptions",
         Operation::Update => "UpdateOptions",
@@ -157,9 +170,9 @@ fn options(options: Options<'_>, request: &Request) -> Value {
     };
     let mut value = json!({});
     match options {
-        Options::Default => {}
-        Options::Delete(options) => value = delete_body(options),
-        Options::Write(options) => {
+        RequestOptions::Default => {}
+        RequestOptions::Delete(options) => value = delete_body(options),
+        RequestOptions::Write(options) => {
             set_unless_empty(&mut value, "fieldManager", &options.field_manager);
             set_unless_empty(&mut value, "fieldValidation", &options.field_validation);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Operation, Plugin, Request, list, push};
+use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -21,7 +21,7 @@ impl RuntimeClass {
         Self { objects }
     }
 
-    fn class(&self, request: &Request, pod: &Value) -> Result<Option<Arc<Value>>> {
+    fn get_pod_runtime_class(&self, request: &Request, pod: &Value) -> Result<Option<Arc<Value>>> {
         let Some(name) = meta::at(pod, &["spec", "runtimeClassName"]).and_then(Value::as_str)
         else {
             return Ok(None);
@@ -33,7 +33,7 @@ impl RuntimeClass {
     }
 
     fn apply_class(&self, request: &Request, pod: &mut Value) -> Result<()> {
-        let Some(class) = self.class(request, pod)? else { return Ok(()) };
+        let Some(class) = self.get_pod_runtime_class(request, pod)? else { return Ok(()) };
         if let Some(overhead) = overhead(&class) {
             let pod_value =
                 meta::at(pod, &["spec", "overhead"]).filter(|pod_value| !is_empty(pod_value));
@@ -58,9 +58,9 @@ impl RuntimeClass {
                 _ => meta::set(pod, &path, value.clone()),
             }
         }
-        for toleration in list(&class, &["scheduling", "tolerations"]) {
-            if !list(pod, &["spec", "tolerations"]).contains(toleration) {
-                push(pod, &["spec", "tolerations"], toleration.clone());
+        for toleration in list_at_path(&class, &["scheduling", "tolerations"]) {
+            if !list_at_path(pod, &["spec", "tolerations"]).contains(toleration) {
+                append_at_path(pod, &["spec", "tolerations"], toleration.clone());
             }
         }
         Ok(())
@@ -96,7 +96,7 @@ impl Plugin for RuntimeClass {
     async fn validate(&self, request: &Request) -> Result<()> {
         let is_new = request.is("", "pods") && request.operation == Operation::Create;
         let Some(pod) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
-        let class = self.class(request, pod)?;
+        let class = self.get_pod_runtime_class(request, pod)?;
         let pod_value =
             meta::at(pod, &["spec", "overhead"]).filter(|pod_value| pod_value.is_object());
         match class.as_deref().and_then(overhead) {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use serde_json::json;
 
-use super::{Operation, Plugin, Request, list, push};
+use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::api::authz::node::{ReferenceKind, references};
 use crate::api::objects::{Change, SharedObjects};
 use crate::object::status::Result;
@@ -34,7 +34,7 @@ impl ServiceAccount {
         Self { objects }
     }
 
-    async fn account(&self, request: &Request, name: &str) -> Result<Arc<Value>> {
+    async fn get_service_account(&self, request: &Request, name: &str) -> Result<Arc<Value>> {
         let namespace = &request.attributes.namespace;
         if let Some(account) = self.objects.get("serviceaccounts", "", namespace, name) {
             return Ok(account);
@@ -72,7 +72,7 @@ impl ServiceAccount {
     }
 }
 
-fn is_mirror(pod: &Value) -> bool {
+fn is_mirror_pod(pod: &Value) -> bool {
     meta::annotations(pod).is_some_and(|annotations| annotations.contains_key(MIRROR))
 }
 
@@ -100,8 +100,8 @@ impl Plugin for ServiceAccount {
         if !new_pod && !ephemeral {
             return Ok(());
         }
-        if new_pod && is_mirror(pod) {
-            return check_mirror(pod).map_err(|message| request.forbidden(message));
+        if new_pod && is_mirror_pod(pod) {
+            return check_mirror_pod(pod).map_err(|message| request.forbidden(message));
         }
         let name = meta::text(pod, &["spec", "serviceAccountName"]);
         if name.is_empty() {
@@ -109,7 +109,7 @@ impl Plugin for ServiceAccount {
             let message = format!("no service account specified for pod {namespace}/{pod}");
             return Err(request.forbidden(message));
         }
-        let account = self.account(request, name).await?;
+        let account = self.get_service_account(request, name).await?;
         let enforced = meta::text(&account, &["metadata", "annotations", ENFORCE]);
         if ["1", "t", "T", "true", "TRUE", "True"].contains(&enforced) {
             check_secrets(&account, pod, ephemeral)
@@ -121,7 +121,7 @@ impl Plugin for ServiceAccount {
 
 impl ServiceAccount {
     async fn mutate_pod(&self, request: &Request, pod: &mut Value) -> Result<()> {
-        if is_mirror(pod) {
+        if is_mirror_pod(pod) {
             return Ok(());
         }
         let text = |field: &str| meta::text(pod, &["spec", field]).to_owned();
@@ -133,7 +133,7 @@ impl ServiceAccount {
         meta::set(pod, &["spec", "serviceAccountName"], name.as_str());
         // Keep the deprecated alias in sync.
         meta::set(pod, &["spec", "serviceAccount"], name.as_str());
-        let account = self.account(request, &name).await?;
+        let account = self.get_service_account(request, &name).await?;
         let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])
             .or_else(|| account.get("automountServiceAccountToken"))
             .and_then(Value::as_bool)
@@ -141,8 +141,8 @@ impl ServiceAccount {
         if automount {
             mount_token(pod);
         }
-        if list(pod, &["spec", "imagePullSecrets"]).is_empty() {
-            let secrets: Vec<Value> = list(&account, &["imagePullSecrets"])
+        if list_at_path(pod, &["spec", "imagePullSecrets"]).is_empty() {
+            let secrets: Vec<Value> = list_at_path(&account, &["imagePullSecrets"])
                 .iter()
                 .map(|secret| json!({"name": meta::text(secret, &["name"])}))
                 .collect();
@@ -155,7 +155,7 @@ impl ServiceAccount {
 }
 
 fn mount_token(pod: &mut Value) {
-    let existing = list(pod, &["spec", "volumes"])
+    let existing = list_at_path(pod, &["spec", "volumes"])
         .iter()
         .map(|volume| meta::text(volume, &["name"]))
         .find(|name| name.starts_with(VOLUME_PREFIX))
@@ -172,12 +172,12 @@ fn mount_token(pod: &mut Value) {
             continue;
         };
         for container in containers {
-            let has_mount = list(container, &["volumeMounts"])
+            let has_mount = list_at_path(container, &["volumeMounts"])
                 .iter()
                 .any(|mount| meta::text(mount, &["mountPath"]) == MOUNT_PATH);
             if !has_mount {
                 let mount = json!({"name": volume, "readOnly": true, "mountPath": MOUNT_PATH});
-                push(container, &["volumeMounts"], mount);
+                append_at_path(container, &["volumeMounts"], mount);
                 mounted = true;
             }
         }
@@ -191,20 +191,20 @@ fn mount_token(pod: &mut Value) {
             {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": field}]}},
         ]);
         let projected = json!({"defaultMode": 0o644, "sources": sources});
-        push(pod, &["spec", "volumes"], json!({"name": volume, "projected": projected}));
+        append_at_path(pod, &["spec", "volumes"], json!({"name": volume, "projected": projected}));
     }
 }
 
-fn check_mirror(pod: &Value) -> std::result::Result<(), String> {
+fn check_mirror_pod(pod: &Value) -> std::result::Result<(), String> {
     if !meta::text(pod, &["spec", "serviceAccountName"]).is_empty() {
         return Err("a mirror pod may not reference service accounts".to_owned());
     }
     if references(pod).iter().any(|(needs, _)| *needs == ReferenceKind::Secret) {
         return Err("a mirror pod may not reference secrets".to_owned());
     }
-    let projects_token = list(pod, &["spec", "volumes"])
+    let projects_token = list_at_path(pod, &["spec", "volumes"])
         .iter()
-        .flat_map(|volume| list(volume, &["projected", "sources"]))
+        .flat_map(|volume| list_at_path(volume, &["projected", "sources"]))
         .any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object));
     if projects_token {
         return Err("a mirror pod may not use ServiceAccountToken volume projections".to_owned());
@@ -215,7 +215,7 @@ fn check_mirror(pod: &Value) -> std::result::Result<(), String> {
 /// Checks that the pod references only secrets that its service account lists.
 fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::Result<(), String> {
     let names = |path: &[&str]| -> Vec<&str> {
-        list(account, path).iter().map(|one| meta::text(one, &["name"])).collect()
+        list_at_path(account, path).iter().map(|one| meta::text(one, &["name"])).collect()
     };
     let (mountable, account_name) = (names(&["secrets"]), meta::name(account));
     let forbidden = |what: String, secret: &str| {
@@ -230,7 +230,7 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
         &[("initContainers", "init container"), ("containers", "container")]
     };
     if !ephemeral {
-        for volume in list(pod, &["spec", "volumes"]) {
+        for volume in list_at_path(pod, &["spec", "volumes"]) {
             let secret = meta::text(volume, &["secret", "secretName"]);
             if !secret.is_empty() && !mountable.contains(&secret) {
                 return Err(format!(
@@ -241,16 +241,16 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
         }
     }
     for (field, kind) in kinds {
-        for container in list(pod, &["spec", field]) {
+        for container in list_at_path(pod, &["spec", field]) {
             let name = meta::text(container, &["name"]);
-            for env in list(container, &["env"]) {
+            for env in list_at_path(container, &["env"]) {
                 let secret = meta::text(env, &["valueFrom", "secretKeyRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
                     let variable = meta::text(env, &["name"]);
                     return forbidden(format!("{kind} {name} with envVar {variable}"), secret);
                 }
             }
-            for source in list(container, &["envFrom"]) {
+            for source in list_at_path(container, &["envFrom"]) {
                 let secret = meta::text(source, &["secretRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
                     return forbidden(format!("{kind} {name} with envFrom"), secret);
@@ -259,7 +259,7 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
         }
     }
     let pull_secrets = names(&["imagePullSecrets"]);
-    for (at, secret) in list(pod, &["spec", "imagePullSecrets"]).iter().enumerate() {
+    for (at, secret) in list_at_path(pod, &["spec", "imagePullSecrets"]).iter().enumerate() {
         let secret = meta::text(secret, &["name"]);
         if !ephemeral && !pull_secrets.contains(&secret) {
             return Err(format!(
@@ -277,7 +277,7 @@ mod tests {
     use crate::api::admission::tests::request;
     use crate::api::objects::MemoryObjects;
 
-    fn account(name: &str, more: Value) -> Value {
+    fn test_service_account(name: &str, more: Value) -> Value {
         let mut account = json!({"metadata": {"namespace": "ns", "name": name}});
         if let (Some(account), Value::Object(more)) = (account.as_object_mut(), more) {
             account.extend(more);
@@ -285,7 +285,7 @@ mod tests {
         account
     }
 
-    fn plugin(accounts: Vec<Value>) -> (Arc<MemoryObjects>, ServiceAccount) {
+    fn plugin_with_accounts(accounts: Vec<Value>) -> (Arc<MemoryObjects>, ServiceAccount) {
         let all = accounts.into_iter().map(|account| ("serviceaccounts", "", account));
         let objects = Arc::new(MemoryObjects::with(all));
         (objects.clone(), ServiceAccount::new(objects))
@@ -302,7 +302,7 @@ mod tests {
     #[tokio::test]
     async fn token_volume_matches_upstream() {
         let pull_secrets = json!({"imagePullSecrets": [{"name": "registry"}]});
-        let (_, plugin) = plugin(vec![account("default", pull_secrets)]);
+        let (_, plugin) = plugin_with_accounts(vec![test_service_account("default", pull_secrets)]);
         let spec = json!({"containers": [{"name": "c"}], "initContainers": [{"name": "i"}]});
         let spec = admit(&plugin, spec).await.unwrap();
         assert_eq!(spec["serviceAccountName"], "default");
@@ -331,8 +331,10 @@ mod tests {
 
     #[tokio::test]
     async fn pod_automount_setting_overrides_the_service_account() {
-        let (_, plugin) =
-            plugin(vec![account("quiet", json!({"automountServiceAccountToken": false}))]);
+        let (_, plugin) = plugin_with_accounts(vec![test_service_account(
+            "quiet",
+            json!({"automountServiceAccountToken": false}),
+        )]);
         for (automount, mounted) in
             [(json!(null), false), (json!(true), true), (json!(false), false)]
         {
@@ -349,7 +351,7 @@ mod tests {
     async fn missing_account_and_unlisted_secret_are_rejected() {
         let enforced = json!({"metadata": {"namespace": "ns", "name": "strict",
             "annotations": {ENFORCE: "true"}}, "secrets": [{"name": "own"}]});
-        let (_, plugin) = plugin(vec![enforced]);
+        let (_, plugin) = plugin_with_accounts(vec![enforced]);
         let missing = admit(&plugin, json!({"serviceAccountName": "x"})).await.unwrap_err();
         assert_eq!(
             missing.message,
@@ -367,15 +369,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn admission_waits_for_the_default_service_account() {
-        let (objects, plugin) = plugin(Vec::new());
+        let (objects, plugin) = plugin_with_accounts(Vec::new());
         let create_account = async {
             tokio::task::yield_now().await;
-            objects.put("serviceaccounts", "", account("default", json!({})));
+            objects.put("serviceaccounts", "", test_service_account("default", json!({})));
         };
         let (admitted, ()) =
             tokio::join!(admit(&plugin, json!({"containers": []})), create_account);
         assert_eq!(admitted.unwrap()["serviceAccountName"], "default");
-        let (_, empty) = self::plugin(Vec::new());
+        let (_, empty) = self::plugin_with_accounts(Vec::new());
         assert_eq!(admit(&empty, json!({})).await.unwrap_err().code, 403);
     }
 }

@@ -38,7 +38,8 @@ impl Plugin for DefaultStorageClass {
             return Ok(());
         }
         let classes = self.objects.list("storageclasses", "storage.k8s.io", "");
-        if let Some(class) = storage_class::default_of(classes.iter().map(|class| &**class)) {
+        if let Some(class) = storage_class::default_class_name(classes.iter().map(|class| &**class))
+        {
             meta::set(claim, &path, class);
         }
         Ok(())

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 
 use super::storage_class::LEGACY_CLASS_ANNOTATION;
-use super::{Operation, Plugin, Request, push};
+use super::{Operation, Plugin, Request, append_at_path};
 use crate::api::objects::SharedObjects;
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
@@ -32,7 +32,7 @@ impl Plugin for InUseProtection {
             && let Some(object) = &mut request.object
             && !meta::finalizers(object).contains(&finalizer)
         {
-            push(object, &["metadata", "finalizers"], finalizer.into());
+            append_at_path(object, &["metadata", "finalizers"], finalizer.into());
         }
         Ok(())
     }
@@ -42,12 +42,12 @@ impl Plugin for InUseProtection {
 /// `allowVolumeExpansion`.
 pub(super) struct ClaimResize(pub(super) SharedObjects);
 
-fn requested(claim: &Value) -> Quantity {
+fn requested_storage(claim: &Value) -> Quantity {
     let text = meta::text(claim, &["spec", "resources", "requests", "storage"]);
     Quantity::parse(text).unwrap_or(Quantity::ZERO)
 }
 
-fn class_of(claim: &Value) -> &str {
+fn storage_class_name(claim: &Value) -> &str {
     let annotated = claim["metadata"]["annotations"][LEGACY_CLASS_ANNOTATION].as_str();
     annotated.unwrap_or(meta::text(claim, &["spec", "storageClassName"]))
 }
@@ -60,13 +60,16 @@ impl Plugin for ClaimResize {
 
     async fn validate(&self, request: &Request) -> Result<()> {
         let (Some(new), Some(old)) = (&request.object, &request.old) else { return Ok(()) };
-        if !request.is("", "persistentvolumeclaims") || requested(new) <= requested(old) {
+        if !request.is("", "persistentvolumeclaims")
+            || requested_storage(new) <= requested_storage(old)
+        {
             return Ok(());
         }
         if old["status"]["phase"] != "Bound" {
             return Err(request.forbidden("Only bound persistent volume claims can be expanded"));
         }
-        let name = Some(class_of(old)).filter(|name| !name.is_empty() && *name == class_of(new));
+        let name = Some(storage_class_name(old))
+            .filter(|name| !name.is_empty() && *name == storage_class_name(new));
         let class = name.and_then(|name| self.0.get("storageclasses", "storage.k8s.io", "", name));
         if class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
             return Ok(());

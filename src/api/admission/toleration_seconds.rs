@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use serde_json::json;
 
-use super::{Operation, Plugin, Request, list, push};
+use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::object::meta;
 use crate::object::status::Result;
 
@@ -26,14 +26,14 @@ impl Plugin for DefaultTolerationSeconds {
         }
         let Some(pod) = &mut request.object else { return Ok(()) };
         for taint in TAINTS {
-            let tolerated = list(pod, &["spec", "tolerations"]).iter().any(|toleration| {
+            let tolerated = list_at_path(pod, &["spec", "tolerations"]).iter().any(|toleration| {
                 let text = |field: &str| meta::text(toleration, &[field]);
                 ["", taint].contains(&text("key")) && ["", "NoExecute"].contains(&text("effect"))
             });
             if !tolerated {
                 let toleration = json!({"key": taint, "operator": "Exists", "effect": "NoExecute",
                     "tolerationSeconds": TOLERATION_SECONDS});
-                push(pod, &["spec", "tolerations"], toleration);
+                append_at_path(pod, &["spec", "tolerations"], toleration);
             }
         }
         Ok(())
@@ -57,7 +57,7 @@ mod tests {
             let mut request = request("pods", "", "ns", pod);
             DefaultTolerationSeconds.admit(&mut request).await.unwrap();
             let object = request.object.unwrap();
-            assert_eq!(list(&object, &["spec", "tolerations"]).len(), count, "{object}");
+            assert_eq!(list_at_path(&object, &["spec", "tolerations"]).len(), count, "{object}");
         }
     }
 }

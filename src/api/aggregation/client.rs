@@ -20,7 +20,8 @@ use crate::api::local::LocalClient;
 use crate::api::object_store;
 use crate::api::state::Api;
 use crate::client::http::{
-    delete_body, event, list_path, object_path, status_from_response, write_path,
+    delete_body, list_path, object_path, parse_watch_event, path_with_write_options,
+    status_from_response,
 };
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, Watch, WriteOptions,
@@ -42,7 +43,7 @@ pub(crate) struct RoutingClient {
 }
 
 /// A request to an aggregated API.
-struct Remote<'a> {
+struct AggregatedRequest<'a> {
     api: &'a Api,
     service: Arc<ApiService>,
     attributes: Attributes,
@@ -57,15 +58,20 @@ impl RoutingClient {
         Self { api, local }
     }
 
-    fn remote(&self, target: &Target, verb: &str) -> Option<Remote<'_>> {
-        let service = super::remote(&self.api, &target.gvr.group, &target.gvr.version)?;
-        Some(Remote { api: &self.api, service, attributes: self.local.attributes(target, verb) })
+    fn aggregated_request(&self, target: &Target, verb: &str) -> Option<AggregatedRequest<'_>> {
+        let service =
+            super::find_remote_api_service(&self.api, &target.gvr.group, &target.gvr.version)?;
+        Some(AggregatedRequest {
+            api: &self.api,
+            service,
+            attributes: self.local.request_attributes(target, verb),
+        })
     }
 }
 
-impl Remote<'_> {
+impl AggregatedRequest<'_> {
     /// Sends the request and returns the response body if it succeeded.
-    async fn open(&self, method: Method, path: String, content: Content) -> Result<Body> {
+    async fn send_streaming(&self, method: Method, path: String, content: Content) -> Result<Body> {
         authorize(self.api, &self.attributes).await?;
         let request = Request::builder().method(method).uri(path).header(header::ACCEPT, JSON);
         let request = match content {
@@ -75,7 +81,8 @@ impl Remote<'_> {
             None => request.body(body::full("")),
         };
         let request = request.map_err(Status::internal)?;
-        let response = proxy::send(self.api, &self.service, &self.attributes.user, request).await?;
+        let response =
+            proxy::send_as_user(self.api, &self.service, &self.attributes.user, request).await?;
         let (code, body) = (response.status(), response.into_body());
         if code.is_success() {
             return Ok(body);
@@ -83,15 +90,15 @@ impl Remote<'_> {
         Err(status_from_response(code.as_u16(), &body::read(body, RESPONSE_BYTES_MAX).await?))
     }
 
-    async fn call(&self, method: Method, path: String, content: Content) -> Result<Value> {
+    async fn send_for_json(&self, method: Method, path: String, content: Content) -> Result<Value> {
         let exchange = Box::pin(async {
-            let body = self.open(method, path, content).await?;
+            let body = self.send_streaming(method, path, content).await?;
             object_store::decode(&body::read(body, RESPONSE_BYTES_MAX).await?)
         });
-        tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| self.timed_out())?
+        tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| self.timeout_error())?
     }
 
-    fn timed_out(&self) -> Status {
+    fn timeout_error(&self) -> Status {
         let name = self.service.name();
         Status::timeout(format!("APIService {name} did not respond within {TIMEOUT:?}"))
     }
@@ -100,15 +107,18 @@ impl Remote<'_> {
 #[async_trait]
 impl Client for RoutingClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        let Some(remote) = self.remote(target, "get") else { return self.local.get(target).await };
-        remote.call(Method::GET, object_path(target)?, None).await
+        let Some(remote) = self.aggregated_request(target, "get") else {
+            return self.local.get(target).await;
+        };
+        remote.send_for_json(Method::GET, object_path(target)?, None).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let Some(remote) = self.remote(target, "list") else {
+        let Some(remote) = self.aggregated_request(target, "list") else {
             return self.local.list(target, options).await;
         };
-        let mut list = remote.call(Method::GET, list_path(target, options, false), None).await?;
+        let mut list =
+            remote.send_for_json(Method::GET, list_path(target, options, false), None).await?;
         let mut items = meta::remove(&mut list, &["items"]).unwrap_or_default();
         let kind = meta::text(&list, &["kind"]).strip_suffix("List").unwrap_or("");
         let items = items.as_array_mut().into_iter().flatten().map(|item| {
@@ -127,7 +137,7 @@ impl Client for RoutingClient {
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let Some(remote) = self.remote(target, "watch") else {
+        let Some(remote) = self.aggregated_request(target, "watch") else {
             return self.local.watch(target, options).await;
         };
         if options.send_initial_events {
@@ -135,13 +145,14 @@ impl Client for RoutingClient {
             // bookmark. The caller falls back to a list.
             return Err(Status::bad_request("sendInitialEvents is not used with aggregated APIs"));
         }
-        let opening = Box::pin(remote.open(Method::GET, list_path(target, options, true), None));
+        let opening =
+            Box::pin(remote.send_streaming(Method::GET, list_path(target, options, true), None));
         let body =
-            tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timed_out())??;
+            tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timeout_error())??;
         let codec = LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX);
         let lines = FramedRead::new(StreamReader::new(body.into_data_stream()), codec);
         let events = lines.map(|line| match line.map_err(Status::internal)? {
-            line if line.starts_with('{') => event(line.as_bytes()),
+            line if line.starts_with('{') => parse_watch_event(line.as_bytes()),
             _ => Err(Status::internal("a watch event is not a JSON object")),
         });
         // Report the end of the stream as an error, so that the caller backs off if the server closes
@@ -151,7 +162,7 @@ impl Client for RoutingClient {
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let Some(remote) = self.remote(target, "create") else {
+        let Some(remote) = self.aggregated_request(target, "create") else {
             return self.local.create(target, body, options).await;
         };
         let path = if target.subresource.is_empty() {
@@ -160,15 +171,17 @@ impl Client for RoutingClient {
         } else {
             object_path(target)?
         };
-        remote.call(Method::POST, write_path(path, options), Some((JSON, body))).await
+        remote
+            .send_for_json(Method::POST, path_with_write_options(path, options), Some((JSON, body)))
+            .await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let Some(remote) = self.remote(target, "update") else {
+        let Some(remote) = self.aggregated_request(target, "update") else {
             return self.local.update(target, body, options).await;
         };
-        let path = write_path(object_path(target)?, options);
-        remote.call(Method::PUT, path, Some((JSON, body))).await
+        let path = path_with_write_options(object_path(target)?, options);
+        remote.send_for_json(Method::PUT, path, Some((JSON, body))).await
     }
 
     async fn patch(
@@ -178,18 +191,20 @@ impl Client for RoutingClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        let Some(remote) = self.remote(target, "patch") else {
+        let Some(remote) = self.aggregated_request(target, "patch") else {
             return self.local.patch(target, kind, body, options).await;
         };
-        let path = write_path(object_path(target)?, options);
-        remote.call(Method::PATCH, path, Some((kind.content_type(), body))).await
+        let path = path_with_write_options(object_path(target)?, options);
+        remote.send_for_json(Method::PATCH, path, Some((kind.content_type(), body))).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        let Some(remote) = self.remote(target, "delete") else {
+        let Some(remote) = self.aggregated_request(target, "delete") else {
             return self.local.delete(target, options).await;
         };
-        remote.call(Method::DELETE, object_path(target)?, Some((JSON, delete_body(options)))).await
+        remote
+            .send_for_json(Method::DELETE, object_path(target)?, Some((JSON, delete_body(options))))
+            .await
     }
 
     async fn delete_collection(
@@ -198,11 +213,11 @@ impl Client for RoutingClient {
         options: &DeleteOptions,
         which: &ListOptions,
     ) -> Result<()> {
-        let Some(remote) = self.remote(target, "deletecollection") else {
+        let Some(remote) = self.aggregated_request(target, "deletecollection") else {
             return self.local.delete_collection(target, options, which).await;
         };
         let path = list_path(target, which, false);
-        match remote.call(Method::DELETE, path, Some((JSON, delete_body(options)))).await {
+        match remote.send_for_json(Method::DELETE, path, Some((JSON, delete_body(options)))).await {
             // The resource has no deletecollection verb.
             Err(status) if matches!(status.code, 404 | 405) => {}
             other => return other.map(drop),

@@ -20,7 +20,7 @@ use crate::object::{GroupVersion, Gvr, Value};
 
 /// The discovery data last fetched from an extension API server.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Discovered {
+pub(super) struct FetchedDiscovery {
     pub(super) resources: Vec<Resource>,
     /// The query (`?hash=…` or "") of its OpenAPI v3 document, if it has one.
     pub(super) openapi_query: Option<String>,
@@ -52,17 +52,17 @@ impl Resource {
 
 /// A snapshot of the APIServices and their discovered resources.
 #[derive(Clone, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct DiscoverySnapshot {
     services: Arc<[Arc<ApiService>]>,
-    discovered: Arc<BTreeMap<GroupVersion, Arc<Discovered>>>,
+    discovered: Arc<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
 }
 
-impl Snapshot {
+impl DiscoverySnapshot {
     /// Takes a snapshot of the current state.
-    pub(crate) fn of(api: &Api) -> Self {
+    pub(crate) fn capture(api: &Api) -> Self {
         Self {
-            services: super::services(api),
-            discovered: api.extension::<Aggregator>().discovered.load_full(),
+            services: super::list_api_services(api),
+            discovered: api.get_or_init_extension::<Aggregator>().discovered.load_full(),
         }
     }
 
@@ -72,17 +72,19 @@ impl Snapshot {
             && Arc::ptr_eq(&self.discovered, &other.discovered)
     }
 
-    fn remote(&self) -> impl Iterator<Item = &Arc<ApiService>> {
+    fn remote_services(&self) -> impl Iterator<Item = &Arc<ApiService>> {
         self.services.iter().filter(|service| service.backend.is_some())
     }
 
-    fn current(&self, service: &ApiService) -> Option<&Arc<Discovered>> {
+    fn current_discovery(&self, service: &ApiService) -> Option<&Arc<FetchedDiscovery>> {
         self.discovered.get(&service.version).filter(|it| it.current && service.available)
     }
 
     /// Adds the aggregated groups and versions to `groups`, and sorts both by priority.
     pub(crate) fn merge_groups(&self, groups: &mut Vec<(String, Vec<String>)>) {
-        for GroupVersion { group, version } in self.remote().map(|service| &service.version) {
+        for GroupVersion { group, version } in
+            self.remote_services().map(|service| &service.version)
+        {
             match groups.iter_mut().find(|(name, _)| name == group) {
                 Some((_, versions)) if versions.contains(version) => {}
                 Some((_, versions)) => versions.push(version.clone()),
@@ -107,8 +109,8 @@ impl Snapshot {
     /// The entry of an aggregated version in an APIGroupDiscoveryList; `None` for a local one.
     pub(crate) fn version_entry(&self, group: &str, version: &str) -> Option<Value> {
         let wanted = GroupVersion::new(group, version);
-        let service = self.remote().find(|service| service.version == wanted)?;
-        Some(match self.current(service) {
+        let service = self.remote_services().find(|service| service.version == wanted)?;
+        Some(match self.current_discovery(service) {
             Some(found) => json!({"version": version, "freshness": "Current",
                 "resources": to_aggregated_discovery(&wanted, &found.resources)}),
             None => json!({"version": version, "freshness": "Stale"}),
@@ -119,7 +121,7 @@ impl Snapshot {
     /// extension API server are included, so that a namespace is not removed while it may still have
     /// objects there.
     pub(crate) fn resources(&self) -> Vec<(Gvr, &Resource)> {
-        let mut services: Vec<_> = self.remote().collect();
+        let mut services: Vec<_> = self.remote_services().collect();
         services.sort_by_key(|it| {
             Reverse((it.available, it.version_priority, version_rank(&it.version.version)))
         });
@@ -138,14 +140,16 @@ impl Snapshot {
 
     /// Adds the backends' documents to this server's response to `/openapi/v3`.
     pub(crate) async fn merge_openapi_index(&self, reply: Reply) -> Result<Reply> {
-        if reply.status() != StatusCode::OK || self.remote().count() == 0 {
+        if reply.status() != StatusCode::OK || self.remote_services().count() == 0 {
             return Ok(reply);
         }
         let mut index = backend::read_json(reply).await.map_err(Status::internal)?;
-        for service in self.remote() {
+        for service in self.remote_services() {
             let name = format!("apis/{}", service.version);
             crate::object::meta::remove(&mut index, &["paths", &name]);
-            if let Some(query) = self.current(service).and_then(|it| it.openapi_query.as_ref()) {
+            if let Some(query) =
+                self.current_discovery(service).and_then(|it| it.openapi_query.as_ref())
+            {
                 let url = format!("{OPENAPI}/{name}{query}");
                 index["paths"][name] = json!({ "serverRelativeURL": url });
             }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use futures::{StreamExt, stream};
 use serde_json::json;
 
-use super::{ApiService, GROUP, RESOURCE, name_of};
+use super::{ApiService, GROUP, RESOURCE, api_service_name};
 use crate::api::bootstrap::apiserver_user;
-use crate::api::built_in::{built_in_priority, local_condition};
+use crate::api::built_in::{built_in_priority, local_available_condition};
 use crate::api::local::LocalClient;
 use crate::api::state::Api;
 use crate::api::{custom, metrics, object_store, storage};
@@ -34,12 +34,12 @@ fn leader_client(api: &Arc<Api>) -> Option<LocalClient> {
     now.is_self.then(|| client().in_term(now.term))
 }
 
-fn target(name: &str) -> Target {
+fn api_service_target(name: &str) -> Target {
     Target::object(&Gvr::new(GROUP, "v1", RESOURCE), "", name)
 }
 
 /// Ignores NotFound and Conflict errors, because the competing write triggers another reconciliation.
-fn ignore_race(result: Result<Value>) -> Result<()> {
+fn ignore_write_conflict(result: Result<Value>) -> Result<()> {
     match result {
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),
@@ -47,7 +47,10 @@ fn ignore_race(result: Result<Value>) -> Result<()> {
 }
 
 /// On the leader, creates missing local APIServices and deletes those of removed custom resources.
-pub(super) async fn register(api: &Arc<Api>, services: &[Arc<ApiService>]) -> Result<()> {
+pub(super) async fn sync_local_api_services(
+    api: &Arc<Api>,
+    services: &[Arc<ApiService>],
+) -> Result<()> {
     let Some(client) = leader_client(api) else { return Ok(()) };
     let mut missing = served_versions(api);
     for service in services {
@@ -57,31 +60,37 @@ pub(super) async fn register(api: &Arc<Api>, services: &[Arc<ApiService>]) -> Re
         }
         if service.automanaged && !is_served {
             let options = DeleteOptions { uid: Some(service.uid.clone()), ..Default::default() };
-            ignore_race(client.delete(&target(&service.name()), &options).await)?;
+            ignore_write_conflict(
+                client.delete(&api_service_target(&service.name()), &options).await,
+            )?;
         } else if !service.available || service.reason != "Local" {
-            set_condition(api, service, &local_condition()).await?;
+            set_available_condition(api, service, &local_available_condition()).await?;
         }
     }
-    let (collection, options) = (target(""), WriteOptions::default());
+    let (collection, options) = (api_service_target(""), WriteOptions::default());
     let mut creates = Vec::new();
     for version in &missing {
-        creates.push(client.create(&collection, local_service(version), &options));
+        creates.push(client.create(&collection, local_api_service(version), &options));
     }
     let creates = stream::iter(creates).buffer_unordered(CONCURRENT_WRITES_MAX).boxed();
-    creates.collect::<Vec<_>>().await.into_iter().try_for_each(ignore_race)
+    creates.collect::<Vec<_>>().await.into_iter().try_for_each(ignore_write_conflict)
 }
 
 fn served_versions(api: &Api) -> BTreeSet<GroupVersion> {
     let virtuals = api.virtuals.iter().map(|one| GroupVersion::new(one.gvk.0, one.gvk.1));
     let virtuals = virtuals.filter(|version| version.group != metrics::GROUP);
-    custom::refresh(api).versions().chain(virtuals).filter(|it| it.group != GROUP).collect()
+    custom::refresh_registry(api)
+        .versions()
+        .chain(virtuals)
+        .filter(|it| it.group != GROUP)
+        .collect()
 }
 
-fn local_service(GroupVersion { group, version }: &GroupVersion) -> Value {
+fn local_api_service(GroupVersion { group, version }: &GroupVersion) -> Value {
     let built_in = built_in_priority(group, version);
     let (group_priority, version_priority) = built_in.unwrap_or(CUSTOM_PRIORITY);
     let mut service = json!({
-        "metadata": {"name": name_of(group, version),
+        "metadata": {"name": api_service_name(group, version),
             "labels": {AUTOMANAGED: if built_in.is_some() { "onstart" } else { "true" }}},
         "spec": {"version": version, "groupPriorityMinimum": group_priority,
             "versionPriority": version_priority},
@@ -93,7 +102,7 @@ fn local_service(GroupVersion { group, version }: &GroupVersion) -> Value {
 }
 
 /// On the leader, writes the Available condition if it differs. Other conditions are kept.
-pub(super) async fn set_condition(
+pub(super) async fn set_available_condition(
     api: &Arc<Api>,
     service: &ApiService,
     wanted: &Value,
@@ -118,5 +127,9 @@ pub(super) async fn set_condition(
     };
     conditions.insert(position.unwrap_or(0), new);
     meta::set(&mut object, &["status", "conditions"], conditions);
-    ignore_race(client.update(&target(&name).sub("status"), object, &WriteOptions::default()).await)
+    ignore_write_conflict(
+        client
+            .update(&api_service_target(&name).sub("status"), object, &WriteOptions::default())
+            .await,
+    )
 }

@@ -15,13 +15,13 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 pub(crate) use self::client::RoutingClient;
-use self::discovery::Discovered;
-pub(crate) use self::discovery::Snapshot;
+pub(crate) use self::discovery::DiscoverySnapshot;
+use self::discovery::FetchedDiscovery;
 pub(crate) use self::monitor::start;
 pub(crate) use self::proxy::forward;
 use super::backend::ClientConfig;
 use super::built_in::built_in_priority;
-use super::compiled::Compiled;
+use super::compiled::CompileCache;
 use super::context::Incoming;
 use super::state::Api;
 use super::storage;
@@ -34,8 +34,8 @@ pub(crate) const OPENAPI: &str = "/openapi/v3";
 /// The aggregation state of one master.
 #[derive(Default)]
 pub(crate) struct Aggregator {
-    services: Compiled<ApiService>,
-    discovered: ArcSwap<BTreeMap<GroupVersion, Arc<Discovered>>>,
+    services: CompileCache<ApiService>,
+    discovered: ArcSwap<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
 }
 
 /// The fields of an APIService that this server reads.
@@ -74,16 +74,16 @@ impl ApiService {
     }
 
     fn name(&self) -> String {
-        name_of(&self.version.group, &self.version.version)
+        api_service_name(&self.version.group, &self.version.version)
     }
 }
 
-fn name_of(group: &str, version: &str) -> String {
+fn api_service_name(group: &str, version: &str) -> String {
     format!("{version}.{group}")
 }
 
-fn services(api: &Api) -> Arc<[Arc<ApiService>]> {
-    api.extension::<Aggregator>().services.get(
+fn list_api_services(api: &Api) -> Arc<[Arc<ApiService>]> {
+    api.get_or_init_extension::<Aggregator>().services.get(
         &api.data.cached(),
         RESOURCE,
         GROUP,
@@ -92,27 +92,31 @@ fn services(api: &Api) -> Arc<[Arc<ApiService>]> {
 }
 
 /// The APIService that sends this group and version to a backend, if there is one.
-fn remote(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
+fn find_remote_api_service(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
     if built_in_priority(group, version).is_some() {
         return None;
     }
     // Every request for a custom resource comes here, and should cost no more than one lookup.
-    let entry =
-        api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name_of(group, version)))?;
+    let entry = api.data.cached().get(&storage::key(
+        RESOURCE,
+        GROUP,
+        "",
+        &api_service_name(group, version),
+    ))?;
     if !std::str::from_utf8(&entry.value).ok()?.contains("\"service\"") {
         return None;
     }
     let version = GroupVersion::new(group, version);
-    services(api).iter().find(|it| it.version == version && it.backend.is_some()).cloned()
+    list_api_services(api).iter().find(|it| it.version == version && it.backend.is_some()).cloned()
 }
 
 /// Returns the APIService whose extension API server must get this request, if there is one.
-pub(crate) fn service_for(api: &Api, incoming: &Incoming) -> Option<Arc<ApiService>> {
+pub(crate) fn api_service_for_request(api: &Api, incoming: &Incoming) -> Option<Arc<ApiService>> {
     if let Some(gvr) = &incoming.attributes.gvr {
-        return remote(api, &gvr.group, &gvr.version);
+        return find_remote_api_service(api, &gvr.group, &gvr.version);
     }
     let path = incoming.parts.uri.path().trim_end_matches('/');
     let rest = path.strip_prefix(OPENAPI).unwrap_or(path).strip_prefix("/apis/")?;
     let (group, version) = rest.split_once('/')?;
-    remote(api, group, version)
+    find_remote_api_service(api, group, version)
 }

@@ -14,10 +14,10 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::DropGuard;
 
-use super::discovery::Discovered;
+use super::discovery::FetchedDiscovery;
 use super::local;
 use super::{Aggregator, ApiService, GROUP, OPENAPI, RESOURCE, proxy};
-use crate::api::backend::{self, ClientConfig, Service, Unresolved};
+use crate::api::backend::{self, ClientConfig, ResolveError, ServicePortRef};
 use crate::api::built_in::available_condition;
 use crate::api::pki::Pki;
 use crate::api::state::Api;
@@ -41,15 +41,21 @@ const CHANGES_PER_PASS_MAX: usize = 1024;
 
 /// Starts aggregation on this master. `pki` has the front-proxy client certificate.
 pub(crate) fn start(api: &Arc<Api>, pki: Arc<Pki>) {
-    api.extension::<backend::Pool>().set_pki(pki);
+    api.get_or_init_extension::<backend::Pool>().set_pki(pki);
     let shared = api.clone();
-    api.tasks.spawn_loop("APIService monitors", RESTART, move || supervise(shared.clone()));
+    api.tasks
+        .spawn_loop("APIService monitors", RESTART, move || supervise_monitors(shared.clone()));
     let shared = api.clone();
-    api.tasks.spawn_loop("APIService registration", RESTART, move || register(shared.clone()));
+    api.tasks.spawn_loop("APIService registration", RESTART, move || {
+        run_auto_registration(shared.clone())
+    });
 }
 
 /// Yields when the leader or a key with one of these prefixes has changed.
-fn changes(api: &Api, prefixes: Vec<String>) -> anyhow::Result<BoxStream<'static, ()>> {
+fn watch_prefixes_and_leader(
+    api: &Api,
+    prefixes: Vec<String>,
+) -> anyhow::Result<BoxStream<'static, ()>> {
     let leadership = WatchStream::from_changes(api.data.store().leadership());
     let mut all = vec![leadership.map(drop).boxed()];
     for prefix in prefixes {
@@ -70,35 +76,38 @@ fn changes(api: &Api, prefixes: Vec<String>) -> anyhow::Result<BoxStream<'static
     Ok(stream::select_all(all).ready_chunks(CHANGES_PER_PASS_MAX).map(drop).boxed())
 }
 
-async fn register(api: Arc<Api>) -> anyhow::Result<()> {
+async fn run_auto_registration(api: Arc<Api>) -> anyhow::Result<()> {
     let definitions = storage::prefix("customresourcedefinitions", "apiextensions.k8s.io");
-    let mut changes = changes(&api, vec![storage::prefix(RESOURCE, GROUP), definitions])?;
+    let mut changes =
+        watch_prefixes_and_leader(&api, vec![storage::prefix(RESOURCE, GROUP), definitions])?;
     loop {
-        local::register(&api, &super::services(&api)).await?;
+        local::sync_local_api_services(&api, &super::list_api_services(&api)).await?;
         let Some(()) = changes.next().await else { return Ok(()) };
     }
 }
 
 /// Keeps one monitor running for each remote APIService.
-async fn supervise(api: Arc<Api>) -> anyhow::Result<()> {
-    let mut changes = changes(&api, vec![storage::prefix(RESOURCE, GROUP)])?;
+async fn supervise_monitors(api: Arc<Api>) -> anyhow::Result<()> {
+    let mut changes = watch_prefixes_and_leader(&api, vec![storage::prefix(RESOURCE, GROUP)])?;
     let mut running: HashMap<(GroupVersion, ClientConfig), DropGuard> = HashMap::new();
     loop {
         let mut obsolete = std::mem::take(&mut running);
-        for service in super::services(&api).iter() {
+        for service in super::list_api_services(&api).iter() {
             let Some(backend) = &service.backend else { continue };
             let key = (service.version.clone(), backend.clone());
             let guard = obsolete.remove(&key).unwrap_or_else(|| {
                 let (tasks, api, service) = (api.tasks.child(), api.clone(), service.clone());
                 let name = format!("APIService {}", service.name());
-                tasks.spawn_loop(name, RESTART, move || monitor(api.clone(), service.clone()));
+                tasks.spawn_loop(name, RESTART, move || {
+                    monitor_backend(api.clone(), service.clone())
+                });
                 tasks.stop_token().drop_guard()
             });
             running.insert(key, guard);
         }
         for (version, _) in obsolete.into_keys() {
             if running.keys().all(|(kept, _)| *kept != version) {
-                publish(&api, &version, None);
+                publish_discovery(&api, &version, None);
             }
         }
         let Some(()) = changes.next().await else { return Ok(()) };
@@ -106,7 +115,7 @@ async fn supervise(api: Arc<Api>) -> anyhow::Result<()> {
 }
 
 /// Checks one backend periodically, and whenever its endpoints change.
-async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> {
+async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> {
     let Some(backend) = &service.backend else { return Ok(()) };
     let Some(reference) = backend.service() else { return Ok(()) };
     let prefixes = vec![
@@ -114,19 +123,19 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
         storage::namespace_prefix("services", "", &reference.namespace) + &reference.name,
         storage::namespace_prefix("endpointslices", "discovery.k8s.io", &reference.namespace),
     ];
-    let mut changes = changes(&api, prefixes)?;
+    let mut changes = watch_prefixes_and_leader(&api, prefixes)?;
     let resolve = || reference.resolve(&api.data.cached()).map(HashSet::<_>::from_iter);
     let (mut failures, mut status) = (0_u32, Value::Null);
     loop {
         let endpoints = resolve();
         let result = match &endpoints {
-            Ok(_) => fetch(&api, backend, &service.version).await,
-            Err(reason) => Err(unresolved(reference, reason)),
+            Ok(_) => fetch_discovery(&api, backend, &service.version).await,
+            Err(reason) => Err(unresolved_condition(reference, reason)),
         };
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
         match result {
             Ok(discovered) => {
-                publish(&api, &service.version, Some(discovered));
+                publish_discovery(&api, &service.version, Some(discovered));
                 status = available_condition(true, "Passed", "all checks passed");
             }
             Err(_) if endpoints.is_ok() && failures < FAILURE_THRESHOLD => {}
@@ -135,10 +144,14 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
             Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {
             }
             Err(failed) => {
-                let last =
-                    api.extension::<Aggregator>().discovered.load().get(&service.version).cloned();
-                let stale = last.map(|last| Discovered { current: false, ..(*last).clone() });
-                publish(&api, &service.version, stale);
+                let last = api
+                    .get_or_init_extension::<Aggregator>()
+                    .discovered
+                    .load()
+                    .get(&service.version)
+                    .cloned();
+                let stale = last.map(|last| FetchedDiscovery { current: false, ..(*last).clone() });
+                publish_discovery(&api, &service.version, stale);
                 status = failed;
             }
         }
@@ -146,7 +159,7 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
             Instant::now() + if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) };
         loop {
             if !status.is_null() {
-                local::set_condition(&api, &service, &status).await?;
+                local::set_available_condition(&api, &service, &status).await?;
             }
             match tokio::time::timeout_at(due, changes.next()).await {
                 Ok(None) => return Ok(()),
@@ -159,8 +172,8 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
     }
 }
 
-fn publish(api: &Api, version: &GroupVersion, discovered: Option<Discovered>) {
-    let aggregator = api.extension::<Aggregator>();
+fn publish_discovery(api: &Api, version: &GroupVersion, discovered: Option<FetchedDiscovery>) {
+    let aggregator = api.get_or_init_extension::<Aggregator>();
     let (all, discovered) = (&aggregator.discovered, discovered.map(Arc::new));
     if all.load().get(version) != discovered.as_ref() {
         all.rcu(|all| {
@@ -172,17 +185,17 @@ fn publish(api: &Api, version: &GroupVersion, discovered: Option<Discovered>) {
     }
 }
 
-fn unresolved(reference: &Service, reason: &Unresolved) -> Value {
+fn unresolved_condition(reference: &ServicePortRef, reason: &ResolveError) -> Value {
     let service = format!("service/{} in {:?}", reference.name, reference.namespace);
     let (reason, message) = match reason {
-        Unresolved::Service => ("ServiceNotFound", format!("{service} is not present")),
-        Unresolved::Port => {
+        ResolveError::Service => ("ServiceNotFound", format!("{service} is not present")),
+        ResolveError::Port => {
             ("ServicePortError", format!("{service} is not listening on port {}", reference.port))
         }
-        Unresolved::Slices => {
+        ResolveError::Slices => {
             ("EndpointsNotFound", format!("cannot find endpointslices for {service}"))
         }
-        Unresolved::Endpoints(port) => (
+        ResolveError::Endpoints(port) => (
             "MissingEndpoints",
             format!("endpointslices for {service} have no addresses with port name {port:?}"),
         ),
@@ -191,11 +204,11 @@ fn unresolved(reference: &Service, reason: &Unresolved) -> Value {
 }
 
 /// Fetches the backend's resources. The error is the Available condition to report.
-async fn fetch(
+async fn fetch_discovery(
     api: &Api,
     backend: &ClientConfig,
     version: &GroupVersion,
-) -> Result<Discovered, Value> {
+) -> Result<FetchedDiscovery, Value> {
     let path = format!("/apis/{version}");
     let failed = |reason: String| {
         let message = format!("failing or missing response from {}: {reason}", backend.url(&path));
@@ -209,7 +222,7 @@ async fn fetch(
     let index = get(api, backend, OPENAPI).await.unwrap_or_default();
     let url = index["paths"][&path[1..]]["serverRelativeURL"].as_str();
     let openapi_query = url.map(|url| url.find('?').map_or("", |at| &url[at..]).to_owned());
-    Ok(Discovered { resources: resources.unwrap_or_default(), openapi_query, current: true })
+    Ok(FetchedDiscovery { resources: resources.unwrap_or_default(), openapi_query, current: true })
 }
 
 async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, String> {
@@ -220,7 +233,7 @@ async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, Str
     };
     let request = Request::get(path).header(header::ACCEPT, "application/json");
     let mut request = request.body(body::full("")).map_err(|error| error.to_string())?;
-    proxy::set_identity(request.headers_mut(), &user).map_err(|status| status.message)?;
+    proxy::set_identity_headers(request.headers_mut(), &user).map_err(|status| status.message)?;
     let exchange = async { backend::read_json(backend::send(api, backend, request).await?).await };
     let result = tokio::time::timeout(CHECK_TIMEOUT, exchange).await;
     result.unwrap_or_else(|_| Err(format!("no response within {CHECK_TIMEOUT:?}")))

@@ -10,7 +10,7 @@ use crate::api::body::{self, Body, Reply};
 use crate::api::context::Incoming;
 use crate::api::router::percent_decode;
 use crate::api::state::Api;
-use crate::api::subresources::proxy::{HOP_BY_HOP, join};
+use crate::api::subresources::proxy::{HOP_BY_HOP, copy_upgraded_streams};
 use crate::client::User;
 use crate::client::http::escape;
 use crate::object::status::{Result, Status};
@@ -41,14 +41,14 @@ pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming)
         ("x-forwarded-proto", "https"),
         ("x-forwarded-uri", &attributes.path),
     ] {
-        headers.insert(name, header_value(value)?);
+        headers.insert(name, identity_header_value(value)?);
     }
-    let mut response = send(api, service, &attributes.user, request).await?;
+    let mut response = send_as_user(api, service, &attributes.user, request).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = response.extensions_mut().remove::<OnUpgrade>();
         let unasked = || Status::failure(502, "", "the backend switched protocols unrequested");
         let (client, server) = client.zip(server).ok_or_else(unasked)?;
-        join(api, client, server);
+        copy_upgraded_streams(api, client, server);
         return Ok(response.map(|_| body::full("")));
     }
     check_redirect(&response, service)?;
@@ -58,7 +58,7 @@ pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming)
 }
 
 /// Sends a request as `user`. Fails at once while the APIService is not available.
-pub(super) async fn send(
+pub(super) async fn send_as_user(
     api: &Api,
     service: &ApiService,
     user: &User,
@@ -72,31 +72,31 @@ pub(super) async fn send(
             service.name()
         )));
     };
-    set_identity(request.headers_mut(), user)?;
+    set_identity_headers(request.headers_mut(), user)?;
     let sent = backend::send(api, backend, request).await;
     sent.map_err(|reason| Status::unavailable(format!("error trying to reach service: {reason}")))
 }
 
 /// Replaces all credentials and identity headers by those that name `user`.
-pub(super) fn set_identity(headers: &mut HeaderMap, user: &User) -> Result<()> {
+pub(super) fn set_identity_headers(headers: &mut HeaderMap, user: &User) -> Result<()> {
     // CGI-style servers treat `_` and `-` in header names as the same character.
     let is_identity = |name: &&HeaderName| name.as_str().replace('_', "-").starts_with("x-remote-");
     let sent: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
     for name in sent.into_iter().chain([header::AUTHORIZATION]) {
         headers.remove(name);
     }
-    headers.insert("x-remote-user", header_value(&user.name)?);
+    headers.insert("x-remote-user", identity_header_value(&user.name)?);
     if !user.uid.is_empty() {
-        headers.insert("x-remote-uid", header_value(&user.uid)?);
+        headers.insert("x-remote-uid", identity_header_value(&user.uid)?);
     }
     for group in &user.groups {
-        headers.append("x-remote-group", header_value(group)?);
+        headers.append("x-remote-group", identity_header_value(group)?);
     }
     for (key, values) in &user.extra {
         let name = format!("x-remote-extra-{}", escape(key).replace(':', "%3A"));
         let name = HeaderName::try_from(name).map_err(Status::internal)?;
         for value in values {
-            headers.append(&name, header_value(value)?);
+            headers.append(&name, identity_header_value(value)?);
         }
     }
     Ok(())
@@ -104,7 +104,7 @@ pub(super) fn set_identity(headers: &mut HeaderMap, user: &User) -> Result<()> {
 
 /// Builds an identity header value. Rejects surrounding whitespace: the receiver trims it, so the user "
 /// admin" would become "admin".
-fn header_value(text: &str) -> Result<HeaderValue> {
+fn identity_header_value(text: &str) -> Result<HeaderValue> {
     let value = HeaderValue::from_bytes(text.as_bytes()).ok().filter(|_| text.trim() == text);
     value.ok_or_else(|| {
         Status::bad_request(format!("{text:?} cannot be sent in a header to an aggregated API"))
@@ -154,7 +154,11 @@ mod tests {
     fn a_name_that_a_header_would_change_is_refused() {
         for (name, passes) in [("zoë b", true), (" admin", false), ("a\r\nb: c", false)] {
             let user = User { name: name.to_owned(), ..User::default() };
-            assert_eq!(set_identity(&mut HeaderMap::new(), &user).is_ok(), passes, "{name:?}");
+            assert_eq!(
+                set_identity_headers(&mut HeaderMap::new(), &user).is_ok(),
+                passes,
+                "{name:?}"
+            );
         }
     }
 

@@ -7,8 +7,8 @@ use rand::Rng;
 use serde_json::json;
 
 use super::families::family_of;
-use super::spec::Spec;
-use super::{Owner, create_key, delete_key};
+use super::spec::ServiceSpec;
+use super::{OwningService, create_key, delete_key};
 use crate::api::storage::{self, Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta, time};
@@ -35,14 +35,14 @@ struct Range {
     network: (u128, u128),
 }
 
-fn number(address: IpAddr) -> u128 {
+fn ip_to_integer(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
     }
 }
 
-fn address(family: &str, number: u128) -> IpAddr {
+fn integer_to_ip(family: &str, number: u128) -> IpAddr {
     if family == "IPv4" {
         // The number came from an IPv4 CIDR, so it fits.
         IpAddr::V4(Ipv4Addr::from(number as u32))
@@ -58,7 +58,7 @@ impl Range {
         let width = if base.is_ipv4() { 32 } else { 128 };
         let host_bits = width - Some(bits).filter(|bits| *bits <= width)?;
         let mask = 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
-        let start = number(base) & !mask;
+        let start = ip_to_integer(base) & !mask;
         let end = start | mask;
         let family = if base.is_ipv4() { "IPv4" } else { "IPv6" };
         // The network address and the IPv4 broadcast address are never allocated.
@@ -81,7 +81,7 @@ impl Range {
     }
 
     /// Returns the first free address in `from..=to`, starting at a random one and wrapping around.
-    fn free_between(
+    fn find_free_between(
         &self,
         from: u128,
         to: u128,
@@ -93,22 +93,22 @@ impl Range {
         let start = rand::rng().random_range(from..=to);
         let mut candidates = (start..=to).chain(from..start);
         candidates.find_map(|number| {
-            Some(address(self.family, number)).filter(|address| is_free(*address))
+            Some(integer_to_ip(self.family, number)).filter(|address| is_free(*address))
         })
     }
 
-    fn free(&self, is_free: &impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        self.free_between(self.dynamic, self.last, is_free)
-            .or_else(|| self.free_between(self.first, self.dynamic.checked_sub(1)?, is_free))
+    fn find_free_address(&self, is_free: &impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        self.find_free_between(self.dynamic, self.last, is_free)
+            .or_else(|| self.find_free_between(self.first, self.dynamic.checked_sub(1)?, is_free))
     }
 }
 
 /// The service CIDRs of the cluster.
-pub(super) struct Ranges {
+pub(super) struct ServiceCidrs {
     ranges: Vec<Range>,
 }
 
-impl Ranges {
+impl ServiceCidrs {
     /// Reads the ServiceCIDRs, the default one first. Skips those that are terminating or not ready.
     pub(super) fn read(view: &dyn Lookup) -> Self {
         let mut ranges: Vec<(bool, Range)> = Vec::new();
@@ -148,19 +148,19 @@ impl Ranges {
     }
 }
 
-fn key(address: &str) -> bytes::Bytes {
+fn ip_address_key(address: &str) -> bytes::Bytes {
     storage::key("ipaddresses", GROUP, "", address)
 }
 
 /// Returns the canonical form of an IP, which is the name of its IPAddress object.
-fn canonical(text: &str) -> String {
+fn canonical_ip(text: &str) -> String {
     text.parse::<IpAddr>().map_or_else(|_| text.to_owned(), |address| address.to_string())
 }
 
 /// Allocates the ClusterIPs of one Service.
 pub(super) struct IpAllocator<'a> {
-    pub(super) owner: &'a Owner,
-    pub(super) ranges: &'a Ranges,
+    pub(super) owner: &'a OwningService,
+    pub(super) ranges: &'a ServiceCidrs,
     pub(super) view: &'a dyn Lookup,
     pub(super) now: Timestamp,
 }
@@ -169,8 +169,8 @@ impl IpAllocator<'_> {
     /// Fills in the ClusterIPs of `new`, and appends the keys to create and delete to `changes`.
     pub(super) fn allocate(
         &self,
-        new: &mut Spec,
-        old: Option<&Spec>,
+        new: &mut ServiceSpec,
+        old: Option<&ServiceSpec>,
         changes: &mut Vec<Companion>,
     ) -> Result<()> {
         let held: Vec<String> = old.map(|old| old.addresses().to_vec()).unwrap_or_default();
@@ -187,7 +187,10 @@ impl IpAllocator<'_> {
                     self.check_requested(new, &requested)?;
                     requested
                 };
-                changes.push(create_key(key(&canonical(&address)), self.object(&address)));
+                changes.push(create_key(
+                    ip_address_key(&canonical_ip(&address)),
+                    self.ip_address_object(&address),
+                ));
                 if at < new.cluster_ips.len() {
                     new.cluster_ips[at] = address;
                 } else {
@@ -204,15 +207,18 @@ impl IpAllocator<'_> {
     }
 
     fn is_free(&self, address: &str) -> bool {
-        self.view.get(&key(address)).is_none()
+        self.view.get(&ip_address_key(address)).is_none()
     }
 
-    fn pick_free(&self, new: &Spec, family: &str) -> Result<String> {
+    fn pick_free(&self, new: &ServiceSpec, family: &str) -> Result<String> {
         if self.ranges.ranges.is_empty() {
-            return Err(self.invalid(new, "failed to allocate IP: allocator not ready"));
+            return Err(
+                self.invalid_cluster_ips_error(new, "failed to allocate IP: allocator not ready")
+            );
         }
         let mut ranges = self.ranges.ranges.iter().filter(|range| range.family == family);
-        let found = ranges.find_map(|range| range.free(&|one| self.is_free(&one.to_string())));
+        let found =
+            ranges.find_map(|range| range.find_free_address(&|one| self.is_free(&one.to_string())));
         let name = &self.owner.name;
         found.map(|address| address.to_string()).ok_or_else(|| {
             Status::internal(format!(
@@ -221,14 +227,17 @@ impl IpAllocator<'_> {
         })
     }
 
-    fn check_requested(&self, new: &Spec, requested: &str) -> Result<()> {
+    fn check_requested(&self, new: &ServiceSpec, requested: &str) -> Result<()> {
         let refused = |reason: &str| {
-            Err(self.invalid(new, &format!("failed to allocate IP {requested}: {reason}")))
+            Err(self.invalid_cluster_ips_error(
+                new,
+                &format!("failed to allocate IP {requested}: {reason}"),
+            ))
         };
         let (Ok(parsed), Some(family)) = (requested.parse::<IpAddr>(), family_of(requested)) else {
             return Err(Status::internal(format!("failed to parse service IP {requested:?}")));
         };
-        let number = number(parsed);
+        let number = ip_to_integer(parsed);
         let mut ranges = self.ranges.ranges.iter();
         let Some(range) = ranges.find(|range| range.contains(family, number)) else {
             return refused("the provided network does not match the current range");
@@ -236,7 +245,7 @@ impl IpAllocator<'_> {
         if !(range.first..=range.last).contains(&number) {
             let bits = (range.network.1 - range.network.0).count_ones();
             let width = if family == "IPv4" { 32 } else { 128 };
-            let start = address(family, range.network.0);
+            let start = integer_to_ip(family, range.network.0);
             return refused(&format!(
                 "the provided IP ({requested}) is not in the valid range. The range of valid IPs is \
                  {start}/{}",
@@ -249,18 +258,18 @@ impl IpAllocator<'_> {
         Ok(())
     }
 
-    fn invalid(&self, new: &Spec, detail: &str) -> Status {
+    fn invalid_cluster_ips_error(&self, new: &ServiceSpec, detail: &str) -> Status {
         let error = FieldError::invalid("spec.clusterIPs", new.cluster_ips.clone(), detail);
         Status::invalid("", "Service", &self.owner.name, &[error])
     }
 
     /// Builds the IPAddress object that reserves `address` for the Service.
-    fn object(&self, address: &str) -> Value {
+    fn ip_address_object(&self, address: &str) -> Value {
         json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "IPAddress",
             "metadata": {
-                "name": canonical(address),
+                "name": canonical_ip(address),
                 "uid": ids::uid(),
                 "creationTimestamp": time::seconds(self.now),
                 "labels": {
@@ -276,13 +285,13 @@ impl IpAllocator<'_> {
 
 /// Releases those of `addresses` whose IPAddress object still refers to the Service.
 pub(super) fn release(
-    owner: &Owner,
+    owner: &OwningService,
     addresses: &[String],
     view: &dyn Lookup,
     changes: &mut Vec<Companion>,
 ) {
     for address in addresses {
-        let key = key(&canonical(address));
+        let key = ip_address_key(&canonical_ip(address));
         let Some((bytes, revision)) = view.get(&key) else { continue };
         let object: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let parent = |field: &str| meta::text(&object, &["spec", "parentRef", field]);

@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
-use super::addresses::Ranges;
-use super::spec::{NONE, Spec};
+use super::addresses::ServiceCidrs;
+use super::spec::{NONE, ServiceSpec};
 use crate::object::status::FieldError;
 
 const SINGLE: &str = "SingleStack";
@@ -25,10 +25,10 @@ fn other_family(family: &str) -> String {
 }
 
 /// Defaults `ipFamilies` and `ipFamilyPolicy`, and validates the values that the client set.
-pub(super) fn complete(
-    new: &mut Spec,
-    old: Option<&Spec>,
-    ranges: &Ranges,
+pub(super) fn default_and_validate(
+    new: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
+    ranges: &ServiceCidrs,
 ) -> Result<(), Vec<FieldError>> {
     if new.is_external_name() || old.is_some_and(|old| is_unchanged_prefer_dual_stack(new, old)) {
         return Ok(());
@@ -43,7 +43,7 @@ pub(super) fn complete(
         .to_owned();
     }
     fail_if_any(check_fields(new))?;
-    fail_if_any(handle_downgrade(new, old))?;
+    fail_if_any(downgrade_to_single_stack(new, old))?;
     fail_if_any(add_families_of_addresses(new, ranges))?;
     if headless_without_selector {
         if new.families.is_empty() {
@@ -85,7 +85,7 @@ fn fail_if_any(errors: Vec<FieldError>) -> Result<(), Vec<FieldError>> {
 }
 
 /// Returns whether an update leaves the addresses and families of a PreferDualStack Service unchanged.
-fn is_unchanged_prefer_dual_stack(new: &Spec, old: &Spec) -> bool {
+fn is_unchanged_prefer_dual_stack(new: &ServiceSpec, old: &ServiceSpec) -> bool {
     new.policy == PREFER
         && (old.policy.is_empty() || old.policy == PREFER)
         && new.kind == old.kind
@@ -95,7 +95,7 @@ fn is_unchanged_prefer_dual_stack(new: &Spec, old: &Spec) -> bool {
 
 /// Handles a downgrade from dual-stack: drops the secondary IP and family if the policy is SingleStack,
 /// and otherwise reports that it must be.
-fn handle_downgrade(new: &mut Spec, old: Option<&Spec>) -> Vec<FieldError> {
+fn downgrade_to_single_stack(new: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let policy = |detail: &str, policy: &str| FieldError::invalid(POLICY, policy, detail);
     if let Some(old) = old {
@@ -134,7 +134,7 @@ fn handle_downgrade(new: &mut Spec, old: Option<&Spec>) -> Vec<FieldError> {
     errors
 }
 
-fn add_families_of_addresses(new: &mut Spec, ranges: &Ranges) -> Vec<FieldError> {
+fn add_families_of_addresses(new: &mut ServiceSpec, ranges: &ServiceCidrs) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (at, address) in new.cluster_ips.iter().enumerate() {
         let Some(family) = family_of(address) else { break };
@@ -153,7 +153,7 @@ fn add_families_of_addresses(new: &mut Spec, ranges: &Ranges) -> Vec<FieldError>
 }
 
 /// Validates the ClusterIPs, families and policy, without regard to the cluster's configuration.
-fn check_fields(new: &Spec) -> Vec<FieldError> {
+fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let ips = |detail: &str| FieldError::invalid(IPS, new.cluster_ips.clone(), detail);
     match (new.cluster_ip.as_str(), new.cluster_ips.first()) {
@@ -214,27 +214,34 @@ fn check_fields(new: &Spec) -> Vec<FieldError> {
 }
 
 /// Validates an update of the ClusterIPs and IP families.
-pub(super) fn check_change(new: &Spec, old: &Spec) -> Vec<FieldError> {
+pub(super) fn validate_update(new: &ServiceSpec, old: &ServiceSpec) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if new.is_external_name() || old.is_external_name() {
         return errors;
     }
     if !(old.is_headless() && new.is_headless()) {
-        check_list(&mut errors, IPS, "clusterIP", &new.cluster_ips, &old.cluster_ips, new);
+        validate_list_update(
+            &mut errors,
+            IPS,
+            "clusterIP",
+            &new.cluster_ips,
+            &old.cluster_ips,
+            new,
+        );
     }
     if !old.is_headless() && !new.is_headless() {
-        check_list(&mut errors, FAMILIES, "ipFamily", &new.families, &old.families, new);
+        validate_list_update(&mut errors, FAMILIES, "ipFamily", &new.families, &old.families, new);
     }
     errors
 }
 
-fn check_list(
+fn validate_list_update(
     errors: &mut Vec<FieldError>,
     field: &str,
     what: &str,
     new: &[String],
     old: &[String],
-    spec: &Spec,
+    spec: &ServiceSpec,
 ) {
     let invalid = |at: usize, detail: &str| {
         FieldError::invalid(format!("{field}[{at}]"), new.to_vec(), detail)

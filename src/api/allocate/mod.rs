@@ -19,8 +19,8 @@ mod tests;
 
 use jiff::Timestamp;
 
-use self::addresses::Ranges;
-use self::spec::Spec;
+use self::addresses::ServiceCidrs;
+use self::spec::ServiceSpec;
 use crate::api::storage::{Companion, CompanionChange, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta};
@@ -32,17 +32,17 @@ const PORTS_PREFIX: &str = "~nodeports/";
 /// new Service type (upstream's `patchAllocatedValues`, `normalizeClusterIPs` and
 /// `dropTypeDependentFields`).
 pub fn prepare_update(new: &mut Value, old: &Value) {
-    let before = Spec::read(old);
-    let mut after = Spec::read(new);
+    let before = ServiceSpec::from_service(old);
+    let mut after = ServiceSpec::from_service(new);
     after.drop_by_type(&before);
-    after.carry_over(&before);
-    after.normalize(Some(&before));
-    after.write(new);
+    after.keep_allocated_values(&before);
+    after.normalize_cluster_ips(Some(&before));
+    after.write_to_service(new);
 }
 
 /// Validates an update of the ClusterIPs and IP families (upstream's `validateUpgradeDowngrade…`).
 pub fn check_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    families::check_change(&Spec::read(new), &Spec::read(old))
+    families::validate_update(&ServiceSpec::from_service(new), &ServiceSpec::from_service(old))
 }
 
 /// Allocates the IPs and ports that a Service needs, writes them into `new`, and returns the keys to
@@ -53,36 +53,37 @@ pub fn companions(
     view: &dyn Lookup,
     now: Timestamp,
 ) -> Result<Vec<Companion>> {
-    let before = old.map(Spec::read);
+    let before = old.map(ServiceSpec::from_service);
     let mut changes = Vec::new();
     let Some(new) = new else {
         if let (Some(object), Some(before)) = (old, &before) {
-            let owner = Owner::from_service(object);
+            let owner = OwningService::from_service(object);
             addresses::release(&owner, before.addresses(), view, &mut changes);
             ports::release(&owner, &before.node_ports(), view, &mut changes);
         }
         return Ok(changes);
     };
-    let owner = Owner::from_service(new);
-    let mut after = Spec::read(new);
-    let ranges = Ranges::read(view);
-    after.normalize(before.as_ref());
+    let owner = OwningService::from_service(new);
+    let mut after = ServiceSpec::from_service(new);
+    let ranges = ServiceCidrs::read(view);
+    after.normalize_cluster_ips(before.as_ref());
     let fields = |errors: &[FieldError]| Status::invalid("", "Service", &owner.name, errors);
-    families::complete(&mut after, before.as_ref(), &ranges).map_err(|list| fields(&list))?;
+    families::default_and_validate(&mut after, before.as_ref(), &ranges)
+        .map_err(|list| fields(&list))?;
     let allocator = addresses::IpAllocator { owner: &owner, ranges: &ranges, view, now };
     allocator.allocate(&mut after, before.as_ref(), &mut changes)?;
     ports::allocate(&owner, &mut after, before.as_ref(), view, &mut changes)?;
-    after.write(new);
+    after.write_to_service(new);
     Ok(changes)
 }
 
 /// The Service that holds an allocation.
-struct Owner {
+struct OwningService {
     namespace: String,
     name: String,
 }
 
-impl Owner {
+impl OwningService {
     fn from_service(object: &Value) -> Self {
         let (namespace, name) = (meta::namespace(object), meta::name(object));
         Self { namespace: namespace.to_owned(), name: name.to_owned() }

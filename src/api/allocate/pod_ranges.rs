@@ -14,17 +14,17 @@ use crate::stdx::cidr::Cidr;
 /// The key prefix of pod CIDRs. It cannot collide with a resource name.
 const PREFIX: &str = "~podranges/";
 
-fn ranges(node: Option<&Value>) -> Vec<&str> {
+fn node_pod_cidrs(node: Option<&Value>) -> Vec<&str> {
     let list = node.and_then(|node| meta::at(node, &["spec", "podCIDRs"]));
     list.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
 /// Returns the store key of a CIDR. Its slash is replaced, because slashes separate key segments.
-fn key(range: &str) -> Bytes {
+fn cidr_store_key(range: &str) -> Bytes {
     Bytes::from(format!("{PREFIX}{}", range.replace('/', "_")))
 }
 
-fn overlap(a: &str, b: &str) -> bool {
+fn cidrs_overlap(a: &str, b: &str) -> bool {
     match (a.parse::<Cidr>(), b.parse::<Cidr>()) {
         (Ok(a), Ok(b)) => a.overlaps(b),
         _ => a == b,
@@ -32,18 +32,18 @@ fn overlap(a: &str, b: &str) -> bool {
 }
 
 /// Returns the node that holds exactly this CIDR, and the revision of the key.
-fn holder_of(range: &str, view: &dyn Lookup) -> Option<(String, u64)> {
-    let (value, revision) = view.get(&key(range))?;
+fn node_holding_cidr(range: &str, view: &dyn Lookup) -> Option<(String, u64)> {
+    let (value, revision) = view.get(&cidr_store_key(range))?;
     Some((serde_json::from_slice(&value).ok()?, revision))
 }
 
 /// Returns a node other than `node` whose CIDR overlaps `range`.
-fn other_holder(range: &str, node: &str, view: &dyn Lookup) -> Option<String> {
+fn node_with_overlapping_cidr(range: &str, node: &str, view: &dyn Lookup) -> Option<String> {
     let mut found = None;
     view.scan(PREFIX.as_bytes(), &mut |key, value| {
         let held = std::str::from_utf8(&key[PREFIX.len()..]).unwrap_or("").replace('_', "/");
         let holder = serde_json::from_slice::<String>(value).unwrap_or_default();
-        if holder != node && overlap(range, &held) {
+        if holder != node && cidrs_overlap(range, &held) {
             found = Some(holder);
         }
         found.is_none()
@@ -59,13 +59,13 @@ pub fn companions(
     view: &dyn Lookup,
 ) -> Result<Vec<Companion>> {
     let name = new.or(old).map(meta::name).unwrap_or("");
-    let (wanted, held) = (ranges(new), ranges(old));
+    let (wanted, held) = (node_pod_cidrs(new), node_pod_cidrs(old));
     let mut changes = Vec::new();
     for (at, range) in wanted.iter().enumerate() {
-        if holder_of(range, view).is_some_and(|(holder, _)| holder == name) {
+        if node_holding_cidr(range, view).is_some_and(|(holder, _)| holder == name) {
             continue;
         }
-        if let Some(holder) = other_holder(range, name, view) {
+        if let Some(holder) = node_with_overlapping_cidr(range, name, view) {
             if held.contains(range) {
                 // The overlapping CIDR was assigned before reservation keys existed. It must not block
                 // other updates of the Node.
@@ -75,13 +75,13 @@ pub fn companions(
             let error = FieldError::invalid(format!("spec.podCIDRs[{at}]"), *range, reason);
             return Err(Status::invalid("", "Node", name, &[error]));
         }
-        changes.push(create_key(key(range), Value::from(name)));
+        changes.push(create_key(cidr_store_key(range), Value::from(name)));
     }
     for range in held.iter().filter(|range| !wanted.contains(range)) {
-        if let Some((holder, revision)) = holder_of(range, view)
+        if let Some((holder, revision)) = node_holding_cidr(range, view)
             && holder == name
         {
-            changes.push(delete_key(key(range), revision));
+            changes.push(delete_key(cidr_store_key(range), revision));
         }
     }
     Ok(changes)

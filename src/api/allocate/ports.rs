@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use rand::Rng;
 
-use super::spec::{Port, Spec};
-use super::{Owner, PORTS_PREFIX, create_key, delete_key};
+use super::spec::{Port, ServiceSpec};
+use super::{OwningService, PORTS_PREFIX, create_key, delete_key};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value};
@@ -16,12 +16,12 @@ const RANGE: (i64, i64) = (30_000, 32_767);
 /// The first port of the dynamic band. Upstream's static band is 1/32 of the range.
 const DYNAMIC: i64 = RANGE.0 + 86;
 
-fn key(port: i64) -> Bytes {
+fn node_port_key(port: i64) -> Bytes {
     Bytes::from(format!("{PORTS_PREFIX}{port}"))
 }
 
 /// Returns the stored value of a port's key: the Service's `namespace/name`.
-fn holder(owner: &Owner) -> Value {
+fn owner_store_value(owner: &OwningService) -> Value {
     Value::from(format!("{}/{}", owner.namespace, owner.name))
 }
 
@@ -38,7 +38,7 @@ impl PortAllocator<'_> {
     fn is_free(&self, port: i64) -> bool {
         !self.taken.contains(&port)
             && !self.held.contains(&port)
-            && self.view.get(&key(port)).is_none()
+            && self.view.get(&node_port_key(port)).is_none()
     }
 
     fn reserve(&mut self, port: i64) -> std::result::Result<(), String> {
@@ -70,13 +70,13 @@ impl PortAllocator<'_> {
 
 /// Fills in the node ports of `new`, and appends the keys to create and delete to `changes`.
 pub(super) fn allocate(
-    owner: &Owner,
-    new: &mut Spec,
-    old: Option<&Spec>,
+    owner: &OwningService,
+    new: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
     view: &dyn Lookup,
     changes: &mut Vec<Companion>,
 ) -> Result<()> {
-    let held = old.map(Spec::node_ports).unwrap_or_default();
+    let held = old.map(ServiceSpec::node_ports).unwrap_or_default();
     let health_port = old.filter(|_| new.needs_health_port()).map_or(0, |old| old.health_port);
     let shared = old.is_some_and(|old| old.ports.iter().any(|port| port.node_port == health_port));
     // Earlier releases allowed a service port to share its number with the health check port.
@@ -95,7 +95,7 @@ pub(super) fn allocate(
             Some(_) => allocate_on_update(owner, ports, every_port, &mut allocator)?,
         }
     }
-    let had_health_port = old.is_some_and(Spec::needs_health_port);
+    let had_health_port = old.is_some_and(ServiceSpec::needs_health_port);
     // Numbers outside the TCP port range are left for validation to report.
     if new.needs_health_port() && !had_health_port && (0..=65_535).contains(&new.health_port) {
         let number = new.health_port;
@@ -109,7 +109,12 @@ pub(super) fn allocate(
         };
         new.health_port = result.map_err(Status::internal)?;
     }
-    changes.extend(allocator.taken.iter().map(|port| create_key(key(*port), holder(owner))));
+    changes.extend(
+        allocator
+            .taken
+            .iter()
+            .map(|port| create_key(node_port_key(*port), owner_store_value(owner))),
+    );
     let retained = if new.uses_node_ports() { new.node_ports() } else { Vec::new() };
     let released: Vec<i64> =
         held.into_iter().filter(|port| retained.binary_search(port).is_err()).collect();
@@ -117,18 +122,18 @@ pub(super) fn allocate(
     Ok(())
 }
 
-fn invalid_port(owner: &Owner, at: usize, port: i64, reason: String) -> Status {
+fn invalid_port(owner: &OwningService, at: usize, port: i64, reason: String) -> Status {
     let error = FieldError::invalid(format!("spec.ports[{at}].nodePort"), port, reason);
     Status::invalid("", "Service", &owner.name, &[error])
 }
 
-fn range_full(reason: String) -> Status {
+fn range_full_error(reason: String) -> Status {
     Status::internal(format!("failed to allocate a nodePort: {reason}"))
 }
 
 /// Allocates for a new Service. Entries with the same `port` share a node port across protocols.
 fn allocate_on_create(
-    owner: &Owner,
+    owner: &OwningService,
     ports: &mut [Port],
     every_port: bool,
     allocator: &mut PortAllocator<'_>,
@@ -151,7 +156,7 @@ fn allocate_on_create(
                             .map_err(|reason| invalid_port(owner, at, number, reason))?;
                         number
                     }
-                    None => allocator.reserve_any().map_err(range_full)?,
+                    None => allocator.reserve_any().map_err(range_full_error)?,
                 };
                 entry.node_port = number;
                 by_port.insert(port, number);
@@ -170,7 +175,7 @@ fn allocate_on_create(
 
 /// Allocates for an updated Service, which keeps the node ports that it already holds.
 fn allocate_on_update(
-    owner: &Owner,
+    owner: &OwningService,
     ports: &mut [Port],
     every_port: bool,
     allocator: &mut PortAllocator<'_>,
@@ -182,7 +187,7 @@ fn allocate_on_update(
             continue;
         }
         if requested == 0 {
-            entry.node_port = allocator.reserve_any().map_err(range_full)?;
+            entry.node_port = allocator.reserve_any().map_err(range_full_error)?;
         } else if requested == allocator.health_port
             || (!allocator.held.contains(&requested) && !allocator.taken.contains(&requested))
         {
@@ -200,15 +205,15 @@ fn allocate_on_update(
 
 /// Releases those of `ports` that the Service still holds.
 pub(super) fn release(
-    owner: &Owner,
+    owner: &OwningService,
     ports: &[i64],
     view: &dyn Lookup,
     changes: &mut Vec<Companion>,
 ) {
     for port in ports {
-        let Some((bytes, revision)) = view.get(&key(*port)) else { continue };
-        if serde_json::from_slice::<Value>(&bytes).ok() == Some(holder(owner)) {
-            changes.push(delete_key(key(*port), revision));
+        let Some((bytes, revision)) = view.get(&node_port_key(*port)) else { continue };
+        if serde_json::from_slice::<Value>(&bytes).ok() == Some(owner_store_value(owner)) {
+            changes.push(delete_key(node_port_key(*port), revision));
         }
     }
 }

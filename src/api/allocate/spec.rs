@@ -19,7 +19,7 @@ pub(super) struct Port {
 
 /// The allocation-related fields of `spec`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Spec {
+pub(super) struct ServiceSpec {
     pub(super) kind: String,
     pub(super) cluster_ip: String,
     pub(super) cluster_ips: Vec<String>,
@@ -36,24 +36,24 @@ pub(super) struct Spec {
     has_external_ips: bool,
 }
 
-fn texts(object: &Value, path: &[&str]) -> Vec<String> {
+fn strings_at_path(object: &Value, path: &[&str]) -> Vec<String> {
     let list = meta::at(object, path).and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn number(object: &Value, path: &[&str]) -> i64 {
+fn integer_at_path(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
-impl Spec {
-    pub(super) fn read(object: &Value) -> Self {
+impl ServiceSpec {
+    pub(super) fn from_service(object: &Value) -> Self {
         let text = |field: &str| meta::text(object, &["spec", field]).to_owned();
         let ports = meta::at(object, &["spec", "ports"]).and_then(Value::as_array);
         let port = |value: &Value| Port {
             name: meta::text(value, &["name"]).to_owned(),
             protocol: meta::text(value, &["protocol"]).to_owned(),
-            port: number(value, &["port"]),
-            node_port: number(value, &["nodePort"]),
+            port: integer_at_path(value, &["port"]),
+            node_port: integer_at_path(value, &["nodePort"]),
         };
         let kind = match text("type").as_str() {
             "" => "ClusterIP".to_owned(),
@@ -62,8 +62,8 @@ impl Spec {
         Self {
             kind,
             cluster_ip: text("clusterIP"),
-            cluster_ips: texts(object, &["spec", "clusterIPs"]),
-            families: texts(object, &["spec", "ipFamilies"]),
+            cluster_ips: strings_at_path(object, &["spec", "clusterIPs"]),
+            families: strings_at_path(object, &["spec", "ipFamilies"]),
             policy: text("ipFamilyPolicy"),
             has_selector: meta::at(object, &["spec", "selector"])
                 .and_then(Value::as_object)
@@ -72,14 +72,14 @@ impl Spec {
             allocates_for_balancer: meta::at(object, &["spec", "allocateLoadBalancerNodePorts"])
                 .and_then(Value::as_bool),
             traffic_policy: text("externalTrafficPolicy"),
-            health_port: number(object, &["spec", "healthCheckNodePort"]),
+            health_port: integer_at_path(object, &["spec", "healthCheckNodePort"]),
             balancer_class: text("loadBalancerClass"),
-            has_external_ips: !texts(object, &["spec", "externalIPs"]).is_empty(),
+            has_external_ips: !strings_at_path(object, &["spec", "externalIPs"]).is_empty(),
         }
     }
 
     /// Writes the fields back into `object`, omitting empty ones.
-    pub(super) fn write(&self, object: &mut Value) {
+    pub(super) fn write_to_service(&self, object: &mut Value) {
         let Some(spec) = meta::at_mut(object, &["spec"]) else { return };
         if spec.is_null() {
             *spec = Value::Object(Map::new());
@@ -133,7 +133,7 @@ impl Spec {
     }
 
     /// Returns whether the Service is reachable from outside and so needs `externalTrafficPolicy`.
-    fn is_external(&self) -> bool {
+    fn is_externally_accessible(&self) -> bool {
         self.uses_node_ports() || (self.kind == "ClusterIP" && self.has_external_ips)
     }
 
@@ -170,7 +170,7 @@ impl Spec {
     }
 
     /// Copies allocated values from `old` into the fields that the update left empty.
-    pub(super) fn carry_over(&mut self, old: &Self) {
+    pub(super) fn keep_allocated_values(&mut self, old: &Self) {
         if !old.is_external_name() && !self.is_external_name() {
             if self.cluster_ip.is_empty() {
                 self.cluster_ip.clone_from(&old.cluster_ip);
@@ -197,7 +197,7 @@ impl Spec {
     }
 
     /// Keeps `clusterIP` and `clusterIPs` consistent.
-    pub(super) fn normalize(&mut self, old: Option<&Self>) {
+    pub(super) fn normalize_cluster_ips(&mut self, old: Option<&Self>) {
         let Some(old) = old else {
             if !self.cluster_ip.is_empty() && self.cluster_ips.is_empty() {
                 self.cluster_ips = vec![self.cluster_ip.clone()];
@@ -248,7 +248,10 @@ impl Spec {
                 self.balancer_class.clear();
             }
         }
-        if old.is_external() && !self.is_external() && old.traffic_policy == self.traffic_policy {
+        if old.is_externally_accessible()
+            && !self.is_externally_accessible()
+            && old.traffic_policy == self.traffic_policy
+        {
             self.traffic_policy.clear();
         }
     }

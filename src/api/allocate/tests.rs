@@ -10,12 +10,12 @@ use crate::api::storage;
 
 /// An in-memory store: values and their revisions by key.
 #[derive(Default)]
-struct Cluster {
+struct InMemoryStore {
     keys: BTreeMap<Bytes, (Bytes, u64)>,
     revision: u64,
 }
 
-impl Lookup for Cluster {
+impl Lookup for InMemoryStore {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {
         self.keys.get(key).cloned()
     }
@@ -29,7 +29,7 @@ impl Lookup for Cluster {
     }
 }
 
-impl Cluster {
+impl InMemoryStore {
     fn with_range(cidrs: &[&str]) -> Self {
         let mut this = Self::default();
         let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": cidrs}});
@@ -82,16 +82,16 @@ impl Cluster {
         Ok(new)
     }
 
-    fn count(&self, prefix: &str) -> usize {
+    fn count_keys(&self, prefix: &str) -> usize {
         self.keys.keys().filter(|key| key.starts_with(prefix.as_bytes())).count()
     }
 
-    fn addresses(&self) -> usize {
-        self.count("ipaddresses.")
+    fn allocated_ip_count(&self) -> usize {
+        self.count_keys("ipaddresses.")
     }
 
-    fn ports(&self) -> usize {
-        self.count(PORTS_PREFIX)
+    fn allocated_port_count(&self) -> usize {
+        self.count_keys(PORTS_PREFIX)
     }
 }
 
@@ -105,7 +105,7 @@ fn basic_spec() -> Value {
 
 #[test]
 fn ip_address_object_is_created_and_released_with_the_service() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let created = cluster.create("web", basic_spec()).unwrap();
     let spec = &created["spec"];
     assert_eq!(spec["ipFamilies"], json!(["IPv4"]));
@@ -121,12 +121,12 @@ fn ip_address_object_is_created_and_released_with_the_service() {
     assert_eq!(object["spec"]["parentRef"], parent);
     let released = companions(None, Some(&created), &cluster, Timestamp::UNIX_EPOCH).unwrap();
     assert!(cluster.commit(released));
-    assert_eq!(cluster.addresses(), 0);
+    assert_eq!(cluster.allocated_ip_count(), 0);
 }
 
 #[test]
 fn requested_ips_must_be_free_and_within_the_cidr() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let requesting = |address: &str| {
         let mut spec = basic_spec();
         spec["clusterIP"] = json!(address);
@@ -154,7 +154,7 @@ fn requested_ips_must_be_free_and_within_the_cidr() {
         assert_eq!(status.code, 422);
         assert!(status.message.ends_with(text), "{}", status.message);
     }
-    let status = Cluster::default().create("x", basic_spec()).unwrap_err();
+    let status = InMemoryStore::default().create("x", basic_spec()).unwrap_err();
     assert!(
         status.message.ends_with("not configured on this cluster")
             || status.message.ends_with("allocator not ready"),
@@ -164,11 +164,11 @@ fn requested_ips_must_be_free_and_within_the_cidr() {
 
 #[test]
 fn every_ip_is_allocated_before_the_range_is_full() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/29"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/29"]);
     for number in 0..6 {
         cluster.create(&format!("s{number}"), basic_spec()).unwrap();
     }
-    assert_eq!(cluster.addresses(), 6);
+    assert_eq!(cluster.allocated_ip_count(), 6);
     let status = cluster.create("late", basic_spec()).unwrap_err();
     assert!(
         status
@@ -179,7 +179,7 @@ fn every_ip_is_allocated_before_the_range_is_full() {
 
 #[test]
 fn concurrent_allocations_of_one_ip_conflict() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/30"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/30"]);
     let now = Timestamp::UNIX_EPOCH;
     let mut one = service("one", json!({"type": "NodePort", "ports": [{"port": 80}]}));
     let mut two = service("two", json!({"clusterIP": "10.43.0.1", "ports": [{"port": 80}]}));
@@ -197,7 +197,7 @@ fn concurrent_allocations_of_one_ip_conflict() {
 
 #[test]
 fn headless_and_external_name_services_get_no_ip() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let headless = cluster
         .create("h", json!({"clusterIP": "None", "selector": {"a": "b"}, "ports": []}))
         .unwrap();
@@ -210,16 +210,16 @@ fn headless_and_external_name_services_get_no_ip() {
     let external =
         cluster.create("e", json!({"type": "ExternalName", "externalName": "x.org"})).unwrap();
     assert_eq!(external["spec"].get("clusterIP"), None);
-    assert_eq!(cluster.addresses(), 0);
+    assert_eq!(cluster.allocated_ip_count(), 0);
 }
 
 #[test]
 fn update_keeps_allocations_and_type_change_releases_them() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let mut spec = basic_spec();
     spec["type"] = json!("NodePort");
     let created = cluster.create("web", spec.clone()).unwrap();
-    assert_eq!((cluster.addresses(), cluster.ports()), (1, 1));
+    assert_eq!((cluster.allocated_ip_count(), cluster.allocated_port_count()), (1, 1));
     let same = cluster.update(&created, spec).unwrap();
     assert_eq!(same, created, "omitted allocations must be kept");
     let mut moved = created["spec"].clone();
@@ -231,20 +231,20 @@ fn update_keeps_allocations_and_type_change_releases_them() {
     internal["type"] = json!("ClusterIP");
     let internal = cluster.update(&created, internal).unwrap();
     assert_eq!(internal["spec"]["ports"][0].get("nodePort"), None);
-    assert_eq!((cluster.addresses(), cluster.ports()), (1, 0));
+    assert_eq!((cluster.allocated_ip_count(), cluster.allocated_port_count()), (1, 0));
     let mut external = internal["spec"].clone();
     external["type"] = json!("ExternalName");
     let external = cluster.update(&internal, external).unwrap();
     assert_eq!(external["spec"].get("clusterIPs"), None);
-    assert_eq!(cluster.addresses(), 0);
+    assert_eq!(cluster.allocated_ip_count(), 0);
     let back = cluster.update(&external, basic_spec()).unwrap();
     assert!(back["spec"]["clusterIP"].is_string());
-    assert_eq!(cluster.addresses(), 1);
+    assert_eq!(cluster.allocated_ip_count(), 1);
 }
 
 #[test]
 fn node_ports_are_unique_and_shared_across_protocols() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let dns = json!({"type": "NodePort", "ports": [
         {"name": "tcp", "port": 53, "protocol": "TCP"},
         {"name": "udp", "port": 53, "protocol": "UDP"}]});
@@ -252,7 +252,7 @@ fn node_ports_are_unique_and_shared_across_protocols() {
     let port = dns["spec"]["ports"][0]["nodePort"].as_i64().unwrap();
     assert!((30_086..=32_767).contains(&port), "{port}");
     assert_eq!(dns["spec"]["ports"][1]["nodePort"], port);
-    assert_eq!(cluster.ports(), 1);
+    assert_eq!(cluster.allocated_port_count(), 1);
     let requesting = |number: i64| {
         let port = json!({"port": 80, "protocol": "TCP", "nodePort": number});
         json!({"type": "NodePort", "ports": [port]})
@@ -280,40 +280,40 @@ fn node_ports_are_unique_and_shared_across_protocols() {
 
 #[test]
 fn a_balancer_gets_a_health_port_only_for_local_traffic() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
     let spec = |policy: &str, nodes: bool| {
         json!({"type": "LoadBalancer", "externalTrafficPolicy": policy,
             "allocateLoadBalancerNodePorts": nodes, "ports": [{"port": 80, "protocol": "TCP"}]})
     };
     let created = cluster.create("lb", spec("Local", true)).unwrap();
     assert!(created["spec"]["healthCheckNodePort"].is_i64());
-    assert_eq!(cluster.ports(), 2);
+    assert_eq!(cluster.allocated_port_count(), 2);
     let changed = {
         let mut changed = created["spec"].clone();
         changed["externalTrafficPolicy"] = json!("Cluster");
         cluster.update(&created, changed).unwrap()
     };
     assert_eq!(changed["spec"].get("healthCheckNodePort"), None);
-    assert_eq!(cluster.ports(), 1);
+    assert_eq!(cluster.allocated_port_count(), 1);
     let bare = cluster.create("bare", spec("Cluster", false)).unwrap();
     assert_eq!(bare["spec"]["ports"][0].get("nodePort"), None);
 }
 
 #[test]
 fn dual_stack_needs_both_families_configured() {
-    let mut cluster = Cluster::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
     let mut spec = basic_spec();
     spec["ipFamilyPolicy"] = json!("PreferDualStack");
     let created = cluster.create("both", spec.clone()).unwrap();
     assert_eq!(created["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
     assert_eq!(created["spec"]["clusterIPs"].as_array().unwrap().len(), 2);
-    assert_eq!(cluster.addresses(), 2);
+    assert_eq!(cluster.allocated_ip_count(), 2);
     let mut single = created["spec"].clone();
     single["ipFamilyPolicy"] = json!("SingleStack");
     let single = cluster.update(&created, single).unwrap();
     assert_eq!(single["spec"]["ipFamilies"], json!(["IPv4"]));
-    assert_eq!(cluster.addresses(), 1);
-    let mut alone = Cluster::with_range(&["10.43.0.0/16"]);
+    assert_eq!(cluster.allocated_ip_count(), 1);
+    let mut alone = InMemoryStore::with_range(&["10.43.0.0/16"]);
     spec["ipFamilyPolicy"] = json!("RequireDualStack");
     let status = alone.create("both", spec).unwrap_err();
     assert!(status.message.ends_with("this cluster is not configured for dual-stack services"));
@@ -321,7 +321,7 @@ fn dual_stack_needs_both_families_configured() {
 
 #[test]
 fn pod_cidrs_of_nodes_cannot_overlap() {
-    let mut cluster = Cluster::default();
+    let mut cluster = InMemoryStore::default();
     let node = |name: &str, range: &str| json!({"metadata": {"name": name}, "spec": {"podCIDRs": [range]}});
     let (a, b) = (node("a", "10.42.0.0/24"), node("b", "10.42.0.0/24"));
     let for_a = pod_ranges::companions(Some(&a), None, &cluster).unwrap();

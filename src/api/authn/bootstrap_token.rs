@@ -21,7 +21,7 @@ impl BootstrapTokens {
         Self { objects, clock }
     }
 
-    fn groups(&self, secret: &Value, id: &str, given: &str) -> Option<Vec<String>> {
+    fn groups_if_token_valid(&self, secret: &Value, id: &str, given: &str) -> Option<Vec<String>> {
         let data = |key: &str| {
             let text = meta::text(secret, &["data", key]);
             STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok())
@@ -90,7 +90,7 @@ impl TokenAuthenticator for BootstrapTokens {
         let Some(secret) = self.objects.get("secrets", "", "kube-system", &name) else {
             return Ok(None);
         };
-        let Some(groups) = self.groups(&secret, id, given) else { return Ok(None) };
+        let Some(groups) = self.groups_if_token_valid(&secret, id, given) else { return Ok(None) };
         let user = User { name: format!("system:bootstrap:{id}"), groups, ..User::default() };
         Ok(Some(Accepted { user, audiences: Vec::new() }))
     }

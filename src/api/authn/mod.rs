@@ -195,14 +195,14 @@ pub use self::AuthnError as Refusal;
 mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
-    use crate::api::pki::{Leaf, tests::temporary};
+    use crate::api::pki::{Leaf, tests::temporary_pki};
     use rustls::pki_types::pem::PemObject;
     use serde_json::json;
 
     #[tokio::test]
     async fn any_valid_credential_wins_and_only_invalid_ones_give_401() {
-        let (_dir, clock, pki) = temporary();
-        let (_dir, _, foreign) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
+        let (_dir, _, foreign) = temporary_pki();
         let objects = MemoryObjects::with([(
             "serviceaccounts",
             "",

@@ -68,12 +68,12 @@ pub fn self_subject_review(user: &User, now: jiff::Timestamp) -> Value {
 mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use std::sync::Arc;
 
     #[test]
     fn token_review_returns_the_user_or_an_error() {
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let account = json!({"metadata": {"namespace": "ns", "name": "sa", "uid": "u"}});
         let objects = Arc::new(MemoryObjects::with([("serviceaccounts", "", account)]));
         let all = Authentication::new(&pki, "cluster.local", objects.clone(), clock).unwrap();

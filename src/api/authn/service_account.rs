@@ -93,7 +93,7 @@ impl ServiceAccounts {
     /// Handles a POST to `serviceaccounts/NAME/token`: returns the TokenRequest with the token in its
     /// status.
     pub fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
-        self.check_names(namespace, name, &body)?;
+        self.check_token_request_names(namespace, name, &body)?;
         let accounts = Gvr::new("", "v1", "serviceaccounts");
         let account = self
             .objects
@@ -109,7 +109,7 @@ impl ServiceAccounts {
             );
             return Err(Status::conflict(&gvr, name, &reason));
         }
-        let audiences = texts(meta::at(&body, &["spec", "audiences"]));
+        let audiences = string_list(meta::at(&body, &["spec", "audiences"]));
         let audiences = if audiences.is_empty() { vec![self.issuer.clone()] } else { audiences };
         let lifetime = meta::at(&body, &["spec", "expirationSeconds"])
             .and_then(Value::as_i64)
@@ -125,7 +125,7 @@ impl ServiceAccounts {
         if let Some(reference) = meta::at(&body, &["spec", "boundObjectRef"])
             && !reference.is_null()
         {
-            self.bind(&mut bindings, reference)?;
+            self.set_bound_object(&mut bindings, reference)?;
         }
         let now = self.clock.now();
         let claims = Claims {
@@ -152,7 +152,7 @@ impl ServiceAccounts {
         Ok(body)
     }
 
-    fn check_names(&self, namespace: &str, name: &str, body: &Value) -> Result<()> {
+    fn check_token_request_names(&self, namespace: &str, name: &str, body: &Value) -> Result<()> {
         let mismatch = |field: &str, value: &str, what: &str| {
             let detail = format!("must match the service account {what} if specified");
             let error = FieldError::invalid(field, value, detail);
@@ -170,7 +170,7 @@ impl ServiceAccounts {
     }
 
     /// Fills in the object that the token will be bound to.
-    fn bind(&self, bindings: &mut Bindings, reference: &Value) -> Result<()> {
+    fn set_bound_object(&self, bindings: &mut Bindings, reference: &Value) -> Result<()> {
         let text = |field: &str| meta::text(reference, &[field]);
         let group = match text("apiVersion") {
             "" => String::new(),
@@ -212,7 +212,7 @@ impl ServiceAccounts {
         match resource {
             "pods" => {
                 bindings.pod = bound;
-                bindings.node = self.node_of(&object);
+                bindings.node = self.pod_node_reference(&object);
             }
             "secrets" => bindings.secret = bound,
             _ => bindings.node = bound,
@@ -220,7 +220,7 @@ impl ServiceAccounts {
         Ok(())
     }
 
-    fn node_of(&self, pod: &Value) -> Option<Reference> {
+    fn pod_node_reference(&self, pod: &Value) -> Option<Reference> {
         let name = meta::text(pod, &["spec", "nodeName"]);
         (!name.is_empty()).then(|| {
             let node = self.objects.get("nodes", "", "", name);
@@ -230,7 +230,7 @@ impl ServiceAccounts {
     }
 
     /// Verifies the token's signature, using the cache, and returns its claims.
-    fn verified(&self, token: &str) -> std::result::Result<Arc<Claims>, String> {
+    fn verify_token(&self, token: &str) -> std::result::Result<Arc<Claims>, String> {
         let digest: [u8; 32] = Sha256::digest(token).into();
         if let Some(claims) = self.verified.lock().get(&digest) {
             return Ok(claims.clone());
@@ -245,7 +245,7 @@ impl ServiceAccounts {
     }
 
     /// Checks that every object that the token is bound to still exists.
-    fn check_bindings(&self, bindings: &Bindings) -> std::result::Result<(), String> {
+    fn check_bound_objects_exist(&self, bindings: &Bindings) -> std::result::Result<(), String> {
         let deleted_before = self.clock.now().as_second() - LEEWAY_SECONDS;
         let is_deleted = |object: &Value| {
             let time = meta::text(object, &["metadata", "deletionTimestamp"]);
@@ -303,7 +303,7 @@ impl TokenAuthenticator for ServiceAccounts {
         if Signer::issuer_of(token).as_deref() != Some(self.issuer.as_str()) {
             return Ok(None);
         }
-        let claims = self.verified(token)?;
+        let claims = self.verify_token(token)?;
         let own = std::slice::from_ref(&self.issuer);
         let wanted = if audiences.is_empty() { own } else { audiences };
         let given = if claims.aud.is_empty() { own } else { claims.aud.as_slice() };
@@ -325,7 +325,7 @@ impl TokenAuthenticator for ServiceAccounts {
             return Err(AuthnError("service account token is issued in the future".to_owned()));
         }
         let bindings = &claims.kubernetes;
-        self.check_bindings(bindings)?;
+        self.check_bound_objects_exist(bindings)?;
         let account = &bindings.serviceaccount;
         let mut user = user(&bindings.namespace, &account.name, &account.uid);
         let mut extra = |key: &str, value: &str| {
@@ -361,7 +361,7 @@ fn check_expiration(seconds: i64) -> Result<()> {
     Err(Status::invalid("authentication.k8s.io", "TokenRequest", "", &[error]))
 }
 
-fn texts(list: Option<&Value>) -> Vec<String> {
+fn string_list(list: Option<&Value>) -> Vec<String> {
     let list = list.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     list.iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
@@ -370,17 +370,17 @@ fn texts(list: Option<&Value>) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use crate::stdx::clock::ManualClock;
     use std::time::Duration;
 
-    struct Setup {
+    struct TokenFixture {
         objects: Arc<MemoryObjects>,
         clock: Arc<ManualClock>,
         accounts: ServiceAccounts,
     }
 
-    fn setup() -> Setup {
+    fn token_fixture() -> TokenFixture {
         let named = |name: &str, uid: &str| json!({"namespace": "ns", "name": name, "uid": uid});
         let objects = Arc::new(MemoryObjects::with([
             ("serviceaccounts", "", json!({"metadata": named("sa", "sa-uid")})),
@@ -393,27 +393,30 @@ mod tests {
             ("secrets", "", json!({"metadata": named("secret", "secret-uid")})),
             ("nodes", "", json!({"metadata": {"name": "n1", "uid": "n1-uid"}})),
         ]));
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let accounts =
             ServiceAccounts::new(&pki, "cluster.local", objects.clone(), clock.clone()).unwrap();
-        Setup { objects, clock, accounts }
+        TokenFixture { objects, clock, accounts }
     }
 
-    fn token(setup: &Setup, spec: Value) -> String {
+    fn issue_test_token(setup: &TokenFixture, spec: Value) -> String {
         let made = setup.accounts.request_token("ns", "sa", json!({"spec": spec})).unwrap();
         made["status"]["token"].as_str().unwrap().to_owned()
     }
 
-    fn refusal(setup: &Setup, token: &str) -> String {
+    fn rejection_message(setup: &TokenFixture, token: &str) -> String {
         setup.accounts.authenticate_token(token, &[]).unwrap_err().0
     }
 
     #[test]
     fn token_identifies_its_service_account_pod_and_node() {
-        let setup = setup();
+        let setup = token_fixture();
         let bound = json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "pod"}});
-        let accepted =
-            setup.accounts.authenticate_token(&token(&setup, bound), &[]).unwrap().unwrap();
+        let accepted = setup
+            .accounts
+            .authenticate_token(&issue_test_token(&setup, bound), &[])
+            .unwrap()
+            .unwrap();
         assert_eq!(accepted.user.name, "system:serviceaccount:ns:sa");
         assert_eq!(accepted.user.uid, "sa-uid");
         assert_eq!(accepted.user.groups, ["system:serviceaccounts", "system:serviceaccounts:ns"]);
@@ -427,12 +430,16 @@ mod tests {
 
     #[test]
     fn tokens_expire_and_are_revoked_with_their_bound_object() {
-        let setup = setup();
-        let plain = token(&setup, json!({}));
-        let of_pod = token(&setup, json!({"boundObjectRef": {"kind": "Pod", "name": "pod"}}));
-        let of_secret =
-            token(&setup, json!({"boundObjectRef": {"kind": "Secret", "name": "secret"}}));
-        let of_node = token(&setup, json!({"boundObjectRef": {"kind": "Node", "name": "n1"}}));
+        let setup = token_fixture();
+        let plain = issue_test_token(&setup, json!({}));
+        let of_pod =
+            issue_test_token(&setup, json!({"boundObjectRef": {"kind": "Pod", "name": "pod"}}));
+        let of_secret = issue_test_token(
+            &setup,
+            json!({"boundObjectRef": {"kind": "Secret", "name": "secret"}}),
+        );
+        let of_node =
+            issue_test_token(&setup, json!({"boundObjectRef": {"kind": "Node", "name": "n1"}}));
         setup.objects.remove("pods", "", "ns", "pod");
         setup.objects.put(
             "secrets",
@@ -442,41 +449,43 @@ mod tests {
         );
         setup.objects.remove("nodes", "", "", "n1");
         let invalidated = "service account token has been invalidated";
-        assert_eq!(refusal(&setup, &of_pod), invalidated);
+        assert_eq!(rejection_message(&setup, &of_pod), invalidated);
         assert_eq!(
-            refusal(&setup, &of_secret),
+            rejection_message(&setup, &of_secret),
             "secret UID (another) does not match service account secret ref claim (secret-uid)"
         );
-        assert_eq!(refusal(&setup, &of_node), invalidated);
+        assert_eq!(rejection_message(&setup, &of_node), invalidated);
         setup.clock.advance(Duration::from_secs(3600 + 60));
         assert!(setup.accounts.authenticate_token(&plain, &[]).unwrap().is_some());
         setup.clock.advance(Duration::from_secs(1));
-        assert_eq!(refusal(&setup, &plain), "service account token has expired");
-        let fresh = token(&setup, json!({}));
+        assert_eq!(rejection_message(&setup, &plain), "service account token has expired");
+        let fresh = issue_test_token(&setup, json!({}));
         setup.objects.remove("serviceaccounts", "", "ns", "sa");
-        assert_eq!(refusal(&setup, &fresh), "serviceaccounts \"sa\" not found");
+        assert_eq!(rejection_message(&setup, &fresh), "serviceaccounts \"sa\" not found");
     }
 
     #[test]
     fn other_audiences_signatures_and_issuers_are_refused() {
-        let setup = setup();
-        let vault = token(&setup, json!({"audiences": ["vault"]}));
-        assert!(refusal(&setup, &vault).starts_with("token audiences [\"vault\"] is invalid"));
+        let setup = token_fixture();
+        let vault = issue_test_token(&setup, json!({"audiences": ["vault"]}));
+        assert!(
+            rejection_message(&setup, &vault).starts_with("token audiences [\"vault\"] is invalid")
+        );
         let requested = ["vault".to_owned()];
         assert!(setup.accounts.authenticate_token(&vault, &requested).unwrap().is_some());
-        let foreign = token(&self::setup(), json!({}));
-        assert_eq!(refusal(&setup, &foreign), "invalid signature, no keys found");
-        let good = token(&setup, json!({}));
+        let foreign = issue_test_token(&self::token_fixture(), json!({}));
+        assert_eq!(rejection_message(&setup, &foreign), "invalid signature, no keys found");
+        let good = issue_test_token(&setup, json!({}));
         let (head, _) = good.rsplit_once('.').unwrap();
         let forged = format!("{head}.{}", "A".repeat(86));
-        assert_eq!(refusal(&setup, &forged), "invalid signature");
+        assert_eq!(rejection_message(&setup, &forged), "invalid signature");
         assert!(setup.accounts.authenticate_token("abcdef.0123456789abcdef", &[]).is_ok());
         assert!(setup.accounts.authenticate_token("a.b.c", &[]).unwrap().is_none());
     }
 
     #[test]
     fn invalid_token_requests_get_upstream_messages() {
-        let setup = setup();
+        let setup = token_fixture();
         let error_of = |name: &str, body: Value| {
             setup.accounts.request_token("ns", name, body).unwrap_err().message
         };

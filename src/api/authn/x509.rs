@@ -69,7 +69,7 @@ impl Certificates {
             .map_err(|error| AuthnError(format!("x509: {error}")))?;
         let (_, parsed) = x509_parser::parse_x509_certificate(leaf)
             .map_err(|error| AuthnError(format!("x509: {error}")))?;
-        let Some(user) = user_of(&parsed, &digest)? else { return Ok(None) };
+        let Some(user) = user_from_certificate(&parsed, &digest)? else { return Ok(None) };
         let verified = VerifiedCertificate {
             user: user.clone(),
             not_before: parsed.validity().not_before.timestamp(),
@@ -84,7 +84,10 @@ impl Certificates {
     }
 }
 
-fn user_of(certificate: &X509Certificate<'_>, digest: &[u8]) -> Result<Option<User>, AuthnError> {
+fn user_from_certificate(
+    certificate: &X509Certificate<'_>,
+    digest: &[u8],
+) -> Result<Option<User>, AuthnError> {
     let subject = certificate.subject();
     let Some(name) = common_name(subject).filter(|name| !name.is_empty()) else { return Ok(None) };
     let uids: Vec<&str> = subject
@@ -112,25 +115,25 @@ fn user_of(certificate: &X509Certificate<'_>, digest: &[u8]) -> Result<Option<Us
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::{Identity, Leaf, tests::temporary};
+    use crate::api::pki::{Identity, Leaf, tests::temporary_pki};
     use rustls::pki_types::pem::PemObject;
 
-    fn der(identity: &Identity) -> CertificateDer<'static> {
+    fn certificate_der(identity: &Identity) -> CertificateDer<'static> {
         CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes()).unwrap()
     }
 
     #[test]
     fn cluster_ca_certificates_authenticate_until_they_expire() {
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let authenticator = Certificates::new(pki.ca(), clock.clone()).unwrap();
-        let admin = der(&pki.identity(Leaf::Admin).unwrap());
+        let admin = certificate_der(&pki.identity(Leaf::Admin).unwrap());
         let user = authenticator.authenticate(std::slice::from_ref(&admin)).unwrap().unwrap();
         assert_eq!(
             (user.name.as_str(), user.groups),
             ("kubernetes-admin", vec!["system:masters".to_owned()])
         );
         assert!(user.extra[crate::api::authn::CREDENTIAL_ID][0].starts_with("X509SHA256="));
-        let node = der(&pki.identity(Leaf::Node).unwrap());
+        let node = certificate_der(&pki.identity(Leaf::Node).unwrap());
         let user = authenticator.authenticate(&[node]).unwrap().unwrap();
         assert_eq!(user.name, "system:node:node");
         clock.advance(Duration::from_secs(366 * 86_400));
@@ -149,20 +152,20 @@ mod tests {
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let (_, parsed) = x509_parser::parse_x509_certificate(made.der()).unwrap();
         assert_eq!(parsed.subject().iter_common_name().count(), 2);
-        let user = user_of(&parsed, &[]).unwrap().unwrap();
+        let user = user_from_certificate(&parsed, &[]).unwrap().unwrap();
         assert_eq!(user.name, "system:node:a");
     }
 
     #[test]
     fn untrusted_and_serving_certificates_are_rejected() {
-        let (_dir, clock, pki) = temporary();
-        let (_dir, _, foreign) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
+        let (_dir, _, foreign) = temporary_pki();
         let authenticator = Certificates::new(pki.ca(), clock).unwrap();
-        let untrusted = der(&foreign.identity(Leaf::Admin).unwrap());
+        let untrusted = certificate_der(&foreign.identity(Leaf::Admin).unwrap());
         assert!(authenticator.authenticate(&[untrusted]).is_err());
-        let server = der(&pki.identity(Leaf::Server).unwrap());
+        let server = certificate_der(&pki.identity(Leaf::Server).unwrap());
         assert!(authenticator.authenticate(&[server]).is_err());
-        let proxy = der(&pki.identity(Leaf::FrontProxy).unwrap());
+        let proxy = certificate_der(&pki.identity(Leaf::FrontProxy).unwrap());
         assert!(authenticator.authenticate(&[proxy]).is_err());
         assert_eq!(authenticator.authenticate(&[]), Ok(None));
     }

@@ -20,7 +20,7 @@ pub async fn subject_access_review(authorizer: &dyn Authorizer, body: Value) -> 
     let mut errors = check_attributes(spec);
     errors.extend(check_subject(spec));
     reject_invalid("SubjectAccessReview", &errors)?;
-    let user = subject(spec);
+    let user = user_from_spec(spec);
     evaluate(authorizer, user, body).await
 }
 
@@ -50,13 +50,13 @@ pub async fn local_subject_access_review(
     }
     let mut errors = check_attributes(spec);
     errors.extend(check_subject(spec));
-    if is_given(spec, "nonResourceAttributes") {
+    if is_field_set(spec, "nonResourceAttributes") {
         let value = spec["nonResourceAttributes"].clone();
         let detail = "disallowed on this kind of request";
         errors.push(FieldError::invalid("spec.nonResourceAttributes", value, detail));
     }
     reject_invalid("LocalSubjectAccessReview", &errors)?;
-    let user = subject(spec);
+    let user = user_from_spec(spec);
     evaluate(authorizer, user, body).await
 }
 
@@ -103,25 +103,27 @@ fn reject_invalid(kind: &str, errors: &[FieldError]) -> Result<()> {
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(GROUP, kind, "", errors)) }
 }
 
-fn is_given(spec: &Value, field: &str) -> bool {
+fn is_field_set(spec: &Value, field: &str) -> bool {
     spec.get(field).is_some_and(|value| !value.is_null())
 }
 
 fn check_attributes(spec: &Value) -> Vec<FieldError> {
-    let error =
-        match (is_given(spec, "resourceAttributes"), is_given(spec, "nonResourceAttributes")) {
-            (true, true) => Some(FieldError::invalid(
-                "spec.nonResourceAttributes",
-                spec["nonResourceAttributes"].clone(),
-                "cannot be specified in combination with resourceAttributes",
-            )),
-            (false, false) => Some(FieldError::invalid(
-                "spec.resourceAttributes",
-                Value::Null,
-                "exactly one of nonResourceAttributes or resourceAttributes must be specified",
-            )),
-            _ => None,
-        };
+    let error = match (
+        is_field_set(spec, "resourceAttributes"),
+        is_field_set(spec, "nonResourceAttributes"),
+    ) {
+        (true, true) => Some(FieldError::invalid(
+            "spec.nonResourceAttributes",
+            spec["nonResourceAttributes"].clone(),
+            "cannot be specified in combination with resourceAttributes",
+        )),
+        (false, false) => Some(FieldError::invalid(
+            "spec.resourceAttributes",
+            Value::Null,
+            "exactly one of nonResourceAttributes or resourceAttributes must be specified",
+        )),
+        _ => None,
+    };
     error.into_iter().collect()
 }
 
@@ -134,18 +136,18 @@ fn check_subject(spec: &Value) -> Option<FieldError> {
     })
 }
 
-fn texts(value: Option<&Value>) -> Vec<String> {
+fn string_list(value: Option<&Value>) -> Vec<String> {
     let list = value.and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn subject(spec: &Value) -> Arc<User> {
+fn user_from_spec(spec: &Value) -> Arc<User> {
     let extra = spec.get("extra").and_then(Value::as_object).into_iter().flatten();
     Arc::new(User {
         name: meta::text(spec, &["user"]).to_owned(),
         uid: meta::text(spec, &["uid"]).to_owned(),
-        groups: texts(spec.get("groups")),
-        extra: extra.map(|(key, values)| (key.clone(), texts(Some(values)))).collect(),
+        groups: string_list(spec.get("groups")),
+        extra: extra.map(|(key, values)| (key.clone(), string_list(Some(values)))).collect(),
     })
 }
 
@@ -169,7 +171,7 @@ fn field_selector(attributes: &Value) -> std::result::Result<String, ()> {
                 "NotIn" => "!=",
                 _ => return Err(()),
             };
-            match texts(requirement.get("values")).as_slice() {
+            match string_list(requirement.get("values")).as_slice() {
                 [value] => Ok(format!("{}{sign}{value}", meta::text(requirement, &["key"]))),
                 _ => Err(()),
             }
@@ -178,7 +180,7 @@ fn field_selector(attributes: &Value) -> std::result::Result<String, ()> {
     Ok(parts?.join(","))
 }
 
-fn attributes(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
+fn attributes_from_spec(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
     let text = |field: &str| meta::text(spec, &["resourceAttributes", field]).to_owned();
     let mut error = None;
     let mut attrs = Attributes {
@@ -192,7 +194,7 @@ fn attributes(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
         field_selector: String::new(),
         label_selector: String::new(),
     };
-    if is_given(spec, "resourceAttributes") {
+    if is_field_set(spec, "resourceAttributes") {
         let version = match text("version").as_str() {
             "" => "*".to_owned(),
             version => version.to_owned(),
@@ -214,7 +216,7 @@ fn attributes(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
 }
 
 async fn evaluate(authorizer: &dyn Authorizer, user: Arc<User>, mut body: Value) -> Result<Value> {
-    let (attrs, error) = attributes(user, body.get("spec").unwrap_or(&Value::Null));
+    let (attrs, error) = attributes_from_spec(user, body.get("spec").unwrap_or(&Value::Null));
     let mut status = match authorizer.authorize(&attrs).await {
         Decision::Allow(reason) => json!({"allowed": true, "reason": reason}),
         Decision::Deny(reason) => json!({"allowed": false, "denied": true, "reason": reason}),
@@ -237,7 +239,7 @@ mod tests {
     use crate::api::objects::{MemoryObjects, SharedObjects};
     use crate::stdx::tasks::Tasks;
 
-    fn authorization(tasks: &Tasks) -> Authorization {
+    fn test_authorization(tasks: &Tasks) -> Authorization {
         let group = crate::api::authz::rbac::index::GROUP;
         let objects: SharedObjects = Arc::new(MemoryObjects::with([
             (
@@ -259,7 +261,7 @@ mod tests {
     #[tokio::test]
     async fn reviews_evaluate_the_given_subject_or_the_caller() {
         let tasks = Tasks::new();
-        let all = authorization(&tasks);
+        let all = test_authorization(&tasks);
         let attributes = json!({"verb": "get", "resource": "pods", "namespace": "ns"});
         let spec = json!({"user": "ada", "resourceAttributes": attributes});
         let body = json!({"spec": spec});

@@ -14,7 +14,7 @@ use http::{HeaderValue, Request, Uri, header};
 
 pub(crate) use self::pool::Pool;
 use self::resolve::Destination;
-pub(crate) use self::resolve::{Service, Unresolved};
+pub(crate) use self::resolve::{ResolveError, ServicePortRef};
 use self::tls::Settings;
 use super::body::{self, Body, Reply};
 use super::state::Api;
@@ -42,7 +42,7 @@ pub(crate) struct ClientConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Address {
     Host(String, u16),
-    Service(Service),
+    Service(ServicePortRef),
     /// An invalid configuration that an earlier release stored without validation, with the reason.
     Invalid(String),
 }
@@ -50,17 +50,17 @@ enum Address {
 impl ClientConfig {
     /// Reads a webhook's `clientConfig`. An invalid one fails each request.
     pub(crate) fn parse(config: &Value) -> Self {
-        Self::read(config, false)
+        Self::from_json(config, false)
     }
 
     /// Reads an APIService's `spec`. Its connections present the front-proxy certificate.
     pub(crate) fn of_api_service(spec: &Value) -> Self {
-        Self::read(spec, true)
+        Self::from_json(spec, true)
     }
 
-    fn read(config: &Value, front_proxy: bool) -> Self {
+    fn from_json(config: &Value, front_proxy: bool) -> Self {
         let (address, server_name, authority, path) = if config["service"].is_object() {
-            let service = Service::parse(&config["service"]);
+            let service = ServicePortRef::parse(&config["service"]);
             let host = format!("{}.{}.svc", service.name, service.namespace);
             let authority = format!("{host}:{}", service.port);
             let path = meta::text(config, &["service", "path"]).trim_start_matches('/');
@@ -95,7 +95,7 @@ impl ClientConfig {
     }
 
     /// The Service, unless the backend is named by URL.
-    pub(crate) fn service(&self) -> Option<&Service> {
+    pub(crate) fn service(&self) -> Option<&ServicePortRef> {
         match &self.address {
             Address::Service(service) => Some(service),
             _ => None,
@@ -107,7 +107,7 @@ impl ClientConfig {
         format!("https://{}{path}", self.authority)
     }
 
-    fn destinations(&self, api: &Api) -> Result<Vec<Destination>, String> {
+    fn resolve_destinations(&self, api: &Api) -> Result<Vec<Destination>, String> {
         match &self.address {
             Address::Host(host, port) => Ok(vec![Destination::Host(host.clone(), *port)]),
             Address::Service(service) => {
@@ -124,18 +124,18 @@ pub(crate) async fn send(
     config: &ClientConfig,
     mut request: Request<Body>,
 ) -> Result<Reply, String> {
-    let destinations = config.destinations(api)?;
+    let destinations = config.resolve_destinations(api)?;
     let host = HeaderValue::from_str(&config.authority).map_err(|error| error.to_string())?;
     request.headers_mut().insert(header::HOST, host);
     let mut failure = String::new();
     for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
-        let key = pool::Key { destination, tls: config.tls.clone() };
-        match api.extension::<Pool>().send(api, key, request).await {
+        let key = pool::ConnectionKey { destination, tls: config.tls.clone() };
+        match api.get_or_init_extension::<Pool>().send(api, key, request).await {
             Ok(response) => return Ok(response),
-            Err(pool::Failure { reason, unsent: Some(unsent) }) => {
+            Err(pool::RequestFailure { reason, unsent: Some(unsent) }) => {
                 (failure, request) = (reason, unsent)
             }
-            Err(pool::Failure { reason, unsent: None }) => return Err(reason),
+            Err(pool::RequestFailure { reason, unsent: None }) => return Err(reason),
         }
     }
     Err(failure)

@@ -34,13 +34,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection pool key. Requests with equal keys may share a connection.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) struct Key {
+pub(super) struct ConnectionKey {
     pub(super) destination: Destination,
     pub(super) tls: Arc<Settings>,
 }
 
 /// A failed request.
-pub(super) struct Failure {
+pub(super) struct RequestFailure {
     pub(super) reason: String,
     /// The request, if no part of it was sent, so that it can be retried.
     pub(super) unsent: Option<Request<Body>>,
@@ -49,15 +49,15 @@ pub(super) struct Failure {
 /// The connections of one API server.
 #[derive(Default)]
 pub(crate) struct Pool {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<PoolState>>,
     pki: OnceLock<Arc<Pki>>,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// The pooled connections, each with the time of its last request. A connection may still be
     /// receiving a response body.
-    connections: HashMap<Key, Vec<(SendRequest<Body>, Instant)>>,
+    connections: HashMap<ConnectionKey, Vec<(SendRequest<Body>, Instant)>>,
     /// Whether the task that closes idle connections runs.
     expiring: bool,
 }
@@ -71,20 +71,20 @@ impl Pool {
     pub(super) async fn send(
         &self,
         api: &Api,
-        key: Key,
+        key: ConnectionKey,
         mut request: Request<Body>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, RequestFailure> {
         loop {
-            let (mut sender, reused) = match self.take(&key) {
+            let (mut sender, reused) = match self.take_idle_connection(&key) {
                 Some(sender) => (sender, true),
                 None => match Box::pin(self.connect(api, &key)).await {
                     Ok(sender) => (sender, false),
-                    Err(reason) => return Err(Failure { reason, unsent: Some(request) }),
+                    Err(reason) => return Err(RequestFailure { reason, unsent: Some(request) }),
                 },
             };
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
-                    self.put(key, sender, &api.tasks);
+                    self.return_connection(key, sender, &api.tasks);
                     return Ok(response.map(|it| it.map_err(std::io::Error::other).boxed_unsync()));
                 }
                 Err(error) => error,
@@ -96,13 +96,13 @@ impl Pool {
                     let error = error.into_error();
                     let reason =
                         error.source().map_or_else(|| error.to_string(), ToString::to_string);
-                    return Err(Failure { reason, unsent });
+                    return Err(RequestFailure { reason, unsent });
                 }
             }
         }
     }
 
-    fn take(&self, key: &Key) -> Option<SendRequest<Body>> {
+    fn take_idle_connection(&self, key: &ConnectionKey) -> Option<SendRequest<Body>> {
         let mut state = self.state.lock();
         let pooled = state.connections.get_mut(key)?;
         pooled.retain(|(sender, _)| !sender.is_closed());
@@ -110,7 +110,7 @@ impl Pool {
         Some(pooled.remove(newest).0)
     }
 
-    fn put(&self, key: Key, sender: SendRequest<Body>, tasks: &Tasks) {
+    fn return_connection(&self, key: ConnectionKey, sender: SendRequest<Body>, tasks: &Tasks) {
         let mut state = self.state.lock();
         let pooled = state.connections.entry(key).or_default();
         if pooled.len() >= POOLED_MAX {
@@ -120,16 +120,19 @@ impl Pool {
         if !std::mem::replace(&mut state.expiring, true) {
             let (state, stop) = (self.state.clone(), tasks.stop_token());
             tasks.spawn_once("backend connection expiry", async move {
-                stop.run_until_cancelled(expire(&state)).await;
+                stop.run_until_cancelled(expire_idle_connections(&state)).await;
             });
         }
     }
 
-    async fn connect(&self, api: &Api, key: &Key) -> Result<SendRequest<Body>, String> {
+    async fn connect(&self, api: &Api, key: &ConnectionKey) -> Result<SendRequest<Body>, String> {
         let (connector, name) = key.tls.connector(self.pki.get().map(Arc::as_ref))?;
         let opening = async {
             let stream = dial(api, &key.destination).await?;
-            connector.connect(name, stream).await.map_err(|error| super::tls::describe(&error))
+            connector
+                .connect(name, stream)
+                .await
+                .map_err(|error| super::tls::describe_handshake_error(&error))
         };
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
         let stream = opened.map_err(|_| "dial tcp: i/o timeout".to_owned())??;
@@ -151,7 +154,7 @@ impl Pool {
 }
 
 /// Closes idle connections until the pool is empty.
-async fn expire(state: &Mutex<State>) {
+async fn expire_idle_connections(state: &Mutex<PoolState>) {
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
         let mut state = state.lock();

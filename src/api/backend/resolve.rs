@@ -12,7 +12,7 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Service {
+pub(crate) struct ServicePortRef {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) port: u16,
@@ -29,7 +29,7 @@ pub(crate) enum Destination {
 
 /// Why a Service could not be resolved to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unresolved {
+pub(crate) enum ResolveError {
     /// The Service does not exist.
     Service,
     /// The Service has no such port.
@@ -40,9 +40,9 @@ pub(crate) enum Unresolved {
     Endpoints(String),
 }
 
-impl Unresolved {
-    pub(super) fn message(&self, service: &Service) -> String {
-        let Service { name, port, .. } = service;
+impl ResolveError {
+    pub(super) fn message(&self, service: &ServicePortRef) -> String {
+        let ServicePortRef { name, port, .. } = service;
         match self {
             Self::Service => format!("service {name:?} not found"),
             Self::Port => format!("no service port {port} found for service {name:?}"),
@@ -53,7 +53,7 @@ impl Unresolved {
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -61,7 +61,7 @@ fn port_number(port: &Value) -> Option<u16> {
     u16::try_from(port["port"].as_u64()?).ok()
 }
 
-impl Service {
+impl ServicePortRef {
     pub(super) fn parse(reference: &Value) -> Self {
         Self {
             namespace: meta::text(reference, &["namespace"]).to_owned(),
@@ -71,34 +71,39 @@ impl Service {
     }
 
     /// Returns the Service's destinations in random order. The list is never empty.
-    pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, Unresolved> {
+    pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, ResolveError> {
         let entry = view.get(&storage::key("services", "", &self.namespace, &self.name));
         let service = entry.and_then(|entry| object_store::decode(&entry.value).ok());
-        let spec = &service.as_ref().ok_or(Unresolved::Service)?["spec"];
+        let spec = &service.as_ref().ok_or(ResolveError::Service)?["spec"];
         if spec["type"] == "ExternalName" {
             let host = meta::text(spec, &["externalName"]).to_owned();
             return Ok(vec![Destination::Host(host, self.port)]);
         }
-        let port = items(&spec["ports"])
+        let port = array_items(&spec["ports"])
             .find(|port| port_number(port) == Some(self.port) && port["protocol"] == "TCP");
-        let port_name = meta::text(port.ok_or(Unresolved::Port)?, &["name"]);
-        let slices = self.slices(view);
+        let port_name = meta::text(port.ok_or(ResolveError::Port)?, &["name"]);
+        let slices = self.endpoint_slices(view);
         if slices.is_empty() {
-            return Err(Unresolved::Slices);
+            return Err(ResolveError::Slices);
         }
-        let mut found = endpoints(&slices, port_name, &|conditions| conditions["ready"] != false);
+        let mut found =
+            endpoint_destinations(&slices, port_name, &|conditions| conditions["ready"] != false);
         if found.is_empty() {
             // No endpoint is ready, so fall back to terminating endpoints that are still serving, as the
             // Service proxy does.
-            found = endpoints(&slices, port_name, &|conditions| {
+            found = endpoint_destinations(&slices, port_name, &|conditions| {
                 conditions["serving"] == true && conditions["terminating"] == true
             });
         }
         found.shuffle(&mut rand::rng());
-        if found.is_empty() { Err(Unresolved::Endpoints(port_name.to_owned())) } else { Ok(found) }
+        if found.is_empty() {
+            Err(ResolveError::Endpoints(port_name.to_owned()))
+        } else {
+            Ok(found)
+        }
     }
 
-    fn slices(&self, view: &View) -> Vec<Value> {
+    fn endpoint_slices(&self, view: &View) -> Vec<Value> {
         let prefix =
             storage::namespace_prefix("endpointslices", "discovery.k8s.io", &self.namespace);
         // Searching the stored JSON first avoids decoding the slices of other Services.
@@ -111,7 +116,7 @@ impl Service {
     }
 }
 
-fn endpoints(
+fn endpoint_destinations(
     slices: &[Value],
     port_name: &str,
     usable: &dyn Fn(&Value) -> bool,
@@ -119,9 +124,10 @@ fn endpoints(
     let mut found = Vec::new();
     // Skip FQDN EndpointSlices, because their validation does not reject loopback addresses.
     for slice in slices.iter().filter(|slice| slice["addressType"] != "FQDN") {
-        let port = items(&slice["ports"]).find(|port| meta::text(port, &["name"]) == port_name);
+        let port =
+            array_items(&slice["ports"]).find(|port| meta::text(port, &["name"]) == port_name);
         let Some(port) = port.and_then(port_number) else { continue };
-        for endpoint in items(&slice["endpoints"]).filter(|it| usable(&it["conditions"])) {
+        for endpoint in array_items(&slice["endpoints"]).filter(|it| usable(&it["conditions"])) {
             if let Some(ip) = endpoint["addresses"][0].as_str().and_then(|ip| ip.parse().ok()) {
                 let node = meta::text(endpoint, &["nodeName"]).to_owned();
                 found.push(Destination::Endpoint(SocketAddr::new(ip, port), node));

@@ -67,7 +67,7 @@ impl Settings {
         Ok(config)
     }
 
-    fn verifier(&self) -> anyhow::Result<Verifier> {
+    fn verifier(&self) -> anyhow::Result<CaBundleVerifier> {
         let trusted = if self.insecure {
             None
         } else if self.ca_bundle.is_empty() {
@@ -83,12 +83,15 @@ impl Settings {
             );
             Some(bundle)
         };
-        Ok(Verifier { trusted, algorithms: pki::provider().signature_verification_algorithms })
+        Ok(CaBundleVerifier {
+            trusted,
+            algorithms: pki::provider().signature_verification_algorithms,
+        })
     }
 }
 
 /// Describes a handshake error, with Go's familiar message where there is one.
-pub(super) fn describe(error: &std::io::Error) -> String {
+pub(super) fn describe_handshake_error(error: &std::io::Error) -> String {
     const PREFIX: &str = "tls: failed to verify certificate: x509:";
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(
@@ -103,7 +106,7 @@ pub(super) fn describe(error: &std::io::Error) -> String {
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct CaBundleVerifier {
     /// The trusted CA certificates. `None` accepts any server certificate.
     trusted: Option<Arc<[CertificateDer<'static>]>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -121,12 +124,12 @@ fn is_within_validity_period(certificate: &X509Certificate<'_>, now: UnixTime) -
 
 /// Returns whether the certificate is an unexpired CA. webpki checks neither the CA flag nor the validity
 /// period of a trust anchor.
-fn may_issue(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+fn is_unexpired_ca(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let is_ca = certificate.is_ca() || certificate.version() == X509Version::V1;
     is_ca && is_within_validity_period(certificate, now)
 }
 
-fn has_issued(issuer: &X509Certificate<'_>, leaf: &X509Certificate<'_>) -> bool {
+fn is_issuer_of(issuer: &X509Certificate<'_>, leaf: &X509Certificate<'_>) -> bool {
     issuer.subject().as_raw() == leaf.issuer().as_raw()
         && matches!(issuer.name_constraints(), Ok(None))
         && leaf.verify_signature(Some(issuer.public_key())).is_ok()
@@ -143,7 +146,7 @@ fn check_leaf(leaf: &X509Certificate<'_>, now: UnixTime) -> Result<(), Certifica
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CaBundleVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -160,13 +163,14 @@ impl ServerCertVerifier for Verifier {
         if trusted.iter().any(|one| one[..] == end_entity[..]) {
             return Ok(ServerCertVerified::assertion());
         }
-        let issuers = trusted.iter().filter(|der| parse(der).is_some_and(|it| may_issue(&it, now)));
+        let issuers =
+            trusted.iter().filter(|der| parse(der).is_some_and(|it| is_unexpired_ca(&it, now)));
         if !leaf.is_ca() {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(issuers.cloned());
             let all = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)?;
-        } else if !issuers.filter_map(|der| parse(der)).any(|it| has_issued(&it, &leaf)) {
+        } else if !issuers.filter_map(|der| parse(der)).any(|it| is_issuer_of(&it, &leaf)) {
             return Err(CertificateError::UnknownIssuer.into());
         }
         Ok(ServerCertVerified::assertion())
@@ -202,7 +206,7 @@ mod tests {
 
     type TestCertificate = (Certificate, Issuer<'static, KeyPair>);
 
-    fn make(
+    fn generate_certificate(
         name: &str,
         is_ca: bool,
         until: i32,
@@ -222,7 +226,7 @@ mod tests {
         (certificate.unwrap(), Issuer::new(params, key))
     }
 
-    fn accepts(bundle: &TestCertificate, leaf: &TestCertificate) -> bool {
+    fn bundle_accepts_leaf(bundle: &TestCertificate, leaf: &TestCertificate) -> bool {
         let ca_bundle = base64::engine::general_purpose::STANDARD.encode(bundle.0.pem());
         let settings =
             Settings { server_name: String::new(), ca_bundle, insecure: false, front_proxy: false };
@@ -233,21 +237,33 @@ mod tests {
 
     #[test]
     fn certificates_are_verified_as_in_go() {
-        let ca = make("ca", true, 3000, None);
+        let ca = generate_certificate("ca", true, 3000, None);
         for is_ca in [false, true] {
-            let leaf = |issuer| make("s.n.svc", is_ca, 3000, issuer);
+            let leaf = |issuer| generate_certificate("s.n.svc", is_ca, 3000, issuer);
             let (self_signed, issued) = (leaf(None), leaf(Some(&ca)));
-            assert!(accepts(&self_signed, &self_signed));
-            assert!(accepts(&ca, &issued));
-            assert!(accepts(&issued, &issued));
-            assert!(!accepts(&ca, &self_signed));
-            assert!(!accepts(&leaf(None), &self_signed), "same name, other key");
-            assert!(!accepts(&make("ca", true, 3000, None), &issued), "same name, other key");
-            for bad in [make("other", is_ca, 3000, None), make("s.n.svc", is_ca, 2001, None)] {
-                assert!(!accepts(&bad, &bad));
+            assert!(bundle_accepts_leaf(&self_signed, &self_signed));
+            assert!(bundle_accepts_leaf(&ca, &issued));
+            assert!(bundle_accepts_leaf(&issued, &issued));
+            assert!(!bundle_accepts_leaf(&ca, &self_signed));
+            assert!(!bundle_accepts_leaf(&leaf(None), &self_signed), "same name, other key");
+            assert!(
+                !bundle_accepts_leaf(&generate_certificate("ca", true, 3000, None), &issued),
+                "same name, other key"
+            );
+            for bad in [
+                generate_certificate("other", is_ca, 3000, None),
+                generate_certificate("s.n.svc", is_ca, 2001, None),
+            ] {
+                assert!(!bundle_accepts_leaf(&bad, &bad));
             }
-            for bad in [make("ca", false, 3000, None), make("ca", true, 2001, None)] {
-                assert!(!accepts(&bad, &make("s.n.svc", is_ca, 3000, Some(&bad))));
+            for bad in [
+                generate_certificate("ca", false, 3000, None),
+                generate_certificate("ca", true, 2001, None),
+            ] {
+                assert!(!bundle_accepts_leaf(
+                    &bad,
+                    &generate_certificate("s.n.svc", is_ca, 3000, Some(&bad))
+                ));
             }
         }
     }

@@ -118,7 +118,7 @@ fn dns_service(address: &str) -> Value {
 }
 
 /// Returns the creation order: namespaces come first, and a Service needs its ServiceCIDR.
-fn stage(object: &Value) -> usize {
+fn creation_order(object: &Value) -> usize {
     match object["kind"].as_str() {
         Some("Namespace") => 0,
         Some("Service") => 2,
@@ -130,14 +130,14 @@ fn stage(object: &Value) -> usize {
 pub async fn run(client: &dyn Client, options: &Options) -> Result<()> {
     let mut batches: [Vec<Value>; 3] = Default::default();
     for object in objects(options)? {
-        batches[stage(&object)].push(object);
+        batches[creation_order(&object)].push(object);
     }
     for batch in batches {
-        let existing = existing(client, &batch).await?;
+        let existing = list_existing_objects(client, &batch).await?;
         stream::iter(batch.into_iter().map(Ok::<_, Status>))
             .try_for_each_concurrent(CONCURRENT_WRITES_MAX, |object| {
-                let old = existing.get(&identity(&object)).cloned();
-                async move { ensure(client, object, old).await }
+                let old = existing.get(&kind_namespace_name(&object)).cloned();
+                async move { create_or_reconcile(client, object, old).await }
             })
             .await?;
     }
@@ -146,12 +146,12 @@ pub async fn run(client: &dyn Client, options: &Options) -> Result<()> {
 
 type Identity = (String, String, String);
 
-fn identity(object: &Value) -> Identity {
+fn kind_namespace_name(object: &Value) -> Identity {
     let text = |path: &[&str]| meta::text(object, path).to_owned();
     (text(&["kind"]), text(&["metadata", "namespace"]), text(&["metadata", "name"]))
 }
 
-fn gvr(object: &Value) -> Result<Gvr> {
+fn gvr_of_object(object: &Value) -> Result<Gvr> {
     let gvk = meta::gvk(object).ok_or_else(|| Status::internal("an object without a kind"))?;
     let (_, resource) = KINDS
         .into_iter()
@@ -161,7 +161,10 @@ fn gvr(object: &Value) -> Result<Gvr> {
 }
 
 /// Lists the existing objects of the resources in `batch`.
-async fn existing(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identity, Value>> {
+async fn list_existing_objects(
+    client: &dyn Client,
+    batch: &[Value],
+) -> Result<HashMap<Identity, Value>> {
     let mut resources: Vec<(Gvr, String)> = Vec::new();
     for object in batch {
         // A cluster may have many objects of these kinds, so list only the bootstrap object's namespace.
@@ -169,7 +172,7 @@ async fn existing(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identi
             Some("ConfigMap" | "Service") => meta::namespace(object).to_owned(),
             _ => String::new(),
         };
-        let resource = (gvr(object)?, namespace);
+        let resource = (gvr_of_object(object)?, namespace);
         if !resources.contains(&resource) {
             resources.push(resource);
         }
@@ -182,30 +185,38 @@ async fn existing(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identi
     let mut existing = HashMap::new();
     for item in lists.iter().flat_map(|list| &list.items) {
         let object: Value = serde_json::from_slice(item).map_err(Status::internal)?;
-        existing.insert(identity(&object), object);
+        existing.insert(kind_namespace_name(&object), object);
     }
     Ok(existing)
 }
 
-fn options() -> WriteOptions {
+fn write_options() -> WriteOptions {
     WriteOptions { field_manager: FIELD_MANAGER.to_owned(), ..WriteOptions::default() }
 }
 
 /// Creates an object, or reconciles the existing one.
-async fn ensure(client: &dyn Client, wanted: Value, mut old: Option<Value>) -> Result<()> {
-    let gvr = gvr(&wanted)?;
+async fn create_or_reconcile(
+    client: &dyn Client,
+    wanted: Value,
+    mut old: Option<Value>,
+) -> Result<()> {
+    let gvr = gvr_of_object(&wanted)?;
     let (namespace, name) = (meta::namespace(&wanted), meta::name(&wanted));
     let target = Target::object(&gvr, namespace, name);
     for _ in 0..ATTEMPTS_MAX {
         let result = match &old {
             None => {
                 let collection = Target::all(&gvr, namespace);
-                client.create(&collection, wanted.clone(), &options()).await
+                client.create(&collection, wanted.clone(), &write_options()).await
             }
             Some(old) => match plan_reconcile(&wanted, old) {
-                Action::Nothing => return mark_service_cidr_ready(client, &target, old).await,
-                Action::Replace(object) => client.update(&target, object, &options()).await,
-                Action::Recreate => {
+                ReconcileAction::Nothing => {
+                    return mark_service_cidr_ready(client, &target, old).await;
+                }
+                ReconcileAction::Replace(object) => {
+                    client.update(&target, object, &write_options()).await
+                }
+                ReconcileAction::Recreate => {
                     let delete = DeleteOptions {
                         uid: Some(meta::uid(old).to_owned()),
                         ..DeleteOptions::default()
@@ -257,42 +268,42 @@ async fn mark_service_cidr_ready(
     let ready = json!({"type": "Ready", "status": "True", "reason": "",
         "message": "Kubernetes Service CIDR is ready", "lastTransitionTime": created});
     let patch = json!({"status": {"conditions": [ready]}});
-    client.patch(&target.clone().sub("status"), PatchKind::Merge, patch, &options()).await?;
+    client.patch(&target.clone().sub("status"), PatchKind::Merge, patch, &write_options()).await?;
     Ok(())
 }
 
 /// How to reconcile an existing object.
 #[derive(Debug, PartialEq)]
-enum Action {
+enum ReconcileAction {
     Nothing,
     Replace(Value),
     Recreate,
 }
 
-fn plan_reconcile(wanted: &Value, old: &Value) -> Action {
+fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
     let mut new = old.clone();
     match wanted["kind"].as_str().unwrap_or("") {
         "ClusterRole" | "Role" => {
             if is_opted_out(old) {
-                return Action::Nothing;
+                return ReconcileAction::Nothing;
             }
             reconcile_role(wanted, &mut new);
         }
         "ClusterRoleBinding" | "RoleBinding" => {
             if is_opted_out(old) {
-                return Action::Nothing;
+                return ReconcileAction::Nothing;
             }
             let role = |object: &Value| {
                 let text = |field: &str| meta::text(object, &["roleRef", field]).to_owned();
                 (text("kind"), text("name"))
             };
             if role(wanted) != role(old) {
-                return Action::Recreate;
+                return ReconcileAction::Recreate;
             }
-            add_missing(wanted, &mut new, &["subjects"]);
+            append_missing_items(wanted, &mut new, &["subjects"]);
         }
         "ConfigMap" => meta::set(&mut new, &["data"], wanted["data"].clone()),
-        _ => return Action::Nothing,
+        _ => return ReconcileAction::Nothing,
     }
     for field in ["labels", "annotations"] {
         let path = ["metadata", field];
@@ -304,7 +315,7 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> Action {
             }
         }
     }
-    if new == *old { Action::Nothing } else { Action::Replace(new) }
+    if new == *old { ReconcileAction::Nothing } else { ReconcileAction::Replace(new) }
 }
 
 /// Returns whether the object has opted out of reconciliation.
@@ -315,7 +326,7 @@ fn is_opted_out(old: &Value) -> bool {
 fn reconcile_role(wanted: &Value, new: &mut Value) {
     if wanted.get("aggregationRule").is_some() {
         // The aggregation controller owns the rules.
-        add_missing(wanted, new, &["aggregationRule", "clusterRoleSelectors"]);
+        append_missing_items(wanted, new, &["aggregationRule", "clusterRoleSelectors"]);
         return;
     }
     let mut rules = rules_of(new);
@@ -327,7 +338,7 @@ fn reconcile_role(wanted: &Value, new: &mut Value) {
 }
 
 /// Appends the items of `wanted` that are missing from the list at `path`.
-fn add_missing(wanted: &Value, new: &mut Value, path: &[&str]) {
+fn append_missing_items(wanted: &Value, new: &mut Value, path: &[&str]) {
     let list = |object: &Value| -> Vec<Value> {
         meta::at(object, path).and_then(Value::as_array).cloned().unwrap_or_default()
     };
@@ -349,7 +360,7 @@ mod tests {
     use crate::client::fake::FakeServer;
     use crate::stdx::clock::SystemClock;
 
-    fn options() -> Options {
+    fn test_options() -> Options {
         Options {
             service_cidr: "10.43.0.0/16".to_owned(),
             ca_pem: "CA".to_owned(),
@@ -360,11 +371,11 @@ mod tests {
 
     #[test]
     fn every_object_has_a_known_resource_and_a_unique_name() {
-        let objects = objects(&options()).unwrap();
+        let objects = objects(&test_options()).unwrap();
         let mut seen = std::collections::HashSet::new();
         for object in &objects {
-            gvr(object).unwrap();
-            assert!(seen.insert(identity(object)), "{object}");
+            gvr_of_object(object).unwrap();
+            assert!(seen.insert(kind_namespace_name(object)), "{object}");
         }
         let names: Vec<&str> =
             objects.iter().filter(|object| object["kind"] == "Namespace").map(meta::name).collect();
@@ -379,12 +390,12 @@ mod tests {
             let is_service = request.target.gvr.resource == "services";
             is_service.then(|| Status::invalid("", "Service", "kube-dns", &[]))
         });
-        run(&*client, &options()).await.unwrap();
+        run(&*client, &test_options()).await.unwrap();
         let log = server.take_log();
         let first = |resource: &str| log.iter().position(|one| one.target.gvr.resource == resource);
         assert!(first("servicecidrs").unwrap() < first("services").unwrap());
         server.clear_gate();
-        run(&*client, &options()).await.unwrap();
+        run(&*client, &test_options()).await.unwrap();
         let services = server.all(&Gvr::new("", "v1", "services"));
         assert_eq!(meta::name(&services[0]), "kube-dns");
         assert_eq!(services[0]["spec"]["clusterIP"], "10.43.0.10");
@@ -400,14 +411,14 @@ mod tests {
         };
         let wanted = role(rule(json!(["get", "list"])), "true");
         let wide = role(rule(json!(["get", "list", "delete"])), "true");
-        assert_eq!(plan_reconcile(&wanted, &wide), Action::Nothing);
+        assert_eq!(plan_reconcile(&wanted, &wide), ReconcileAction::Nothing);
         let narrow = role(rule(json!(["get"])), "true");
-        let Action::Replace(new) = plan_reconcile(&wanted, &narrow) else {
+        let ReconcileAction::Replace(new) = plan_reconcile(&wanted, &narrow) else {
             panic!("expected an update")
         };
         assert_eq!(new["rules"][1]["verbs"], json!(["list"]));
         let opted_out = role(rule(json!(["get"])), "false");
-        assert_eq!(plan_reconcile(&wanted, &opted_out), Action::Nothing);
+        assert_eq!(plan_reconcile(&wanted, &opted_out), ReconcileAction::Nothing);
     }
 
     #[test]
@@ -419,10 +430,14 @@ mod tests {
         let ours = json!({"kind": "Group", "name": "ours"});
         let theirs = json!({"kind": "User", "name": "theirs"});
         let wanted = binding("r", json!([ours]));
-        let Action::Replace(new) = plan_reconcile(&wanted, &binding("r", json!([theirs]))) else {
+        let ReconcileAction::Replace(new) = plan_reconcile(&wanted, &binding("r", json!([theirs])))
+        else {
             panic!("expected an update")
         };
         assert_eq!(new["subjects"], json!([theirs, ours]));
-        assert_eq!(plan_reconcile(&wanted, &binding("other", json!([ours]))), Action::Recreate);
+        assert_eq!(
+            plan_reconcile(&wanted, &binding("other", json!([ours]))),
+            ReconcileAction::Recreate
+        );
     }
 }

@@ -25,7 +25,7 @@ pub fn rbac_objects() -> Result<Vec<Value>, String> {
         } else if let Some(rule) = line.strip_prefix("  ") {
             roles.last_mut().and_then(|role| add_rule(role, rule))
         } else {
-            add_object(&mut roles, &mut bindings, line)
+            parse_role_or_binding(&mut roles, &mut bindings, line)
         };
         parsed.ok_or_else(|| format!("rbac.txt line {}: {line}", number + 1))?;
     }
@@ -42,7 +42,7 @@ pub fn rules_of_default(name: &str) -> Result<Vec<Rule>, String> {
     role.map(rules_of).ok_or_else(|| format!("rbac.txt has no ClusterRole {name}"))
 }
 
-fn object(kind: &str, name: &str) -> Value {
+fn new_rbac_object(kind: &str, name: &str) -> Value {
     let mut object = json!({
         "apiVersion": format!("{GROUP}/v1"),
         "kind": kind,
@@ -59,7 +59,11 @@ fn object(kind: &str, name: &str) -> Value {
     object
 }
 
-fn add_object(roles: &mut Vec<Value>, bindings: &mut Vec<Value>, line: &str) -> Option<()> {
+fn parse_role_or_binding(
+    roles: &mut Vec<Value>,
+    bindings: &mut Vec<Value>,
+    line: &str,
+) -> Option<()> {
     let mut words = line.split(' ');
     let (kind, name) = (words.next()?, words.next()?);
     match kind {
@@ -68,11 +72,11 @@ fn add_object(roles: &mut Vec<Value>, bindings: &mut Vec<Value>, line: &str) -> 
             let subject = format!("ServiceAccount:kube-system/{name}");
             let role = format!("ClusterRole:{full}");
             let words = [role.as_str(), subject.as_str()];
-            bindings.push(binding("ClusterRoleBinding", &full, words.into_iter())?);
-            roles.push(role_of("ClusterRole", &full));
+            bindings.push(parse_binding("ClusterRoleBinding", &full, words.into_iter())?);
+            roles.push(new_empty_role("ClusterRole", &full));
         }
         "ClusterRole" | "Role" => {
-            let mut role = role_of(kind, name);
+            let mut role = new_empty_role(kind, name);
             let mut words = words.peekable();
             while let Some(label) = words.next_if(|word| word.starts_with('+')) {
                 let label = format!("{AGGREGATE}{}", &label[1..]);
@@ -85,20 +89,24 @@ fn add_object(roles: &mut Vec<Value>, bindings: &mut Vec<Value>, line: &str) -> 
             }
             roles.push(role);
         }
-        "ClusterRoleBinding" | "RoleBinding" => bindings.push(binding(kind, name, words)?),
+        "ClusterRoleBinding" | "RoleBinding" => bindings.push(parse_binding(kind, name, words)?),
         _ => return None,
     }
     Some(())
 }
 
-fn role_of(kind: &str, name: &str) -> Value {
-    let mut role = object(kind, name);
+fn new_empty_role(kind: &str, name: &str) -> Value {
+    let mut role = new_rbac_object(kind, name);
     role["rules"] = json!([]);
     role
 }
 
-fn binding<'a>(kind: &str, name: &str, mut words: impl Iterator<Item = &'a str>) -> Option<Value> {
-    let mut binding = object(kind, name);
+fn parse_binding<'a>(
+    kind: &str,
+    name: &str,
+    mut words: impl Iterator<Item = &'a str>,
+) -> Option<Value> {
+    let mut binding = new_rbac_object(kind, name);
     let (role_kind, role) = words.next()?.split_once(':')?;
     binding["roleRef"] = json!({"apiGroup": GROUP, "kind": role_kind, "name": role});
     let subjects: Option<Vec<Value>> = words

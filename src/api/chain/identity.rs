@@ -26,8 +26,10 @@ const OPEN_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// Returns the user who sent the request.
 pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) -> Result<User> {
-    let credentials =
-        Credentials { certificates: peer.certificates.clone(), bearer: bearer(headers) };
+    let credentials = Credentials {
+        certificates: peer.certificates.clone(),
+        bearer: extract_bearer_token(headers),
+    };
     let has_credentials = credentials.bearer.is_some() || !credentials.certificates.is_empty();
     if has_credentials {
         let revision = api.data.cached().revision();
@@ -59,21 +61,22 @@ pub fn is_open(path: &str) -> bool {
 
 /// Returns the bearer token from `Authorization` or from a WebSocket subprotocol, which browsers use
 /// because they cannot set headers.
-fn bearer(headers: &HeaderMap) -> Option<String> {
+fn extract_bearer_token(headers: &HeaderMap) -> Option<String> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
         let token = token.trim();
         return (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
             .then(|| token.to_owned());
     }
-    let encoded = protocols(headers).find_map(|name| name.strip_prefix(TOKEN_PROTOCOL))?;
+    let encoded =
+        websocket_subprotocols(headers).find_map(|name| name.strip_prefix(TOKEN_PROTOCOL))?;
     use base64::Engine;
     let engine = base64::engine::general_purpose::URL_SAFE_NO_PAD;
     String::from_utf8(engine.decode(encoded.trim_end_matches('=')).ok()?).ok()
 }
 
 /// The subprotocols that a WebSocket's client offers.
-fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+fn websocket_subprotocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
     values.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(',')).map(str::trim)
 }
@@ -86,7 +89,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     for name in names {
         headers.remove(name);
     }
-    let others = protocols(headers).filter(|name| !name.starts_with(TOKEN_PROTOCOL));
+    let others = websocket_subprotocols(headers).filter(|name| !name.starts_with(TOKEN_PROTOCOL));
     let others = others.collect::<Vec<_>>().join(", ");
     headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
     if let Ok(others) = HeaderValue::from_str(&others)
@@ -109,7 +112,7 @@ mod tests {
         let with = |name: header::HeaderName, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
-            bearer(&headers)
+            extract_bearer_token(&headers)
         };
         assert_eq!(with(header::AUTHORIZATION, "Bearer abc").as_deref(), Some("abc"));
         assert_eq!(with(header::AUTHORIZATION, "bearer  abc").as_deref(), Some("abc"));

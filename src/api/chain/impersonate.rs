@@ -44,14 +44,15 @@ fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
     if !headers.keys().any(|name| is_impersonation(name.as_str())) {
         return Ok(None);
     }
-    let first = |name: &str| headers.get(name).map_or_else(|| Ok(String::new()), text);
+    let first = |name: &str| headers.get(name).map_or_else(|| Ok(String::new()), header_to_string);
     let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
         if let Some(key) = name.as_str().strip_prefix(EXTRA) {
-            extra.entry(percent_decode(key, false)).or_default().push(text(value)?);
+            extra.entry(percent_decode(key, false)).or_default().push(header_to_string(value)?);
         }
     }
-    let groups = headers.get_all(GROUPS).into_iter().map(text).collect::<Result<_>>()?;
+    let groups =
+        headers.get_all(GROUPS).into_iter().map(header_to_string).collect::<Result<_>>()?;
     let user = User { name: first(USER)?, uid: first(UID)?, groups, extra };
     if user.name.is_empty() {
         let text = "requested impersonation without impersonating a user";
@@ -60,7 +61,7 @@ fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
     Ok(Some(user))
 }
 
-fn text(value: &HeaderValue) -> Result<String> {
+fn header_to_string(value: &HeaderValue) -> Result<String> {
     let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
     text.map_err(|_| Status::bad_request("an Impersonate- header is not valid UTF-8"))
 }

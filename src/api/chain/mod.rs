@@ -109,7 +109,7 @@ async fn run_filters(
     let RequestInfo { query, route, long_running } = info;
     let (mut parts, body) = request.into_parts();
     let path = parts.uri.path();
-    if api.is_held() && !identity::is_open(path) && !api.is_released_soon().await {
+    if api.is_holding_requests() && !identity::is_open(path) && !api.is_released_soon().await {
         return Err(Status::unavailable(
             "this master is still starting; retry, or use another master",
         ));
@@ -144,7 +144,7 @@ async fn run_filters(
         user_agent: agent.unwrap_or("").to_owned(),
         term: None,
     };
-    let limit = deadline(&query)?;
+    let limit = request_timeout(&query)?;
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
     let handled = super::offload::run(handler);
@@ -172,7 +172,7 @@ fn is_long_running(route: &Route, query: &Query) -> bool {
 }
 
 /// Returns the client's `timeout` parameter, capped at the server's request timeout.
-fn deadline(query: &Query) -> Result<Duration> {
+fn request_timeout(query: &Query) -> Result<Duration> {
     match query.get("timeout") {
         "" => Ok(REQUEST_TIMEOUT),
         text => match crate::stdx::duration::parse(text) {
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn client_timeout_is_capped_at_the_server_timeout() {
-        let read = |text: &str| deadline(&Query::parse(text));
+        let read = |text: &str| request_timeout(&Query::parse(text));
         assert_eq!(read("timeout=1m30s").unwrap(), REQUEST_TIMEOUT);
         assert_eq!(read("timeout=1.5s").unwrap(), Duration::from_millis(1500));
         assert_eq!(read("").unwrap(), REQUEST_TIMEOUT);

@@ -16,7 +16,13 @@ pub(super) type Cause = (&'static str, String);
 
 impl DefinitionStatus {
     /// Sets a condition. `lastTransitionTime` changes only if the condition's status does.
-    pub(super) fn set(&mut self, kind: &str, is_true: bool, cause: Cause, now: Timestamp) {
+    pub(super) fn set_condition(
+        &mut self,
+        kind: &str,
+        is_true: bool,
+        cause: Cause,
+        now: Timestamp,
+    ) {
         let (reason, message) = cause;
         let status = if is_true { "True" } else { "False" };
         let new = json!({"type": kind, "status": status, "reason": reason, "message": message,
@@ -39,8 +45,9 @@ pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -
     let mut status = summary.status.clone();
     let group = format!(".{}", summary.spec.group);
     if group.ends_with(".k8s.io") || group.ends_with(".kubernetes.io") {
-        let (is_true, cause) = approval(summary.metadata.annotations.approval.as_deref());
-        status.set("KubernetesAPIApprovalPolicyConformant", is_true, cause, now);
+        let (is_true, cause) =
+            api_approval_condition(summary.metadata.annotations.approval.as_deref());
+        status.set_condition("KubernetesAPIApprovalPolicyConformant", is_true, cause, now);
     }
     let conflict = if definition.shadowed {
         let message = "a built-in resource of this group has the same plural or kind";
@@ -52,13 +59,13 @@ pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -
     };
     let accepted = conflict.is_none();
     let cause = conflict.unwrap_or_else(|| ("NoConflicts", "no conflicts found".to_owned()));
-    status.set("NamesAccepted", accepted, cause, now);
+    status.set_condition("NamesAccepted", accepted, cause, now);
     if !status.is_established() || definition.shadowed {
         let (reason, message) = match accepted {
             true => ("InitialNamesAccepted", "the initial names have been accepted"),
             false => ("NotAccepted", "not all names are accepted"),
         };
-        status.set("Established", accepted, (reason, message.to_owned()), now);
+        status.set_condition("Established", accepted, (reason, message.to_owned()), now);
     }
     status
 }
@@ -96,7 +103,7 @@ fn accept_names(wanted: &Names, accepted: &mut Names, others: &[&Names]) -> Opti
     list_kind.or(kind).or(short).or(singular).or(plural)
 }
 
-fn approval(annotation: Option<&str>) -> (bool, Cause) {
+fn api_approval_condition(annotation: Option<&str>) -> (bool, Cause) {
     let rule = "protected groups must have approval annotation \"api-approved.kubernetes.io\"";
     match annotation.unwrap_or("") {
         "" => (false, ("MissingAnnotation", format!("{rule}, see {APPROVAL_POLICY}"))),

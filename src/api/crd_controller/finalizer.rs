@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::Leader;
+use super::LeaderWriter;
 use super::conditions::Cause;
 use crate::api::custom::{self, Definition};
 use crate::api::handlers::{delete, write};
@@ -30,12 +30,14 @@ pub(super) fn needs_finalizing(definition: &Definition) -> bool {
 }
 
 /// Runs the cleanup of the CRD at `key` until its finalizer is removed. Returns `key`.
-pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
-    let due =
-        || custom::current(&leader.api, &key).filter(|definition| needs_finalizing(definition));
+pub(super) async fn finalize(leader: &LeaderWriter, key: Bytes) -> Bytes {
+    let due = || {
+        custom::applied_definition(&leader.api, &key)
+            .filter(|definition| needs_finalizing(definition))
+    };
     let mut passes = 0_u32;
     while let Some(definition) = due() {
-        match pass(leader, &key, &definition).await {
+        match attempt_cleanup(leader, &key, &definition).await {
             Err(error) if !error.is_conflict() && !error.is_not_found() => {
                 let name = &definition.summary.metadata.name;
                 super::log_failure(name, "finalize", &error);
@@ -48,15 +50,19 @@ pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
     key
 }
 
-async fn pass(leader: &Leader, key: &Bytes, definition: &Definition) -> Result<()> {
+async fn attempt_cleanup(
+    leader: &LeaderWriter,
+    key: &Bytes,
+    definition: &Definition,
+) -> Result<()> {
     let Some(kind) = definition.kinds.iter().find(|kind| kind.is_stored()) else {
         let cause = ("NeverEstablished", "resource was never established".to_owned());
-        return release(leader, key, definition, cause).await;
+        return remove_finalizer(leader, key, definition, cause).await;
     };
     let cause = match delete_objects(leader, kind).await {
         Ok(0) => {
             let cause = ("InstanceDeletionCompleted", "removed all instances".to_owned());
-            return release(leader, key, definition, cause).await;
+            return remove_finalizer(leader, key, definition, cause).await;
         }
         Ok(_) => {
             ("InstanceDeletionInProgress", "CustomResource deletion is in progress".to_owned())
@@ -70,13 +76,13 @@ async fn pass(leader: &Leader, key: &Bytes, definition: &Definition) -> Result<(
     if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.0) {
         return Ok(());
     }
-    status.set("Terminating", true, cause, leader.api.clock.now());
+    status.set_condition("Terminating", true, cause, leader.api.clock.now());
     leader.write_status(definition, &status).await
 }
 
 /// Deletes the CRD's custom resources and returns how many remain. No new ones can appear, because
 /// creates are conditional on the CRD's revision.
-async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
+async fn delete_objects(leader: &LeaderWriter, kind: &Arc<Kind>) -> Result<usize> {
     let keys = KeyRange::prefix(storage::prefix(&kind.storage.0, &kind.storage.1));
     let mut entries: Vec<Arc<Entry>> = leader.api.data.cached().range(&keys, None).collect();
     // Skip objects left by a force-deleted CRD of the same name but a different scope. No API path can
@@ -94,33 +100,40 @@ async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
     Ok(entries.iter().filter(|entry| view.get(&entry.key).is_some()).count())
 }
 
-async fn delete_object(leader: &Leader, kind: &Arc<Kind>, entry: &Entry) -> Result<()> {
+async fn delete_object(leader: &LeaderWriter, kind: &Arc<Kind>, entry: &Entry) -> Result<()> {
     let object = object_store::decode(&entry.value)?;
     if meta::is_deleting(&object) && !meta::finalizers(&object).is_empty() {
         return Ok(());
     }
     let call =
-        leader.call(kind.clone(), "delete", meta::namespace(&object), meta::name(&object))?;
-    match delete::without_admission(&call).await {
+        leader.build_call(kind.clone(), "delete", meta::namespace(&object), meta::name(&object))?;
+    match delete::delete_without_admission(&call).await {
         Err(status) if !status.is_not_found() => Err(status),
         _ => Ok(()),
     }
 }
 
-async fn release(leader: &Leader, key: &Bytes, definition: &Definition, why: Cause) -> Result<()> {
+async fn remove_finalizer(
+    leader: &LeaderWriter,
+    key: &Bytes,
+    definition: &Definition,
+    why: Cause,
+) -> Result<()> {
     let mut finalizers = definition.summary.metadata.finalizers.clone();
     finalizers.retain(|name| name != FINALIZER);
     if finalizers.is_empty() {
         let Some(entry) = leader.api.data.cached().get(key) else { return Ok(()) };
-        let (call, old) =
-            (leader.call_on(definition, "delete")?, object_store::decode(&entry.value)?);
+        let (call, old) = (
+            leader.build_definition_call(definition, "delete")?,
+            object_store::decode(&entry.value)?,
+        );
         return write::remove(&call, key, definition.revision, &old).await.map(drop);
     }
     let mut status = definition.summary.status.clone();
-    status.set("Terminating", false, why, leader.api.clock.now());
+    status.set_condition("Terminating", false, why, leader.api.clock.now());
     let change = |object: &mut Value| {
         meta::set(object, &["metadata", "finalizers"], finalizers.clone());
         meta::set(object, &["status", "conditions"], status.conditions.clone());
     };
-    leader.change(definition, &change).await
+    leader.update_definition(definition, &change).await
 }

@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::api::bootstrap;
 use crate::api::context::{Attributes, RequestContext};
 use crate::api::custom::definition::{DefinitionStatus, Names};
-use crate::api::custom::{self, Definition, refresh};
+use crate::api::custom::{self, Definition, refresh_registry};
 use crate::api::handlers::write;
 use crate::api::kind::Kind;
 use crate::api::state::{Api, Call};
@@ -40,7 +40,7 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
     let mut leadership = api.data.store().leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        let leader = now.is_self.then(|| Leader { api: api.clone(), term: now.term });
+        let leader = now.is_self.then(|| LeaderWriter { api: api.clone(), term: now.term });
         tokio::select! {
             result = watch_definitions(&api, leader.as_ref()) => result?,
             changed = leadership.changed() => changed?,
@@ -49,15 +49,15 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
 }
 
 /// Returns when the watch has fallen behind and must start again.
-async fn watch_definitions(api: &Api, leader: Option<&Leader>) -> Result<()> {
-    let mut watcher = api.data.watch(custom::all_keys(), 0)?;
+async fn watch_definitions(api: &Api, leader: Option<&LeaderWriter>) -> Result<()> {
+    let mut watcher = api.data.watch(custom::definition_key_range(), 0)?;
     let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
     loop {
         let mut failed = false;
         if let Some(leader) = leader {
             failed = !leader.update_statuses().await;
         }
-        for (key, definition) in &refresh(api).definitions {
+        for (key, definition) in &refresh_registry(api).definitions {
             if let Some(leader) = leader
                 && finalizer::needs_finalizing(definition)
                 && finalizing.insert(key.clone())
@@ -89,16 +89,16 @@ fn log_failure(name: &str, action: &str, error: &Status) {
 }
 
 /// Writes as the API server's user, within one Raft term.
-struct Leader {
+struct LeaderWriter {
     pub api: Arc<Api>,
     term: u64,
 }
 
-impl Leader {
+impl LeaderWriter {
     /// Updates the status of one CRD at a time, oldest first, so that two CRDs never get the same
     /// accepted name. Returns false if a write failed.
     async fn update_statuses(&self) -> bool {
-        let mut registry = refresh(&self.api);
+        let mut registry = refresh_registry(&self.api);
         let mut all: Vec<_> = registry.definitions.values().cloned().collect();
         all.sort_by_key(|definition| definition.created);
         let mut complete = true;
@@ -130,7 +130,7 @@ impl Leader {
                 }
                 _ => {}
             }
-            registry = refresh(&self.api);
+            registry = refresh_registry(&self.api);
         }
         complete
     }
@@ -140,17 +140,17 @@ impl Leader {
             meta::set(object, &["status", "acceptedNames"], json!(status.accepted_names));
             meta::set(object, &["status", "conditions"], json!(status.conditions));
         };
-        self.change(definition, &change).await
+        self.update_definition(definition, &change).await
     }
 
     /// Updates a CRD, conditional on its revision. Validation is skipped, because an invalid CRD stored
     /// by an older release must get a status too.
-    async fn change(
+    async fn update_definition(
         &self,
         definition: &Definition,
         change: &(dyn Fn(&mut Value) + Send + Sync),
     ) -> Result<()> {
-        let call = self.call_on(definition, "update")?;
+        let call = self.build_definition_call(definition, "update")?;
         let name = &call.attributes.name;
         let checked = |object: &mut Value| {
             if meta::resource_version(object) != definition.revision.to_string() {
@@ -163,14 +163,14 @@ impl Leader {
     }
 
     /// Builds an API call on the CRD object itself.
-    fn call_on(&self, definition: &Definition, verb: &str) -> Result<Call> {
+    fn build_definition_call(&self, definition: &Definition, verb: &str) -> Result<Call> {
         let gvr = Gvr::new(custom::GROUP, "v1", custom::RESOURCE);
         let kind = self.api.registry.load().resource(&gvr).cloned();
         let kind = kind.ok_or_else(Status::no_such_path)?;
-        self.call(kind, verb, "", &definition.summary.metadata.name)
+        self.build_call(kind, verb, "", &definition.summary.metadata.name)
     }
 
-    fn call(&self, kind: Arc<Kind>, verb: &str, namespace: &str, name: &str) -> Result<Call> {
+    fn build_call(&self, kind: Arc<Kind>, verb: &str, namespace: &str, name: &str) -> Result<Call> {
         let attributes = Attributes {
             user: Arc::new(bootstrap::apiserver_user()),
             verb: verb.to_owned(),

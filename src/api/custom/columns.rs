@@ -53,13 +53,13 @@ impl Columns {
     pub(super) fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let cells = self.0.iter().map(|(column, path)| {
             let found = path.as_ref()?.find(object).ok()?;
-            cell(&column.kind, found.first()?, now)
+            format_cell(&column.kind, found.first()?, now)
         });
         cells.map(Option::unwrap_or_default).collect()
     }
 }
 
-fn cell(kind: &str, value: &Value, now: Timestamp) -> Option<Value> {
+fn format_cell(kind: &str, value: &Value, now: Timestamp) -> Option<Value> {
     Some(match (kind, value) {
         (_, Value::Null) => return None,
         ("string", value) => jsonpath::to_text(value).into(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::definition::Spec;
+use super::definition::EstablishedSpec;
 use super::{Definition, Version};
 use crate::api::body::to_bytes;
 use crate::api::object_store;
@@ -24,13 +24,18 @@ const BATCH_BYTES: usize = 2 * 1024 * 1024;
 pub(crate) type Stored = (Bytes, u64);
 
 /// Whether the bytes are in `api_version` and need no pruning or defaults.
-fn is_current(spec: &Spec, bytes: &[u8], revision: u64, api_version: &str) -> bool {
+fn needs_no_conversion(
+    spec: &EstablishedSpec,
+    bytes: &[u8],
+    revision: u64,
+    api_version: &str,
+) -> bool {
     let rest = bytes.strip_prefix(b"{\"apiVersion\":\"");
     let rest = rest.and_then(|rest| rest.strip_prefix(api_version.as_bytes()));
     revision > spec.since && rest.is_some_and(|rest| rest.starts_with(b"\""))
 }
 
-fn load(spec: &Spec, bytes: &[u8]) -> Result<Value> {
+fn decode_prune_and_default(spec: &EstablishedSpec, bytes: &[u8]) -> Result<Value> {
     let mut object = object_store::decode(bytes)?;
     spec.prune(&mut object);
     spec.apply_defaults(&mut object);
@@ -38,7 +43,7 @@ fn load(spec: &Spec, bytes: &[u8]) -> Result<Value> {
 }
 
 /// Converts the objects that are in another version, with at most one call of the webhook.
-async fn convert(api: &Api, spec: &Spec, objects: &mut [Value], to: &str) -> Result<()> {
+async fn convert(api: &Api, spec: &EstablishedSpec, objects: &mut [Value], to: &str) -> Result<()> {
     let mut others: Vec<&mut Value> =
         objects.iter_mut().filter(|object| object["apiVersion"] != to).collect();
     if let Some(webhook) = spec.webhook.as_ref().filter(|_| !others.is_empty()) {
@@ -54,14 +59,18 @@ async fn convert(api: &Api, spec: &Spec, objects: &mut [Value], to: &str) -> Res
 impl Version {
     /// Converts stored objects to this version, keeping their order. Fails if any object cannot be
     /// converted.
-    pub(crate) async fn read(&self, api: &Api, stored: Vec<Stored>) -> Result<Vec<Bytes>> {
+    pub(crate) async fn convert_stored_objects(
+        &self,
+        api: &Api,
+        stored: Vec<Stored>,
+    ) -> Result<Vec<Bytes>> {
         let count = stored.len();
         let mut out = Vec::with_capacity(count);
         let (mut indices, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
         for (bytes, revision) in stored {
-            if !is_current(&self.spec, &bytes, revision, &self.api_version) {
+            if !needs_no_conversion(&self.spec, &bytes, revision, &self.api_version) {
                 indices.push(out.len());
-                batch.push(load(&self.spec, &bytes)?);
+                batch.push(decode_prune_and_default(&self.spec, &bytes)?);
                 size += bytes.len();
                 tokio::task::coop::consume_budget().await;
             }
@@ -88,16 +97,17 @@ impl Version {
     /// objects to a new storage version.
     pub(crate) fn needs_migration(&self, entry: &Entry) -> Result<bool> {
         let spec = &self.spec;
-        if is_current(spec, &entry.value, entry.mod_revision, &spec.storage) {
+        if needs_no_conversion(spec, &entry.value, entry.mod_revision, &spec.storage) {
             return Ok(false);
         }
         let stored = object_store::decode(&entry.value)?;
-        Ok(stored["apiVersion"] != spec.storage || stored != load(spec, &entry.value)?)
+        Ok(stored["apiVersion"] != spec.storage
+            || stored != decode_prune_and_default(spec, &entry.value)?)
     }
 
     /// Returns the current CRD, or an error if its state forbids the write.
     pub(crate) fn check_writable(&self, call: &Call, creates: bool) -> Result<Arc<Definition>> {
-        let definition = super::current(&call.api, &self.spec.key)
+        let definition = super::applied_definition(&call.api, &self.spec.key)
             .filter(|definition| definition.summary.metadata.uid == self.spec.uid)
             .ok_or_else(Status::no_such_path)?;
         if creates && definition.is_terminating() {

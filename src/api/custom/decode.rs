@@ -10,7 +10,7 @@ use crate::object::{Value, meta, schema};
 const FINDINGS_MAX: usize = 100;
 
 /// Downgrades `Strict` to `Warn`, so that all violations can be collected and reported together.
-fn lenient(how: Validation) -> Validation {
+fn downgrade_strict_to_warn(how: Validation) -> Validation {
     if how == Validation::Strict { Validation::Warn } else { how }
 }
 
@@ -18,8 +18,8 @@ impl Version {
     /// Decodes the body of a create or update.
     pub(crate) fn decode(&self, body: &[u8], format: Format, how: Validation) -> Result<Decoded> {
         let decoded = match format {
-            Format::Json => decode::json(body, None, lenient(how))?,
-            Format::Yaml => decode::yaml(body, None, lenient(how))?,
+            Format::Json => decode::json(body, None, downgrade_strict_to_warn(how))?,
+            Format::Yaml => decode::yaml(body, None, downgrade_strict_to_warn(how))?,
             Format::Protobuf => {
                 let supported = [Format::Json.content_type(), Format::Yaml.content_type()];
                 return Err(negotiate::unsupported(&supported));
@@ -48,7 +48,7 @@ impl Version {
 
     /// Checks the metadata and prunes the unknown fields of an object that came from a patch or an
     /// in-process client.
-    pub(crate) fn conform(&self, value: Value, how: Validation) -> Conformed {
+    pub(crate) fn check_metadata_and_prune(&self, value: Value, how: Validation) -> Conformed {
         self.prune(Decoded { value, warnings: Vec::new() }, how)
     }
 
@@ -60,7 +60,7 @@ impl Version {
         if let Some(metadata) = value.get_mut("metadata")
             && let Some(root) = schema::builtin().root_by_name(schema::custom::OBJECT_META)
         {
-            let checked = decode::value(metadata.take(), root, lenient(how))?;
+            let checked = decode::value(metadata.take(), root, downgrade_strict_to_warn(how))?;
             *metadata = checked.value;
             root.default(metadata);
             if let Some(fields) = metadata.as_object_mut() {

@@ -38,7 +38,7 @@ pub(crate) struct Names {
 /// The fields of a CRD that the server reads, without its schemas.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Summary {
+pub(crate) struct DefinitionSummary {
     pub metadata: Metadata,
     pub spec: DeclaredSpec,
     pub status: DefinitionStatus,
@@ -103,52 +103,52 @@ impl DefinitionStatus {
 pub(crate) struct Definition {
     pub(crate) revision: u64,
     pub(crate) created: u64,
-    pub(crate) summary: Summary,
+    pub(crate) summary: DefinitionSummary,
     /// Whether a built-in resource has the same name or kind. Such a CRD is never served and owns no
     /// objects.
     pub(crate) shadowed: bool,
     /// The state needed to serve the CRD. `None` until the CRD is Established.
-    pub(crate) spec: Option<Arc<Spec>>,
+    pub(crate) spec: Option<Arc<EstablishedSpec>>,
     /// A kind for each entry of `spec.versions`, served or not. Empty until the CRD is Established.
     pub(crate) kinds: Vec<Arc<Kind>>,
 }
 
 impl Definition {
     /// Parses an entry. Reuses the compiled state of `before` if only metadata or conditions changed.
-    pub(crate) fn read(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
-        let summary: Summary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
+    pub(crate) fn from_entry(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
+        let summary: DefinitionSummary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
             tracing::error!(key = ?entry.key, %error, "failed to decode a CustomResourceDefinition");
-            Summary::default()
+            DefinitionSummary::default()
         });
         let (revision, created) = (entry.mod_revision, entry.create_revision);
-        let shadowed = is_shadowed(api, &summary.spec);
+        let shadowed = conflicts_with_built_in(api, &summary.spec);
         let mut this = Self { revision, created, summary, shadowed, spec: None, kinds: Vec::new() };
         if shadowed || !this.summary.status.is_established() {
             return this;
         }
-        let identity = this.identity();
+        let identity = this.spec_cache_key();
         if let Some(before) = before
             && let Some(spec) = before.spec.as_ref().filter(|spec| spec.identity == identity)
         {
             spec.source.lock().clone_from(&entry.value);
             (this.spec, this.kinds) = (Some(spec.clone()), before.kinds.clone());
-        } else if let Some(spec) = Spec::new(&this.summary, entry, identity) {
+        } else if let Some(spec) = EstablishedSpec::new(&this.summary, entry, identity) {
             let spec = Arc::new(spec);
-            this.kinds = version::kinds(&this.summary, &spec);
+            this.kinds = version::kinds_for_versions(&this.summary, &spec);
             this.spec = Some(spec);
         }
         this
     }
 
-    fn identity(&self) -> String {
-        let Summary { metadata, status, .. } = &self.summary;
+    fn spec_cache_key(&self) -> String {
+        let DefinitionSummary { metadata, status, .. } = &self.summary;
         // Deleting a CRD increments `metadata.generation` without changing the spec.
         let generation = metadata.generation - i64::from(self.is_terminating());
         format!("{} {generation} {}", metadata.uid, json!(status.accepted_names))
     }
 
     /// The kinds of its served versions.
-    pub(crate) fn served(&self) -> impl Iterator<Item = &Arc<Kind>> {
+    pub(crate) fn served_kinds(&self) -> impl Iterator<Item = &Arc<Kind>> {
         let versions = self.kinds.iter().zip(&self.summary.spec.versions);
         versions.filter(|(_, version)| version.served).map(|(kind, _)| kind)
     }
@@ -158,16 +158,16 @@ impl Definition {
     }
 }
 
-fn is_shadowed(api: &Api, spec: &DeclaredSpec) -> bool {
+fn conflicts_with_built_in(api: &Api, spec: &DeclaredSpec) -> bool {
     let DeclaredSpec { group, names, .. } = spec;
     let registry = api.registry.load();
-    let mut neighbours = registry.built_in().filter(|kind| kind.gvk.group == *group);
+    let mut neighbours = registry.built_in_kinds().filter(|kind| kind.gvk.group == *group);
     neighbours.any(|kind| kind.resource == names.plural || kind.gvk.kind == names.kind)
-        || super::is_computed(api, group, &names.plural)
+        || super::is_virtual_resource(api, group, &names.plural)
 }
 
 /// One generation of an Established CRD, shared by all its versions.
-pub(crate) struct Spec {
+pub(crate) struct EstablishedSpec {
     /// The definition's key in the store.
     pub key: Bytes,
     pub uid: String,
@@ -188,8 +188,8 @@ pub(crate) struct Spec {
     schemas: BTreeMap<String, OnceLock<Schema>>,
 }
 
-impl Spec {
-    fn new(summary: &Summary, entry: &Entry, identity: String) -> Option<Self> {
+impl EstablishedSpec {
+    fn new(summary: &DefinitionSummary, entry: &Entry, identity: String) -> Option<Self> {
         let spec = &summary.spec;
         let api_version = |version: &DeclaredVersion| format!("{}/{}", spec.group, version.name);
         Some(Self {
@@ -198,7 +198,7 @@ impl Spec {
             identity,
             since: entry.mod_revision,
             storage: api_version(spec.versions.iter().find(|version| version.storage)?),
-            webhook: Webhook::of(&spec.conversion),
+            webhook: Webhook::from_conversion_spec(&spec.conversion),
             replaced: CancellationToken::new(),
             preserves_unknown_fields: spec.preserve_unknown_fields,
             source: Mutex::new(entry.value.clone()),
@@ -207,7 +207,7 @@ impl Spec {
     }
 
     /// Decodes the `openAPIV3Schema` of a version.
-    pub(crate) fn open_api(&self, api_version: &str) -> Value {
+    pub(crate) fn decode_openapi_schema(&self, api_version: &str) -> Value {
         let name = api_version.rsplit('/').next().unwrap_or("");
         let source = self.source.lock().clone();
         let mut definition = object_store::decode(&source).unwrap_or_default();
@@ -220,7 +220,7 @@ impl Spec {
     /// The schema of a version, compiled on first use; `None` if there is no such version.
     pub(crate) fn schema(&self, api_version: &str) -> Option<&Schema> {
         let compiled = self.schemas.get(api_version)?;
-        Some(compiled.get_or_init(|| Schema::compile(&self.open_api(api_version))))
+        Some(compiled.get_or_init(|| Schema::compile(&self.decode_openapi_schema(api_version))))
     }
 
     /// Drops the fields that the object's own version does not declare, and returns their paths.

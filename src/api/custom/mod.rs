@@ -34,7 +34,7 @@ pub(crate) const RESOURCE: &str = "customresourcedefinitions";
 /// The stored definitions by key.
 pub(crate) type Definitions = BTreeMap<Bytes, Arc<Definition>>;
 
-pub(crate) fn all_keys() -> KeyRange {
+pub(crate) fn definition_key_range() -> KeyRange {
     KeyRange::prefix(storage::prefix(RESOURCE, GROUP))
 }
 
@@ -44,10 +44,10 @@ pub(crate) fn is_definition(kind: &Kind) -> bool {
 }
 
 /// Brings the registry up to date with the definitions that this master has applied.
-pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
+pub(crate) fn refresh_registry(api: &Api) -> Arc<Registry> {
     let lock = api.registry.load().swap_lock.clone();
     let _swapping = lock.lock();
-    let (old, view, keys) = (api.registry.load_full(), api.data.cached(), all_keys());
+    let (old, view, keys) = (api.registry.load_full(), api.data.cached(), definition_key_range());
     let stored = view.range(&keys, None).map(|entry| entry.mod_revision);
     if stored.eq(old.definitions.values().map(|known| known.revision)) {
         return old;
@@ -56,12 +56,12 @@ pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
     for entry in view.range(&keys, None) {
         let definition = match old.definitions.get(&entry.key) {
             Some(known) if known.revision == entry.mod_revision => known.clone(),
-            known => Arc::new(Definition::read(api, &entry, known.map(Arc::as_ref))),
+            known => Arc::new(Definition::from_entry(api, &entry, known.map(Arc::as_ref))),
         };
         // Copied, because the entry's key may share its buffer with the value.
         definitions.insert(Bytes::copy_from_slice(&entry.key), definition);
     }
-    let new = Arc::new(old.with_definitions(definitions));
+    let new = Arc::new(old.with_crds(definitions));
     api.registry.store(new.clone());
     for (key, before) in &old.definitions {
         let Some(spec) = &before.spec else { continue };
@@ -73,41 +73,41 @@ pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
     new
 }
 
-/// Like [`refresh`], but first catches up with the leader, to include CRDs just written through another
+/// Like [`refresh_registry`], but first catches up with the leader, to include CRDs just written through another
 /// master.
-pub(crate) async fn catch_up(api: &Api) -> Arc<Registry> {
+pub(crate) async fn sync_registry_with_leader(api: &Api) -> Arc<Registry> {
     api.data.catch_up_past(0).await;
-    refresh(api)
+    refresh_registry(api)
 }
 
 /// Returns the CRD at `key` in this master's applied state.
-pub(crate) fn current(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
+pub(crate) fn applied_definition(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
     let revision = api.data.cached().get(key)?.mod_revision;
     let known = api.registry.load().definitions.get(key).cloned();
     known
         .filter(|known| known.revision == revision)
-        .or_else(|| refresh(api).definitions.get(key).cloned())
+        .or_else(|| refresh_registry(api).definitions.get(key).cloned())
 }
 
 /// The stored kind of a resource, built-in or custom.
-pub(crate) async fn find(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> {
+pub(crate) async fn find_stored_kind(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> {
     let known = api.registry.load().resource(gvr).cloned();
     let Some(known) = known else {
-        if !gvr.group.contains('.') || is_computed(api, &gvr.group, &gvr.resource) {
+        if !gvr.group.contains('.') || is_virtual_resource(api, &gvr.group, &gvr.resource) {
             return None;
         }
-        let applied = refresh(api).resource(gvr).cloned();
+        let applied = refresh_registry(api).resource(gvr).cloned();
         return match applied {
             Some(kind) => Some(kind),
-            None => catch_up(api).await.resource(gvr).cloned(),
+            None => sync_registry_with_leader(api).await.resource(gvr).cloned(),
         };
     };
-    let Some(version) = known.custom() else { return Some(known) };
-    let definition = current(api, &version.spec.key)?;
-    definition.served().find(|kind| kind.gvk.version == gvr.version).cloned()
+    let Some(version) = known.crd_version() else { return Some(known) };
+    let definition = applied_definition(api, &version.spec.key)?;
+    definition.served_kinds().find(|kind| kind.gvk.version == gvr.version).cloned()
 }
 
-fn is_computed(api: &Api, group: &str, resource: &str) -> bool {
+fn is_virtual_resource(api: &Api, group: &str, resource: &str) -> bool {
     group == super::built_in::METRICS_GROUP
         || api.virtuals.iter().any(|one| one.gvk.0 == group && one.resource == resource)
 }
@@ -115,9 +115,12 @@ fn is_computed(api: &Api, group: &str, resource: &str) -> bool {
 /// All stored kinds for controllers. A custom resource appears once, in its storage version if that
 /// is served, because reading that version needs no conversion webhook.
 pub(crate) fn kinds_for_controllers(api: &Api) -> Vec<Arc<Kind>> {
-    let registry = refresh(api);
+    let registry = refresh_registry(api);
     let custom = registry.definitions.values().filter_map(|definition| {
-        definition.served().find(|kind| kind.is_stored()).or_else(|| definition.served().next())
+        definition
+            .served_kinds()
+            .find(|kind| kind.is_stored())
+            .or_else(|| definition.served_kinds().next())
     });
-    registry.built_in().chain(custom).cloned().collect()
+    registry.built_in_kinds().chain(custom).cloned().collect()
 }

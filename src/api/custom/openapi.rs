@@ -22,7 +22,7 @@ const SCALAR_KEYWORDS: &str = "description title format pattern enum required ma
 
 /// The version of OpenAPI.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Style {
+pub(crate) enum OpenApiVersion {
     V2,
     V3,
 }
@@ -33,16 +33,16 @@ fn model_name(gvk: &Gvk, kind: &str) -> String {
     parts.join(".")
 }
 
-fn reference(style: Style, name: &str) -> Value {
-    let section = if style == Style::V2 { "definitions" } else { "components/schemas" };
+fn schema_ref(style: OpenApiVersion, name: &str) -> Value {
+    let section = if style == OpenApiVersion::V2 { "definitions" } else { "components/schemas" };
     json!({"$ref": format!("#/{section}/{name}")})
 }
 
 /// Adds bodies to the v3 operations on a custom kind, and removes the strategic merge patch.
-pub(crate) fn complete_paths(paths: &mut Value, kind: &Kind) {
-    let (Some(version), Some(paths)) = (kind.custom(), paths.as_object_mut()) else { return };
+pub(crate) fn complete_v3_operations(paths: &mut Value, kind: &Kind) {
+    let (Some(version), Some(paths)) = (kind.crd_version(), paths.as_object_mut()) else { return };
     let gvk = &kind.gvk;
-    let body = |name: &str| json!({"application/json": {"schema": reference(Style::V3, &model_name(gvk, name))}});
+    let body = |name: &str| json!({"application/json": {"schema": schema_ref(OpenApiVersion::V3, &model_name(gvk, name))}});
     for operation in paths.values_mut().filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
         if operation[KINDS]["kind"] != gvk.kind || operation[KINDS]["group"] != gvk.group {
             continue;
@@ -63,17 +63,18 @@ pub(crate) fn complete_paths(paths: &mut Value, kind: &Kind) {
 
 /// Adds the schemas of a custom kind and its list kind to `schemas`, which must already contain the
 /// common types.
-pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: Style) {
-    let Some(version) = kind.custom() else { return };
+pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: OpenApiVersion) {
+    let Some(version) = kind.crd_version() else { return };
     let type_meta = schemas[format!("{META}.Status")]["properties"].clone();
-    let writer = Writer { style, type_meta };
+    let writer = SchemaConverter { style, type_meta };
     let (gvk, list_kind) = (&kind.gvk, &version.list_kind);
-    let items = json!({"type": "array", "items": reference(style, &model_name(gvk, &gvk.kind)),
+    let items = json!({"type": "array", "items": schema_ref(style, &model_name(gvk, &gvk.kind)),
         "description": format!("List of {}. {CONVENTIONS}", kind.resource)});
     let mut list = json!({"type": "object", "required": ["items"], "properties": {"items": items},
         "description": format!("{list_kind} is a list of {}", gvk.kind)});
     writer.add_metadata(&mut list, "ListMeta");
-    for (name, mut schema) in [(&gvk.kind, writer.root(version)), (list_kind, list)] {
+    for (name, mut schema) in [(&gvk.kind, writer.convert_root_schema(version)), (list_kind, list)]
+    {
         schema[KINDS] = json!([{"group": gvk.group, "version": gvk.version, "kind": name}]);
         if !version.selectable.is_empty() {
             let fields = version.selectable.iter().map(|path| json!({ "fieldPath": path }));
@@ -85,29 +86,29 @@ pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: Style) {
     }
 }
 
-struct Writer {
-    style: Style,
+struct SchemaConverter {
+    style: OpenApiVersion,
     /// The source of the schemas for the `apiVersion` and `kind` properties.
     type_meta: Value,
 }
 
-impl Writer {
-    fn root(&self, version: &Version) -> Value {
-        let declared = version.spec.open_api(&version.api_version);
+impl SchemaConverter {
+    fn convert_root_schema(&self, version: &Version) -> Value {
+        let declared = version.spec.decode_openapi_schema(&version.api_version);
         let is_open = declared[PRESERVE] == true || version.spec.preserves_unknown_fields;
-        if self.style == Style::V2 && is_open {
+        if self.style == OpenApiVersion::V2 && is_open {
             // If any property is declared, v2 clients reject all undeclared ones.
             return json!({"type": "object"});
         }
-        let mut schema = self.schema(declared);
+        let mut schema = self.convert_schema(declared);
         schema["type"] = "object".into();
         self.add_metadata(&mut schema, "ObjectMeta");
         schema
     }
 
     fn add_metadata(&self, schema: &mut Value, model: &str) {
-        let mut metadata = reference(self.style, &format!("{META}.{model}"));
-        if self.style == Style::V3 {
+        let mut metadata = schema_ref(self.style, &format!("{META}.{model}"));
+        if self.style == OpenApiVersion::V3 {
             metadata = json!({ "allOf": [metadata] });
         }
         metadata["description"] = match model {
@@ -120,8 +121,8 @@ impl Writer {
         }
     }
 
-    fn schema(&self, mut declared: Value) -> Value {
-        let is_v3 = self.style == Style::V3;
+    fn convert_schema(&self, mut declared: Value) -> Value {
+        let is_v3 = self.style == OpenApiVersion::V3;
         if !is_v3 {
             loosen_for_v2(&mut declared);
         }
@@ -133,13 +134,14 @@ impl Writer {
                 ("default", value) if is_v3 => value,
                 (_, Value::Bool(false)) => continue,
                 ("type", Value::String(name)) if TYPES.contains(&name.as_str()) => name.into(),
-                ("properties", Value::Object(properties)) => {
-                    properties.into_iter().map(|(name, one)| (name, self.schema(one))).collect()
-                }
-                ("items" | "additionalProperties", value) => self.schema(value),
-                ("not", value) if is_v3 => self.schema(value),
+                ("properties", Value::Object(properties)) => properties
+                    .into_iter()
+                    .map(|(name, one)| (name, self.convert_schema(one)))
+                    .collect(),
+                ("items" | "additionalProperties", value) => self.convert_schema(value),
+                ("not", value) if is_v3 => self.convert_schema(value),
                 ("allOf" | "anyOf" | "oneOf", Value::Array(all)) if is_v3 => {
-                    all.into_iter().map(|one| self.schema(one)).collect()
+                    all.into_iter().map(|one| self.convert_schema(one)).collect()
                 }
                 ("nullable", value) if is_v3 => value,
                 (name, value) if name.starts_with("x-kubernetes-") => value,
@@ -195,10 +197,12 @@ mod tests {
             "b": {"type": "array"},
             "c": {"type": "array", "items": [{"type": "string"}]},
             "d": {"type": "boolean", "nullable": true, "default": false}}});
-        let publish = |style| Writer { style, type_meta: Value::Null }.schema(declared.clone());
+        let publish = |style| {
+            SchemaConverter { style, type_meta: Value::Null }.convert_schema(declared.clone())
+        };
         let v2 = json!({"type": "object", "required": ["a"], "properties": {
             "a": {"description": "text"}, "b": {}, "c": {"type": "array", "items": {}}, "d": {}}});
-        assert_eq!(publish(Style::V2), v2);
-        assert_eq!(publish(Style::V3)["properties"]["d"], declared["properties"]["d"]);
+        assert_eq!(publish(OpenApiVersion::V2), v2);
+        assert_eq!(publish(OpenApiVersion::V3)["properties"]["d"], declared["properties"]["d"]);
     }
 }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use super::columns::Columns;
-use super::definition::{DeclaredSpec, DeclaredVersion, Spec, Summary};
+use super::definition::{DeclaredSpec, DeclaredVersion, DefinitionSummary, EstablishedSpec};
 use crate::api::kind::{Kind, Strategy, Subresource, Write};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
 use crate::api::registry::version_rank;
@@ -21,7 +21,7 @@ const VERBS: [&str; 8] =
 
 /// One version of a custom resource.
 pub(crate) struct Version {
-    pub(super) spec: Arc<Spec>,
+    pub(super) spec: Arc<EstablishedSpec>,
     pub(super) gvk: Gvk,
     pub(super) api_version: String,
     pub(crate) list_kind: String,
@@ -37,7 +37,10 @@ pub(crate) struct Version {
 }
 
 /// A kind for each version of a definition.
-pub(super) fn kinds(summary: &Summary, spec: &Arc<Spec>) -> Vec<Arc<Kind>> {
+pub(super) fn kinds_for_versions(
+    summary: &DefinitionSummary,
+    spec: &Arc<EstablishedSpec>,
+) -> Vec<Arc<Kind>> {
     let DeclaredSpec { group, names, versions, scope, .. } = &summary.spec;
     let accepted = &summary.status.accepted_names;
     let storage = spec.storage.rsplit('/').next().unwrap_or("");
@@ -69,7 +72,7 @@ pub(super) fn kinds(summary: &Summary, spec: &Arc<Spec>) -> Vec<Arc<Kind>> {
     versions.iter().map(kind).collect()
 }
 
-fn deprecation(spec: &DeclaredSpec, version: &DeclaredVersion) -> String {
+fn deprecation_message(spec: &DeclaredSpec, version: &DeclaredVersion) -> String {
     if let Some(text) = &version.deprecation_warning {
         return text.clone();
     }
@@ -87,7 +90,11 @@ fn path_segments(path: &str) -> Vec<&str> {
 }
 
 impl Version {
-    fn new(summary: &Summary, declared: &DeclaredVersion, spec: Arc<Spec>) -> Self {
+    fn new(
+        summary: &DefinitionSummary,
+        declared: &DeclaredVersion,
+        spec: Arc<EstablishedSpec>,
+    ) -> Self {
         let gvk = Gvk::new(&summary.spec.group, &declared.name, &summary.spec.names.kind);
         let selectable = declared.selectable_fields.iter().map(|it| meta::text(it, &["jsonPath"]));
         let list_kind = match summary.status.accepted_names.list_kind.as_str() {
@@ -99,7 +106,7 @@ impl Version {
             api_version: gvk.api_version(),
             gvk,
             list_kind: list_kind.to_owned(),
-            deprecation: declared.deprecated.then(|| deprecation(&summary.spec, declared)),
+            deprecation: declared.deprecated.then(|| deprecation_message(&summary.spec, declared)),
             columns: Columns::new(&declared.additional_printer_columns),
             selectable: selectable.map(|path| path.trim_start_matches('.').to_owned()).collect(),
             scale: ["specReplicasPath", "statusReplicasPath", "labelSelectorPath"]
@@ -110,21 +117,25 @@ impl Version {
     }
 
     /// The types for server-side apply, compiled on first use.
-    pub(crate) fn root(&self) -> Option<Root<'_>> {
+    pub(crate) fn apply_schema_root(&self) -> Option<Root<'_>> {
         let compile = || {
-            let open_api = self.spec.open_api(&self.api_version);
-            schema::custom::merge_types(&self.gvk, &open_api, self.spec.preserves_unknown_fields)
+            let open_api = self.spec.decode_openapi_schema(&self.api_version);
+            schema::custom::build_crd_merge_schemas(
+                &self.gvk,
+                &open_api,
+                self.spec.preserves_unknown_fields,
+            )
         };
         self.merge_types.get_or_init(compile).root(&self.gvk)
     }
 
     /// Returns a cache key that changes whenever the published OpenAPI schema may have changed.
-    pub(crate) fn identity(&self) -> &str {
+    pub(crate) fn openapi_cache_key(&self) -> &str {
         &self.spec.identity
     }
 
     /// Returns a token that is cancelled when the CRD changes or is removed.
-    pub(crate) fn replaced(&self) -> CancellationToken {
+    pub(crate) fn definition_changed_token(&self) -> CancellationToken {
         self.spec.replaced.clone()
     }
 
@@ -134,7 +145,7 @@ impl Version {
     }
 
     /// The value of a selectable field; "" if it is absent.
-    pub(crate) fn select(object: &Value, field: &str) -> String {
+    pub(crate) fn selectable_field_value(object: &Value, field: &str) -> String {
         let value = meta::at(object, &path_segments(field)).filter(|value| !value.is_null());
         value.map(jsonpath::to_text).unwrap_or_default()
     }

@@ -23,7 +23,7 @@ pub(super) struct Webhook {
 
 impl Webhook {
     /// Parses a CRD's `spec.conversion`. Returns `None` unless the strategy is `Webhook`.
-    pub(super) fn of(conversion: &Value) -> Option<Self> {
+    pub(super) fn from_conversion_spec(conversion: &Value) -> Option<Self> {
         let webhook = &conversion["webhook"];
         let versions = webhook["conversionReviewVersions"].as_array().into_iter().flatten();
         let version = versions.filter_map(Value::as_str).find(|it| ["v1", "v1beta1"].contains(it));

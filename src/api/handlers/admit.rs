@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{prepare, scale};
-use crate::api::admission::chain::{self, Context, Options};
+use crate::api::admission::chain::{self, AdmissionContext, RequestOptions};
 use crate::api::admission::{Operation, Request};
 use crate::api::state::Call;
 use crate::client::{DeleteOptions, WriteOptions};
@@ -15,7 +15,7 @@ use crate::object::{Gvk, Value, meta};
 /// The admission of one write.
 pub struct Admission<'a> {
     call: &'a Call,
-    context: Context<'a>,
+    context: AdmissionContext<'a>,
     request: Request,
 }
 
@@ -42,25 +42,29 @@ impl<'a> Admission<'a> {
             dry_run,
             warnings: Vec::new(),
         };
-        Self { call, context: Context { api: &call.api, options: Options::Default }, request }
+        Self {
+            call,
+            context: AdmissionContext { api: &call.api, options: RequestOptions::Default },
+            request,
+        }
     }
 
     /// Overrides the kind that admission sees, for a subresource whose body has a different kind than its
     /// parent.
-    pub(crate) fn of_kind(mut self, gvk: Gvk) -> Self {
+    pub(crate) fn with_kind(mut self, gvk: Gvk) -> Self {
         self.request.gvk = gvk;
         self
     }
 
     /// Shows the options of a create or update to webhooks and policies.
     pub(crate) fn with_options(mut self, options: &'a WriteOptions) -> Self {
-        self.context.options = Options::Write(options);
+        self.context.options = RequestOptions::Write(options);
         self
     }
 
     /// Shows the options of a delete to webhooks and policies.
     pub(crate) fn with_delete_options(mut self, options: &'a DeleteOptions) -> Self {
-        self.context.options = Options::Delete(options);
+        self.context.options = RequestOptions::Delete(options);
         self
     }
 
@@ -122,7 +126,7 @@ impl<'a> Admission<'a> {
 
     async fn run_mutating(&mut self) -> Result<bool> {
         let plugins = &self.call.api.admission;
-        let result = chain::mutate(&self.context, plugins, &mut self.request).await;
+        let result = chain::run_mutating_phase(&self.context, plugins, &mut self.request).await;
         self.forward_warnings();
         result
     }

@@ -10,12 +10,16 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, schema};
 
 /// Decodes the apply configuration in the request body.
-pub(super) fn read(call: &Call, bytes: &[u8], how: Validation) -> Result<Value> {
+pub(super) fn decode_apply_configuration(
+    call: &Call,
+    bytes: &[u8],
+    how: Validation,
+) -> Result<Value> {
     let Decoded { value, warnings: duplicates } = decode::json(bytes, None, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, None, Validation::Warn))
         .map_err(|error| Status::bad_request(format!("error decoding YAML: {}", error.message)))?;
     if how != Validation::Ignore && !duplicates.is_empty() {
-        let duplicates = with_lines(&String::from_utf8_lossy(bytes), duplicates);
+        let duplicates = add_line_numbers(&String::from_utf8_lossy(bytes), duplicates);
         if how == Validation::Strict {
             return Err(Status::bad_request(format!(
                 "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal \
@@ -39,7 +43,7 @@ pub(super) fn read(call: &Call, bytes: &[u8], how: Validation) -> Result<Value> 
 
 /// Adds line numbers, which the parser does not report, to its duplicate key warnings. Returns the
 /// warnings unchanged unless a scan by indentation finds exactly the same duplicates.
-fn with_lines(text: &str, findings: Vec<String>) -> Vec<String> {
+fn add_line_numbers(text: &str, findings: Vec<String>) -> Vec<String> {
     let mut maps: Vec<(usize, HashSet<&str>)> = Vec::new();
     let mut found = Vec::new();
     for (line, number) in text.lines().zip(1..) {
@@ -75,7 +79,7 @@ mod tests {
     fn duplicate_keys_get_their_lines_in_block_style_only() {
         let findings = || vec![r#"duplicate field "spec.a""#.to_owned()];
         let block = "spec:\n  a: 1\n  list:\n  - a: 1\n  - a: 2\n  a: 2\n";
-        assert_eq!(with_lines(block, findings()), [r#"line 6: key "a" already set in map"#]);
-        assert_eq!(with_lines("spec: {a: 1, a: 2}", findings()), findings());
+        assert_eq!(add_line_numbers(block, findings()), [r#"line 6: key "a" already set in map"#]);
+        assert_eq!(add_line_numbers("spec: {a: 1, a: 2}", findings()), findings());
     }
 }

@@ -29,28 +29,30 @@ pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
 }
 
 /// Returns a stored object's JSON in the requested API version.
-pub(super) async fn bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
-    let Some(version) = call.kind.custom() else { return built_in_bytes(&call.kind, &entry.value) };
+pub(super) async fn entry_to_json_bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
+    let Some(version) = call.kind.crd_version() else {
+        return built_in_bytes(&call.kind, &entry.value);
+    };
     let stored = vec![(entry.value.clone(), entry.mod_revision)];
-    Ok(version.read(&call.api, stored).await?.pop().unwrap_or_default())
+    Ok(version.convert_stored_objects(&call.api, stored).await?.pop().unwrap_or_default())
 }
 
 /// Returns a stored object, decoded, in the requested API version.
-pub(super) async fn value(call: &Call, entry: &Entry) -> Result<Value> {
-    match call.kind.custom() {
-        Some(_) => object_store::decode(&bytes(call, entry).await?),
+pub(super) async fn entry_to_object(call: &Call, entry: &Entry) -> Result<Value> {
+    match call.kind.crd_version() {
+        Some(_) => object_store::decode(&entry_to_json_bytes(call, entry).await?),
         None => built_in_value(&call.kind, &entry.value),
     }
 }
 
 /// Converts `value` to the storage version, and adds the preconditions that the result depends on.
-pub(super) async fn stored(
+pub(super) async fn to_storage_version(
     call: &Call,
     mut value: Value,
     companions: &mut Vec<Companion>,
 ) -> Result<Value> {
     let kind = &call.kind;
-    if let Some(version) = kind.custom() {
+    if let Some(version) = kind.crd_version() {
         let creates = call.attributes.verb == "create";
         companions.push(version.prepare_storage(call, &mut value, creates).await?);
         return Ok(value);
@@ -58,14 +60,14 @@ pub(super) async fn stored(
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.storage_version) }
 }
 
-/// Returns a written object in the call's version, given the result of [`stored`] and the committed
+/// Returns a written object in the call's version, given the result of [`to_storage_version`] and the committed
 /// entry.
-pub(super) async fn written(
+pub(super) async fn to_write_response(
     call: &Call,
     mut stored: Value,
     entry: &Entry,
 ) -> Result<(Value, Bytes)> {
-    let bytes = bytes(call, entry).await?;
+    let bytes = entry_to_json_bytes(call, entry).await?;
     if bytes != entry.value {
         return Ok((object_store::decode(&bytes)?, bytes));
     }
@@ -74,9 +76,9 @@ pub(super) async fn written(
 }
 
 /// Returns the object that a write of `value` would return.
-pub(super) async fn dry_run(call: &Call, value: Value) -> Result<Value> {
-    let Some(version) = call.kind.custom() else { return Ok(value) };
-    let stored = stored(call, value, &mut Vec::new()).await?;
+pub(super) async fn dry_run_result(call: &Call, value: Value) -> Result<Value> {
+    let Some(version) = call.kind.crd_version() else { return Ok(value) };
+    let stored = to_storage_version(call, value, &mut Vec::new()).await?;
     version.convert_from(&call.api, stored).await
 }
 
@@ -85,7 +87,7 @@ pub(crate) async fn to_version(api: &Api, object: Value, from: &Kind, to: &Kind)
     if from.gvk == to.gvk {
         return Ok(object);
     }
-    if let Some(version) = to.custom() {
+    if let Some(version) = to.crd_version() {
         return version.convert_from(api, object).await;
     }
     let stored = match from.is_stored() {

@@ -37,7 +37,7 @@ pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
 
 /// Deletes without admission. Used for the objects of a deleted CustomResourceDefinition, whose webhooks
 /// are often removed together with the CRD.
-pub(crate) async fn without_admission(call: &Call) -> Result<Deleted> {
+pub(crate) async fn delete_without_admission(call: &Call) -> Result<Deleted> {
     delete_with_retries(call, &DeleteOptions::default(), false).await
 }
 
@@ -47,7 +47,7 @@ async fn delete_with_retries(call: &Call, options: &DeleteOptions, admit: bool) 
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let current = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
-        match delete_once(call, options, &key, &current, admit).await? {
+        match attempt_delete(call, options, &key, &current, admit).await? {
             Ok(deleted) => return Ok(deleted),
             Err(now) => entry = now,
         }
@@ -57,14 +57,14 @@ async fn delete_with_retries(call: &Call, options: &DeleteOptions, admit: bool) 
 
 type CurrentEntry = Option<Arc<Entry>>;
 
-async fn delete_once(
+async fn attempt_delete(
     call: &Call,
     options: &DeleteOptions,
     key: &Bytes,
     entry: &Arc<Entry>,
     admit: bool,
 ) -> Result<std::result::Result<Deleted, CurrentEntry>> {
-    let old = Arc::new(convert::value(call, entry).await?);
+    let old = Arc::new(convert::entry_to_object(call, entry).await?);
     check_preconditions(call, options, &old)?;
     let name = call.attributes.name.as_str();
     if admit {
@@ -76,11 +76,11 @@ async fn delete_once(
     let plan = match object_store::is_unreadable(&old) {
         // Kubelets and controllers cannot decode this object, so they would never complete a graceful
         // deletion.
-        true => Plan::Remove,
+        true => DeletionPlan::Remove,
         false => plan(call, options, &old),
     };
     match plan {
-        Plan::Remove => {
+        DeletionPlan::Remove => {
             if options.dry_run {
                 return Ok(Ok(Deleted::Gone(Box::new((*old).clone()))));
             }
@@ -95,16 +95,16 @@ async fn delete_once(
                 Outcome::Taken | Outcome::Stored(_) => Err(Some(entry.clone())),
             })
         }
-        Plan::Pending => {
-            let bytes = convert::bytes(call, entry).await?;
+        DeletionPlan::Pending => {
+            let bytes = convert::entry_to_json_bytes(call, entry).await?;
             let value = (*old).clone();
             Ok(Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false }))))
         }
-        Plan::Mark(marked) => mark(call, options, key, entry, *marked).await,
+        DeletionPlan::Mark(marked) => mark_for_deletion(call, options, key, entry, *marked).await,
     }
 }
 
-async fn mark(
+async fn mark_for_deletion(
     call: &Call,
     options: &DeleteOptions,
     key: &Bytes,
@@ -117,7 +117,7 @@ async fn mark(
         return Ok(Ok(Deleted::Ending(Box::new(written))));
     }
     let mut companions = Vec::new();
-    let stored = convert::stored(call, marked, &mut companions).await?;
+    let stored = convert::to_storage_version(call, marked, &mut companions).await?;
     let change = Change {
         key,
         expected: entry.mod_revision,
@@ -129,7 +129,7 @@ async fn mark(
     };
     Ok(match call.api.data.commit(change).await? {
         Outcome::Stored(entry) => {
-            let (value, bytes) = convert::written(call, stored, &entry).await?;
+            let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
             Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false })))
         }
         Outcome::Conflict(now) => Err(now),
@@ -160,7 +160,7 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
     Ok(())
 }
 
-enum Plan {
+enum DeletionPlan {
     /// Remove the object now.
     Remove,
     /// The object is already terminating, and nothing changes.
@@ -169,18 +169,20 @@ enum Plan {
     Mark(Box<Value>),
 }
 
-fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
+fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> DeletionPlan {
     let strategy = &call.kind.strategy;
     let now = call.api.clock.now();
     let mut object = old.clone();
     let requested = options.grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
-    let graceful = match grace(&mut object, requested, strategy.grace_seconds(old, requested), now)
-    {
-        Grace::None => false,
-        Grace::Pending => return Plan::Pending,
-        Grace::Seconds(seconds) => seconds > 0,
-    };
-    let finalizers = finalizers(options.propagation, strategy.default_propagation(), &object);
+    let graceful =
+        match set_grace_period(&mut object, requested, strategy.grace_seconds(old, requested), now)
+        {
+            GracePeriodOutcome::None => false,
+            GracePeriodOutcome::Pending => return DeletionPlan::Pending,
+            GracePeriodOutcome::Seconds(seconds) => seconds > 0,
+        };
+    let finalizers =
+        finalizers_after_delete(options.propagation, strategy.default_propagation(), &object);
     if finalizers.iter().map(String::as_str).ne(meta::finalizers(&object)) {
         if finalizers.is_empty() {
             meta::remove(&mut object, &["metadata", "finalizers"]);
@@ -192,17 +194,17 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
     let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(old);
     let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(&object);
     if !graceful && !waits {
-        return Plan::Remove;
+        return DeletionPlan::Remove;
     }
     if !graceful {
         mark_as_deleting(&mut object, now);
     }
     strategy.prepare_delete(&call.write(), &mut object);
-    if object == *old { Plan::Pending } else { Plan::Mark(Box::new(object)) }
+    if object == *old { DeletionPlan::Pending } else { DeletionPlan::Mark(Box::new(object)) }
 }
 
 #[derive(Debug, PartialEq)]
-enum Grace {
+enum GracePeriodOutcome {
     /// The kind has no graceful deletion, or the grace period is zero already.
     None,
     /// The object is already terminating, and its grace period is unchanged.
@@ -213,10 +215,15 @@ enum Grace {
 
 /// Sets the deletion timestamp and grace period. An existing grace period can only be shortened
 /// (upstream's `rest.BeforeDelete`).
-fn grace(object: &mut Value, requested: Option<i64>, given: Option<i64>, now: Timestamp) -> Grace {
+fn set_grace_period(
+    object: &mut Value,
+    requested: Option<i64>,
+    given: Option<i64>,
+    now: Timestamp,
+) -> GracePeriodOutcome {
     const STAMP: [&str; 2] = ["metadata", "deletionTimestamp"];
     const SECONDS: [&str; 2] = ["metadata", "deletionGracePeriodSeconds"];
-    let Some(given) = given else { return Grace::None };
+    let Some(given) = given else { return GracePeriodOutcome::None };
     if !meta::is_deleting(object) {
         // Cap the grace period so that the deletion timestamp stays representable.
         let given = given.min(Timestamp::MAX.as_second() - now.as_second());
@@ -227,14 +234,14 @@ fn grace(object: &mut Value, requested: Option<i64>, given: Option<i64>, now: Ti
         if generation > 0 {
             meta::set(object, &["metadata", "generation"], generation + 1);
         }
-        return Grace::Seconds(given);
+        return GracePeriodOutcome::Seconds(given);
     }
     let running = meta::at(object, &SECONDS).and_then(Value::as_i64).unwrap_or(0);
     if running == 0 {
-        return Grace::None;
+        return GracePeriodOutcome::None;
     }
     let Some(mut period) = requested.filter(|requested| *requested < running) else {
-        return Grace::Pending;
+        return GracePeriodOutcome::Pending;
     };
     let end = time::parse(meta::text(object, &STAMP)).unwrap_or(now);
     let earlier = SignedDuration::from_secs(running - period);
@@ -245,11 +252,11 @@ fn grace(object: &mut Value, requested: Option<i64>, given: Option<i64>, now: Ti
     }
     meta::set(object, &STAMP, time::seconds(end));
     meta::set(object, &SECONDS, period);
-    Grace::Seconds(period)
+    GracePeriodOutcome::Seconds(period)
 }
 
 /// Returns the object's finalizers after a delete with this propagation policy.
-fn finalizers(
+fn finalizers_after_delete(
     requested: Option<Propagation>,
     default: Option<Propagation>,
     object: &Value,
@@ -291,49 +298,75 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn at(second: i64) -> Timestamp {
+    fn timestamp_at_second(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
     }
 
     #[test]
     fn grace_period_can_only_be_shortened() {
         let mut pod = json!({"metadata": {"generation": 1}});
-        assert_eq!(grace(&mut pod, None, Some(30), at(0)), Grace::Seconds(30));
-        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(at(30)));
+        assert_eq!(
+            set_grace_period(&mut pod, None, Some(30), timestamp_at_second(0)),
+            GracePeriodOutcome::Seconds(30)
+        );
+        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(timestamp_at_second(30)));
         assert_eq!(pod["metadata"]["generation"], 2);
-        assert_eq!(grace(&mut pod, Some(60), Some(60), at(1)), Grace::Pending);
-        assert_eq!(grace(&mut pod, None, Some(30), at(1)), Grace::Pending);
-        assert_eq!(grace(&mut pod, Some(10), Some(10), at(1)), Grace::Seconds(10));
-        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(at(10)));
-        assert_eq!(grace(&mut pod, Some(0), Some(0), at(20)), Grace::Seconds(0));
-        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(at(20)));
-        assert_eq!(grace(&mut pod, None, Some(30), at(21)), Grace::None);
+        assert_eq!(
+            set_grace_period(&mut pod, Some(60), Some(60), timestamp_at_second(1)),
+            GracePeriodOutcome::Pending
+        );
+        assert_eq!(
+            set_grace_period(&mut pod, None, Some(30), timestamp_at_second(1)),
+            GracePeriodOutcome::Pending
+        );
+        assert_eq!(
+            set_grace_period(&mut pod, Some(10), Some(10), timestamp_at_second(1)),
+            GracePeriodOutcome::Seconds(10)
+        );
+        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(timestamp_at_second(10)));
+        assert_eq!(
+            set_grace_period(&mut pod, Some(0), Some(0), timestamp_at_second(20)),
+            GracePeriodOutcome::Seconds(0)
+        );
+        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(timestamp_at_second(20)));
+        assert_eq!(
+            set_grace_period(&mut pod, None, Some(30), timestamp_at_second(21)),
+            GracePeriodOutcome::None
+        );
     }
 
     #[test]
     fn huge_grace_period_is_capped_at_the_maximum_timestamp() {
         let mut pod = json!({"metadata": {}});
-        let Grace::Seconds(given) = grace(&mut pod, None, Some(i64::MAX), at(0)) else {
+        let GracePeriodOutcome::Seconds(given) =
+            set_grace_period(&mut pod, None, Some(i64::MAX), timestamp_at_second(0))
+        else {
             panic!("expected a graceful deletion");
         };
         assert!(given > 200_000_000_000);
         assert_eq!(pod["metadata"]["deletionTimestamp"], "9999-12-30T22:00:00Z");
-        assert_eq!(grace(&mut pod, Some(10), Some(10), at(0)), Grace::Seconds(10));
-        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(at(10)));
+        assert_eq!(
+            set_grace_period(&mut pod, Some(10), Some(10), timestamp_at_second(0)),
+            GracePeriodOutcome::Seconds(10)
+        );
+        assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(timestamp_at_second(10)));
         pod["metadata"]["deletionGracePeriodSeconds"] = json!(i64::MAX);
-        assert_eq!(grace(&mut pod, Some(5), Some(5), at(0)), Grace::Seconds(1));
+        assert_eq!(
+            set_grace_period(&mut pod, Some(5), Some(5), timestamp_at_second(0)),
+            GracePeriodOutcome::Seconds(1)
+        );
     }
 
     #[test]
     fn propagation_policy_becomes_a_finalizer() {
         let object = json!({"metadata": {"finalizers": ["orphan", "x/y"]}});
         let background = Some(Propagation::Background);
-        let of = |requested, default| finalizers(requested, default, &object);
+        let of = |requested, default| finalizers_after_delete(requested, default, &object);
         assert_eq!(of(None, background), ["x/y", "orphan"]);
         assert_eq!(of(Some(Propagation::Foreground), background), ["x/y", "foregroundDeletion"]);
         assert_eq!(of(background, background), ["x/y"]);
         assert_eq!(of(Some(Propagation::Orphan), None), ["x/y"]);
         let plain = json!({});
-        assert_eq!(finalizers(None, Some(Propagation::Orphan), &plain), ["orphan"]);
+        assert_eq!(finalizers_after_delete(None, Some(Propagation::Orphan), &plain), ["orphan"]);
     }
 }

@@ -12,7 +12,7 @@ use super::delete::Deleted;
 use super::list::Page;
 use super::write::Written;
 use crate::api::body::{self, Reply};
-use crate::api::negotiate::{Format, Negotiated, Shape, not_acceptable};
+use crate::api::negotiate::{Format, NegotiatedFormat, Shape, not_acceptable};
 use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
@@ -26,7 +26,7 @@ use crate::object::{Gvk, Value, meta};
 pub fn object(
     call: &Call,
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     code: StatusCode,
     bytes: Bytes,
 ) -> Result<Reply> {
@@ -34,10 +34,12 @@ pub fn object(
         Shape::Whole if negotiated.format == Format::Json && !negotiated.pretty => {
             Ok(body::reply(code, Format::Json.content_type(), bytes))
         }
-        Shape::Whole => write(negotiated, code, &call.kind.gvk, object_store::decode(&bytes)?),
+        Shape::Whole => {
+            encode_response(negotiated, code, &call.kind.gvk, object_store::decode(&bytes)?)
+        }
         Shape::Metadata(version) => {
             let partial = table::metadata(object_store::decode(&bytes)?, version);
-            write(negotiated, code, &partial_gvk(version), partial)
+            encode_response(negotiated, code, &partial_metadata_gvk(version), partial)
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
@@ -46,7 +48,7 @@ pub fn object(
             let revision = meta::resource_version(&object).to_owned();
             let mut table = table::table(&call.kind, &[bytes], include, version, now, true)?;
             table["metadata"] = json!({ "resourceVersion": revision });
-            write(negotiated, code, &table_gvk(version), table)
+            encode_response(negotiated, code, &table_gvk(version), table)
         }
     }
 }
@@ -55,7 +57,7 @@ pub fn object(
 pub fn written(
     call: &Call,
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     written: Written,
 ) -> Result<Reply> {
     let code = if written.created { StatusCode::CREATED } else { StatusCode::OK };
@@ -66,7 +68,7 @@ pub fn written(
 pub fn deleted(
     call: &Call,
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     deleted: Deleted,
 ) -> Result<Reply> {
     match deleted {
@@ -78,7 +80,7 @@ pub fn deleted(
         Deleted::Gone(last) => {
             let name = meta::name(&last);
             let status = Status::deleted(&call.kind.gvr(), name, meta::uid(&last));
-            write(negotiated, StatusCode::OK, &status_gvk(), status.to_value())
+            encode_response(negotiated, StatusCode::OK, &status_gvk(), status.to_value())
         }
     }
 }
@@ -86,16 +88,19 @@ pub fn deleted(
 /// Encodes a value that is not of the call's kind, such as a Scale or a review.
 pub fn value(
     query: &Query,
-    negotiated: &Negotiated,
+    negotiated: &NegotiatedFormat,
     code: StatusCode,
     gvk: &Gvk,
     it: Value,
 ) -> Result<Reply> {
     match &negotiated.shape {
-        Shape::Whole => write(negotiated, code, gvk, it),
-        Shape::Metadata(version) => {
-            write(negotiated, code, &partial_gvk(version), table::metadata(it, version))
-        }
+        Shape::Whole => encode_response(negotiated, code, gvk, it),
+        Shape::Metadata(version) => encode_response(
+            negotiated,
+            code,
+            &partial_metadata_gvk(version),
+            table::metadata(it, version),
+        ),
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let name = meta::name(&it).to_owned();
@@ -113,12 +118,12 @@ pub fn value(
             let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
                 "metadata": {}, "rows": [row], "columnDefinitions": [
                     column("Name", "string", "name"), column("Created At", "date", "")]});
-            write(negotiated, code, &table_gvk(version), table)
+            encode_response(negotiated, code, &table_gvk(version), table)
         }
     }
 }
 
-fn partial_gvk(version: &str) -> Gvk {
+fn partial_metadata_gvk(version: &str) -> Gvk {
     Gvk::new("meta.k8s.io", version, "PartialObjectMetadata")
 }
 
@@ -127,15 +132,15 @@ fn status_gvk() -> Gvk {
 }
 
 /// The kind of the objects that the client receives.
-fn shaped_gvk(gvk: &Gvk, shape: &Shape) -> Gvk {
+fn response_gvk(gvk: &Gvk, shape: &Shape) -> Gvk {
     match shape {
         Shape::Whole => gvk.clone(),
-        Shape::Metadata(version) => partial_gvk(version),
+        Shape::Metadata(version) => partial_metadata_gvk(version),
         Shape::Table(version) => table_gvk(version),
     }
 }
 
-fn no_protobuf() -> Status {
+fn protobuf_unsupported_error() -> Status {
     not_acceptable(&[Format::Json, Format::Yaml])
 }
 
@@ -143,15 +148,25 @@ fn table_gvk(version: &str) -> Gvk {
     Gvk::new("meta.k8s.io", version, "Table")
 }
 
-fn write(negotiated: &Negotiated, code: StatusCode, gvk: &Gvk, value: Value) -> Result<Reply> {
+fn encode_response(
+    negotiated: &NegotiatedFormat,
+    code: StatusCode,
+    gvk: &Gvk,
+    value: Value,
+) -> Result<Reply> {
     if negotiated.format != Format::Protobuf {
-        return write_text(negotiated, code, value);
+        return encode_json_or_yaml(negotiated, code, value);
     }
-    let bytes = encode::builtin(gvk, &value).ok_or_else(no_protobuf)?;
+    let bytes =
+        encode::encode_builtin_object(gvk, &value).ok_or_else(protobuf_unsupported_error)?;
     Ok(body::reply(code, Format::Protobuf.content_type(), bytes))
 }
 
-fn write_text(negotiated: &Negotiated, code: StatusCode, value: Value) -> Result<Reply> {
+fn encode_json_or_yaml(
+    negotiated: &NegotiatedFormat,
+    code: StatusCode,
+    value: Value,
+) -> Result<Reply> {
     let content_type = negotiated.format.content_type();
     let bytes = match negotiated.format {
         Format::Yaml => encode::yaml(&value).into_bytes(),
@@ -166,7 +181,12 @@ fn write_text(negotiated: &Negotiated, code: StatusCode, value: Value) -> Result
 }
 
 /// Encodes one page of a list.
-pub fn page(call: &Call, query: &Query, negotiated: &Negotiated, page: Page) -> Result<Reply> {
+pub fn page(
+    call: &Call,
+    query: &Query,
+    negotiated: &NegotiatedFormat,
+    page: Page,
+) -> Result<Reply> {
     let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
     if !page.continue_token.is_empty() {
         metadata["continue"] = page.continue_token.into();
@@ -175,8 +195,8 @@ pub fn page(call: &Call, query: &Query, negotiated: &Negotiated, page: Page) -> 
         metadata["remainingItemCount"] = count.into();
     }
     if negotiated.format == Format::Protobuf {
-        return protobuf_page(
-            &shaped_gvk(&call.kind.gvk, &negotiated.shape),
+        return protobuf_list_response(
+            &response_gvk(&call.kind.gvk, &negotiated.shape),
             &metadata,
             &page.items,
         );
@@ -199,7 +219,7 @@ pub fn page(call: &Call, query: &Query, negotiated: &Negotiated, page: Page) -> 
             let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
             let gvk = Gvk { kind: call.kind.list_kind(), ..gvk.clone() };
-            write(negotiated, StatusCode::OK, &gvk, list)
+            encode_response(negotiated, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
             let items = page
@@ -209,33 +229,39 @@ pub fn page(call: &Call, query: &Query, negotiated: &Negotiated, page: Page) -> 
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
                 "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
-            write(negotiated, StatusCode::OK, &partial_gvk(version), list)
+            encode_response(negotiated, StatusCode::OK, &partial_metadata_gvk(version), list)
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let now = call.api.clock.now();
             let mut table = table::table(&call.kind, &page.items, include, version, now, true)?;
             table["metadata"] = metadata;
-            write(negotiated, StatusCode::OK, &table_gvk(version), table)
+            encode_response(negotiated, StatusCode::OK, &table_gvk(version), table)
         }
     }
 }
 
-fn protobuf_page(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
+fn protobuf_list_response(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
     let mut decoded = Ok(());
     let mut items = items
         .iter()
         .map_while(|bytes| object_store::decode(bytes).map_err(|e| decoded = Err(e)).ok());
-    let bytes = encode::builtin_list(item, metadata, &mut items).ok_or_else(no_protobuf)?;
+    let bytes = encode::encode_builtin_list(item, metadata, &mut items)
+        .ok_or_else(protobuf_unsupported_error)?;
     decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))
 }
 
 /// Encodes a watch stream as one JSON document per line, or as protobuf frames.
-pub fn watch(call: &Call, query: &Query, negotiated: &Negotiated, events: Watch) -> Result<Reply> {
-    let (format, gvk) = (negotiated.format, shaped_gvk(&call.kind.gvk, &negotiated.shape));
+pub fn watch(
+    call: &Call,
+    query: &Query,
+    negotiated: &NegotiatedFormat,
+    events: Watch,
+) -> Result<Reply> {
+    let (format, gvk) = (negotiated.format, response_gvk(&call.kind.gvk, &negotiated.shape));
     let content_type = match format {
         Format::Json => "application/json",
-        Format::Protobuf if encode::builtin(&gvk, &Value::Null).is_some() => {
+        Format::Protobuf if encode::encode_builtin_object(&gvk, &Value::Null).is_some() => {
             "application/vnd.kubernetes.protobuf;stream=watch"
         }
         _ => return Err(not_acceptable(&[Format::Json])),
@@ -265,14 +291,15 @@ pub fn watch(call: &Call, query: &Query, negotiated: &Negotiated, events: Watch)
                 WatchEvent::Modified(object) => ("MODIFIED", shaped(object)?),
                 WatchEvent::Deleted(object) => ("DELETED", shaped(object)?),
                 WatchEvent::Bookmark { resource_version, initial_events_end } => {
-                    let mark = bookmark(&kind.gvk, &shape, resource_version, initial_events_end);
+                    let mark =
+                        bookmark_object(&kind.gvk, &shape, resource_version, initial_events_end);
                     ("BOOKMARK", body::to_bytes(&mark).into())
                 }
             };
-            frame(format, name, &gvk, &object)
+            encode_watch_event(format, name, &gvk, &object)
         });
         line.or_else(|status| {
-            frame(format, "ERROR", &status_gvk(), &body::to_bytes(&status.to_value()))
+            encode_watch_event(format, "ERROR", &status_gvk(), &body::to_bytes(&status.to_value()))
         })
         .map_err(|status| std::io::Error::other(status.message))
     });
@@ -281,11 +308,11 @@ pub fn watch(call: &Call, query: &Query, negotiated: &Negotiated, events: Watch)
     Ok(reply)
 }
 
-fn frame(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> {
+fn encode_watch_event(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> {
     if format == Format::Protobuf {
-        let object =
-            encode::builtin(gvk, &object_store::decode(object)?).ok_or_else(no_protobuf)?;
-        return Ok(encode::watch_frame(name, &object).into());
+        let object = encode::encode_builtin_object(gvk, &object_store::decode(object)?)
+            .ok_or_else(protobuf_unsupported_error)?;
+        return Ok(encode::encode_watch_frame(name, &object).into());
     }
     let mut line = Vec::with_capacity(object.len() + 40);
     line.extend_from_slice(b"{\"type\":\"");
@@ -296,7 +323,7 @@ fn frame(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> 
     Ok(line.into())
 }
 
-fn bookmark(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: bool) -> Value {
+fn bookmark_object(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: bool) -> Value {
     let mut metadata = json!({ "resourceVersion": revision.to_string() });
     if initial_events_end {
         metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });

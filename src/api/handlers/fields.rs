@@ -14,7 +14,7 @@ use crate::object::{Value, meta};
 /// Longest name taken from a user agent, in bytes (upstream's `prefixFromUserAgent`).
 const AGENT_BYTES_MAX: usize = 128;
 
-fn manager(call: &Call, options: &WriteOptions) -> Manager {
+fn request_field_manager(call: &Call, options: &WriteOptions) -> Manager {
     let name = if options.field_manager.is_empty() {
         let agent = call.request.user_agent.split('/').next().unwrap_or("");
         agent.chars().filter(|c| !c.is_control()).take(AGENT_BYTES_MAX).collect()
@@ -26,7 +26,7 @@ fn manager(call: &Call, options: &WriteOptions) -> Manager {
         // The spec of a CertificateSigningRequest is immutable, so no field manager owns it.
         "" if call.kind.gvk.group == "certificates.k8s.io" => vec![vec!["spec"], vec!["status"]],
         "" | "scale" if splits => vec![vec!["status"]],
-        "status" if call.kind.custom().is_some() => vec![vec!["metadata"], vec!["spec"]],
+        "status" if call.kind.crd_version().is_some() => vec![vec!["metadata"], vec!["spec"]],
         "status" => vec![vec!["spec"]],
         _ => Vec::new(),
     };
@@ -45,8 +45,8 @@ pub fn update<'a>(
     options: &'a WriteOptions,
 ) -> impl Fn(Option<&Value>, Value) -> Result<Value> + Send + Sync + 'a {
     move |old, mut new| {
-        if let Some(root) = call.kind.root() {
-            apply::track(root, old, &mut new, &manager(call, options));
+        if let Some(root) = call.kind.merge_schema() {
+            apply::track(root, old, &mut new, &request_field_manager(call, options));
         }
         Ok(new)
     }
@@ -54,8 +54,8 @@ pub fn update<'a>(
 
 /// Performs a server-side apply, which creates the object if it does not exist.
 pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Result<Written> {
-    let root = call.kind.root().ok_or_else(Status::no_such_path)?;
-    let who = manager(call, options);
+    let root = call.kind.merge_schema().ok_or_else(Status::no_such_path)?;
+    let who = request_field_manager(call, options);
     let track = |_: Option<&Value>, new: Value| Ok(new);
     let create = call.attributes.subresource.is_empty();
     let rules = Rules { create, track: &track, options };
@@ -67,8 +67,11 @@ pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Resul
                 call.attributes.name
             )));
         }
-        let Some(version) = call.kind.custom() else { return Ok(object) };
-        Ok(version.conform(object, Validation::Ignore).map_err(Status::bad_request)?.value)
+        let Some(version) = call.kind.crd_version() else { return Ok(object) };
+        Ok(version
+            .check_metadata_and_prune(object, Validation::Ignore)
+            .map_err(Status::bad_request)?
+            .value)
     };
     write::update(call, &rules, &next).await
 }

@@ -35,13 +35,13 @@ pub struct Filter {
 }
 
 #[derive(Deserialize)]
-struct Labelled<'a> {
+struct LabelsOnlyObject<'a> {
     #[serde(borrow)]
-    metadata: Labels<'a>,
+    metadata: LabelsOnlyMetadata<'a>,
 }
 
 #[derive(Deserialize)]
-struct Labels<'a> {
+struct LabelsOnlyMetadata<'a> {
     #[serde(borrow, default)]
     labels: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
 }
@@ -52,8 +52,8 @@ impl Filter {
         let kind = call.kind.clone();
         let labels = Selector::parse(&options.label_selector).map_err(Status::bad_request)?;
         let mut fields = parse_fields(&options.field_selector).map_err(Status::bad_request)?;
-        check_fields(&kind, &fields)?;
-        select_name(&mut fields, &call.attributes.name)?;
+        check_selectable_fields(&kind, &fields)?;
+        restrict_to_name(&mut fields, &call.attributes.name)?;
         let (resource, group) = &kind.storage;
         let namespace = if kind.namespaced { call.attributes.namespace.as_str() } else { "" };
         let wanted = |field: &str| {
@@ -80,15 +80,19 @@ impl Filter {
     /// Returns the batch size for [`Filter::select`] when `wanted` more objects are needed.
     pub fn batch(&self, wanted: usize) -> usize {
         // Each batch of custom objects may need a conversion webhook call.
-        let is_sparse = self.kind.custom().is_some() && !self.is_everything();
+        let is_sparse = self.kind.crd_version().is_some() && !self.is_everything();
         if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }
 
     /// Returns each entry's bytes in the requested version, or `None` if it does not match.
-    pub async fn select(&self, api: &Api, entries: &[Arc<Entry>]) -> Result<Vec<Option<Bytes>>> {
-        if let Some(version) = self.kind.custom() {
+    pub async fn filter_entries(
+        &self,
+        api: &Api,
+        entries: &[Arc<Entry>],
+    ) -> Result<Vec<Option<Bytes>>> {
+        if let Some(version) = self.kind.crd_version() {
             let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
-            return self.select_custom(api, version, stored).await;
+            return self.filter_custom_objects(api, version, stored).await;
         }
         let mut matching = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -103,14 +107,14 @@ impl Filter {
     }
 
     /// Like [`Filter::select`] for custom objects, which are converted before they are matched.
-    pub(super) async fn select_custom(
+    pub(super) async fn filter_custom_objects(
         &self,
         api: &Api,
         version: &custom::Version,
         stored: Vec<Stored>,
     ) -> Result<Vec<Option<Bytes>>> {
         let mut matching = Vec::with_capacity(stored.len());
-        for bytes in version.read(api, stored).await? {
+        for bytes in version.convert_stored_objects(api, stored).await? {
             let matches = match self.matches_undecoded(&bytes) {
                 Some(matches) => matches,
                 None => self.matches_value(&object_store::decode(&bytes)?),
@@ -129,7 +133,7 @@ impl Filter {
         if !self.fields.is_empty() {
             return None;
         }
-        let labels = serde_json::from_slice::<Labelled<'_>>(bytes).ok()?.metadata.labels;
+        let labels = serde_json::from_slice::<LabelsOnlyObject<'_>>(bytes).ok()?.metadata.labels;
         Some(self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref)))
     }
 
@@ -165,8 +169,9 @@ impl Filter {
             let value = match requirement.field.as_str() {
                 "metadata.name" => meta::name(object),
                 "metadata.namespace" => meta::namespace(object),
-                field if self.kind.custom().is_some() => {
-                    return (custom::Version::select(object, field) == requirement.value)
+                field if self.kind.crd_version().is_some() => {
+                    return (custom::Version::selectable_field_value(object, field)
+                        == requirement.value)
                         != requirement.negated;
                 }
                 field => special.iter().find(|(name, _)| *name == field).map_or("", |(_, v)| v),
@@ -181,7 +186,7 @@ fn log_unreadable(entry: &Entry, reason: &str) {
 }
 
 /// Restricts the selector to the name in the request's path, for which it was authorized.
-fn select_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
+fn restrict_to_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
     const FIELD: &str = "metadata.name";
     let selects = |one: &FieldRequirement| one.field == FIELD && one.value == name && !one.negated;
     if name.is_empty() || fields.iter().any(selects) {
@@ -196,17 +201,17 @@ fn select_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_fields(kind: &Kind, fields: &[FieldRequirement]) -> Result<()> {
+fn check_selectable_fields(kind: &Kind, fields: &[FieldRequirement]) -> Result<()> {
     let special = kind.strategy.selectable_names();
     for one in fields {
         let field = one.field.as_str();
         if matches!(field, "metadata.name" | "metadata.namespace") || special.contains(&field) {
             continue;
         }
-        if kind.custom().is_some_and(|version| version.selectable.contains(&one.field)) {
+        if kind.crd_version().is_some_and(|version| version.selectable.contains(&one.field)) {
             continue;
         }
-        return Err(Status::bad_request(if special.is_empty() && kind.custom().is_none() {
+        return Err(Status::bad_request(if special.is_empty() && kind.crd_version().is_none() {
             format!(
                 "{field:?} is not a known field selector: only \"metadata.name\", \
                  \"metadata.namespace\""

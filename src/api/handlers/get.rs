@@ -12,5 +12,5 @@ pub async fn get(call: &Call, resource_version: &str) -> Result<Bytes> {
     let name = call.attributes.name.as_str();
     let entry = view.get(&call.key(name));
     let entry = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
-    convert::bytes(call, &entry).await
+    convert::entry_to_json_bytes(call, &entry).await
 }

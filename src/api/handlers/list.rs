@@ -28,7 +28,7 @@ pub struct Page {
 
 /// The content of a `continue` token, in upstream's format.
 #[derive(Serialize, Deserialize)]
-struct Token {
+struct ContinueToken {
     v: String,
     rv: i64,
     start: String,
@@ -45,8 +45,8 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
 pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
     let filter = Filter::new(call, options)?;
     let (view, after) = match options.continue_token.as_str() {
-        "" => (first_view(call, options).await?, None),
-        token => next_view(call, options, token, &filter).await?,
+        "" => (view_for_first_page(call, options).await?, None),
+        token => view_for_next_page(call, options, token, &filter).await?,
     };
     let limit = usize::try_from(options.limit).ok().filter(|it| *it > 0).unwrap_or(usize::MAX);
     let mut page = Page {
@@ -64,7 +64,7 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         if batch.is_empty() {
             return Ok(page);
         }
-        let matching = filter.select(&call.api, &batch).await?;
+        let matching = filter.filter_entries(&call.api, &batch).await?;
         for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
             if page.items.len() == limit {
@@ -72,7 +72,7 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
                 if filter.is_everything() {
                     page.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
                 }
-                page.continue_token = token(page.revision as i64, &filter, &last);
+                page.continue_token = encode_continue_token(page.revision as i64, &filter, &last);
                 return Ok(page);
             }
             page.items.push(bytes);
@@ -90,7 +90,7 @@ pub async fn view(call: &Call, resource_version: &str) -> Result<View> {
     }
 }
 
-async fn first_view(call: &Call, options: &ListOptions) -> Result<View> {
+async fn view_for_first_page(call: &Call, options: &ListOptions) -> Result<View> {
     let (version, matching) =
         (options.resource_version.as_str(), options.resource_version_match.as_str());
     let paged = options.limit > 0 && matching.is_empty();
@@ -106,7 +106,7 @@ async fn first_view(call: &Call, options: &ListOptions) -> Result<View> {
     view(call, version).await
 }
 
-async fn next_view(
+async fn view_for_next_page(
     call: &Call,
     options: &ListOptions,
     token_text: &str,
@@ -121,7 +121,8 @@ async fn next_view(
     let decoded = URL_SAFE_NO_PAD
         .decode(token_text.trim_end_matches('='))
         .map_err(|_| invalid("illegal base64 data"))?;
-    let token: Token = serde_json::from_slice(&decoded).map_err(|_| invalid("malformed"))?;
+    let token: ContinueToken =
+        serde_json::from_slice(&decoded).map_err(|_| invalid("malformed"))?;
     if token.v != TOKEN_VERSION {
         return Err(invalid(&format!(
             "server does not recognize this encoded version {:?}",
@@ -138,7 +139,7 @@ async fn next_view(
         Ok(view) => Ok((view, after)),
         Err(status) if status.is_expired() => {
             let mut expired = Status::expired(TOO_OLD);
-            let inconsistent = Token { rv: -1, ..token };
+            let inconsistent = ContinueToken { rv: -1, ..token };
             expired.continue_token = Some(encode(&inconsistent));
             Err(expired)
         }
@@ -146,16 +147,16 @@ async fn next_view(
     }
 }
 
-fn token(rv: i64, filter: &Filter, last: &[u8]) -> String {
+fn encode_continue_token(rv: i64, filter: &Filter, last: &[u8]) -> String {
     let start = last.strip_prefix(&filter.range.start[..]).unwrap_or(last);
-    encode(&Token {
+    encode(&ContinueToken {
         v: TOKEN_VERSION.to_owned(),
         rv,
         start: String::from_utf8_lossy(start).into_owned(),
     })
 }
 
-fn encode(token: &Token) -> String {
+fn encode(token: &ContinueToken) -> String {
     URL_SAFE_NO_PAD.encode(serde_json::to_vec(token).unwrap_or_default())
 }
 

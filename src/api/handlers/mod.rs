@@ -27,7 +27,7 @@ use http::{HeaderValue, StatusCode};
 
 use super::body::{self, Body, Reply};
 use super::kind::Kind;
-use super::negotiate::{self, Format, Negotiated, Shape};
+use super::negotiate::{self, Format, NegotiatedFormat, Shape};
 use super::query::Query;
 use super::state::Call;
 use crate::client::PatchKind;
@@ -68,8 +68,11 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
     if !allowed || !fits {
         return Err(Status::method_not_supported(&call.kind.gvr(), verb));
     }
-    let negotiated =
-        request.negotiate(if call.kind.custom().is_some() { TEXT_FORMATS } else { FORMATS })?;
+    let negotiated = request.negotiate(if call.kind.crd_version().is_some() {
+        TEXT_FORMATS
+    } else {
+        FORMATS
+    })?;
     match verb {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
@@ -80,7 +83,7 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let page = list::list(call, &options).await?;
             encode::page(call, &request.query, &negotiated, page)
         }
-        "watch" => watch_http(call, &request.query, &negotiated).await,
+        "watch" => serve_http_watch(call, &request.query, &negotiated).await,
         "create" => {
             let options = request.query.write("CreateOptions")?;
             let body = request.object(call, &options.field_validation).await?;
@@ -118,7 +121,11 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
     }
 }
 
-async fn watch_http(call: &Call, query: &Query, negotiated: &Negotiated) -> Result<Reply> {
+async fn serve_http_watch(
+    call: &Call,
+    query: &Query,
+    negotiated: &NegotiatedFormat,
+) -> Result<Reply> {
     let mut options = query.list()?;
     let explicit = query.has("sendInitialEvents");
     if explicit && !options.send_initial_events {
@@ -148,7 +155,7 @@ fn patch_kind(request: &Request) -> Result<PatchKind> {
 
 impl Request {
     /// Negotiates the response format among `formats`.
-    pub fn negotiate(&self, formats: &[Format]) -> Result<Negotiated> {
+    pub fn negotiate(&self, formats: &[Format]) -> Result<NegotiatedFormat> {
         negotiate::accepted(&self.parts.headers, self.query.flag("pretty"), formats)
     }
 
@@ -170,7 +177,7 @@ impl Request {
     pub async fn object_of(&mut self, call: &Call, gvk: &Gvk, validation: &str) -> Result<Value> {
         let format = negotiate::content(&self.parts.headers)?;
         let bytes = self.bytes().await?;
-        let (value, warnings) = match call.kind.custom().filter(|_| *gvk == call.kind.gvk) {
+        let (value, warnings) = match call.kind.crd_version().filter(|_| *gvk == call.kind.gvk) {
             Some(version) => {
                 let decoded = version.decode(&bytes, format, validation_of(validation))?;
                 (decoded.value, decoded.warnings)
@@ -193,10 +200,10 @@ impl Request {
         let root = table.root_by_name("meta.v1.DeleteOptions");
         let value = match negotiate::content(&self.parts.headers)? {
             Format::Json => {
-                without_kind(root, |root| decode::json(&bytes, root, Validation::Ignore))
+                decode_ignoring_kind(root, |root| decode::json(&bytes, root, Validation::Ignore))
             }
             Format::Yaml => {
-                without_kind(root, |root| decode::yaml(&bytes, root, Validation::Ignore))
+                decode_ignoring_kind(root, |root| decode::yaml(&bytes, root, Validation::Ignore))
             }
             Format::Protobuf => decode::protobuf(&bytes, &|_| root).map(|(_, value)| value),
         };
@@ -205,7 +212,7 @@ impl Request {
 }
 
 /// Decodes without checking the kind: clients send DeleteOptions in the resource's group version.
-fn without_kind(
+fn decode_ignoring_kind(
     root: Option<Root<'_>>,
     decode: impl FnOnce(Option<Root<'_>>) -> Result<decode::Decoded>,
 ) -> Result<Value> {
@@ -231,7 +238,7 @@ pub fn decode_body(
                 if declared.kind.is_empty() { root } else { table.root(declared) }
             })?;
             if !declared.kind.is_empty() && declared != *gvk {
-                return Err(wrong_kind(&declared, gvk));
+                return Err(wrong_kind_error(&declared, gvk));
             }
             decode::Decoded { value, warnings: Vec::new() }
         }
@@ -245,21 +252,21 @@ pub fn decode_body(
 }
 
 /// Checks and prunes an object that was built in this process. The error is a bare message.
-pub(crate) fn check(
+pub(crate) fn check_and_prune(
     kind: &Kind,
     value: Value,
     how: Validation,
 ) -> std::result::Result<decode::Decoded, String> {
-    match (kind.custom(), schema::builtin().root(&kind.gvk)) {
-        (Some(version), _) => version.conform(value, how),
+    match (kind.crd_version(), schema::builtin().root(&kind.gvk)) {
+        (Some(version), _) => version.check_metadata_and_prune(value, how),
         (None, Some(root)) => decode::value(value, root, how),
         (None, None) => Ok(decode::Decoded { value, warnings: Vec::new() }),
     }
 }
 
-/// Runs [`check`] without warnings and applies defaults, for objects that admission has mutated.
-pub(crate) fn conform(kind: &Kind, object: Value) -> std::result::Result<Value, String> {
-    let mut object = check(kind, object, Validation::Ignore)?.value;
+/// Runs [`check_and_prune`] without warnings and applies defaults, for objects that admission has mutated.
+pub(crate) fn prune_and_default(kind: &Kind, object: Value) -> std::result::Result<Value, String> {
+    let mut object = check_and_prune(kind, object, Validation::Ignore)?.value;
     if let Some(root) = schema::builtin().root(&kind.gvk) {
         root.default(&mut object);
     }
@@ -267,7 +274,7 @@ pub(crate) fn conform(kind: &Kind, object: Value) -> std::result::Result<Value, 
     Ok(object)
 }
 
-fn wrong_kind(declared: &Gvk, expected: &Gvk) -> Status {
+fn wrong_kind_error(declared: &Gvk, expected: &Gvk) -> Status {
     let (have, want) = (declared.api_version(), expected.api_version());
     if have == want {
         return Status::bad_request(format!(
@@ -302,7 +309,7 @@ pub fn add_warnings(reply: &mut Reply, warnings: &[String]) {
 }
 
 /// Returns whether the client wants full objects rather than a Table or metadata.
-pub fn wants_full_objects(negotiated: &Negotiated) -> bool {
+pub fn wants_full_objects(negotiated: &NegotiatedFormat) -> bool {
     negotiated.shape == Shape::Whole
 }
 
@@ -322,7 +329,7 @@ pub use self::wants_full_objects as is_whole;
 
 impl Request {
     #[doc(hidden)]
-    pub fn wish(&self, formats: &[Format]) -> Result<Negotiated> {
+    pub fn wish(&self, formats: &[Format]) -> Result<NegotiatedFormat> {
         self.negotiate(formats)
     }
 }

@@ -4,7 +4,7 @@
 //! after a conflict.
 
 use super::write::{self, Rules, Written};
-use super::{apply_body, check, fields, validation_of};
+use super::{apply_body, check_and_prune, fields, validation_of};
 use crate::api::state::Call;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::schema::decode::{self, Validation};
@@ -20,7 +20,11 @@ pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) 
             let error = FieldError::required("fieldManager", reason);
             return Err(Status::invalid("meta.k8s.io", "PatchOptions", "", &[error]));
         }
-        return apply_body::read(call, bytes, validation_of(&options.field_validation));
+        return apply_body::decode_apply_configuration(
+            call,
+            bytes,
+            validation_of(&options.field_validation),
+        );
     }
     if options.force {
         let error = FieldError::forbidden("force", "may not be specified for non-apply patch");
@@ -87,7 +91,7 @@ fn check_patched(
     let how = validation_of(&options.field_validation);
     let decoded = match root {
         Some(root) => decode::value(new, root, how),
-        None => check(&call.kind, new, how),
+        None => check_and_prune(&call.kind, new, how),
     };
     let decoded = decoded.map_err(|reason| {
         let error = FieldError::invalid("patch", patch::go_print(body), reason);

@@ -15,16 +15,18 @@ use crate::object::{Map, Value, meta, schema, time};
 use crate::stdx::ids;
 
 /// Applies the defaults from the built-in schema and from the kind's strategy.
-pub fn defaults(call: &Call, object: &mut Value) {
+pub fn apply_defaults(call: &Call, object: &mut Value) {
     if let Some(root) = schema::builtin().root(&call.kind.gvk) {
         root.normalize(object);
     }
     call.kind.strategy.default(object);
 }
 
-/// Applies [`defaults`] to an updated object. Unchanged values keep their stored form.
+/// Applies [`apply_defaults`] to an updated object. Unchanged values keep their stored form.
 pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
-    let Some(root) = schema::builtin().root(&call.kind.gvk) else { return defaults(call, new) };
+    let Some(root) = schema::builtin().root(&call.kind.gvk) else {
+        return apply_defaults(call, new);
+    };
     // Keep zero values in `status`, because controllers compare their computed status with the stored
     // one.
     if call.attributes.subresource == "status" {
@@ -32,8 +34,8 @@ pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
         return call.kind.strategy.default(new);
     }
     let status = meta::remove(new, &["status"]);
-    defaults(call, new);
-    replace(new, "status", status);
+    apply_defaults(call, new);
+    set_or_remove_field(new, "status", status);
     if new.get("spec").is_some_and(|spec| Some(spec) == old.get("spec")) {
         return;
     }
@@ -42,9 +44,9 @@ pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     let content = old.as_object().into_iter().flatten().filter(is_content);
     let mut normalized: Value =
         content.map(|(name, value)| (name.clone(), value.clone())).collect();
-    defaults(call, &mut normalized);
-    replace(&mut normalized, "metadata", None);
-    replace(&mut normalized, "status", None);
+    apply_defaults(call, &mut normalized);
+    set_or_remove_field(&mut normalized, "metadata", None);
+    set_or_remove_field(&mut normalized, "status", None);
     zeros::restore_unchanged(new, &normalized, old);
 }
 
@@ -91,7 +93,7 @@ pub fn wipe_system_fields(object: &mut Value) {
 }
 
 /// Sets the UID and creation timestamp of a new object.
-pub fn system_fields(call: &Call, object: &mut Value) {
+pub fn set_system_fields(call: &Call, object: &mut Value) {
     meta::set(object, &["metadata", "uid"], ids::uid());
     let now = time::seconds(call.api.clock.now());
     meta::set(object, &["metadata", "creationTimestamp"], now);
@@ -151,35 +153,35 @@ pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
 }
 
 /// Restores from `old` the fields that this request may not write.
-pub fn carry_over(call: &Call, new: &mut Value, old: &Value) {
-    keep_unwritable(&call.kind, &call.attributes.subresource, new, old);
+pub fn restore_protected_fields(call: &Call, new: &mut Value, old: &Value) {
+    keep_unwritable_fields(&call.kind, &call.attributes.subresource, new, old);
     let fields = ["uid", "creationTimestamp", "deletionTimestamp", "generation"];
     for field in fields.into_iter().chain(["deletionGracePeriodSeconds"]) {
-        restore(new, old, &["metadata", field]);
+        restore_field(new, old, &["metadata", field]);
     }
     meta::remove(new, &["metadata", "selfLink"]);
 }
 
-fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value) {
+fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: &Value) {
     match subresource {
         "" | "scale" if kind.has_status() && kind.strategy.splits_status() => {
-            restore(new, old, &["status"]);
+            restore_field(new, old, &["status"]);
         }
         "status" => {
             let written = [new.get("status").cloned(), new.get("metadata").cloned()];
             new.clone_from(old);
             let [status, metadata] = written;
-            replace(new, "status", status);
-            replace(new, "metadata", metadata);
+            set_or_remove_field(new, "status", status);
+            set_or_remove_field(new, "metadata", metadata);
             for field in metadata_closed_to_status(kind) {
-                restore(new, old, &["metadata", field]);
+                restore_field(new, old, &["metadata", field]);
             }
         }
         "finalize" => {
             let written = meta::at(new, &["spec", "finalizers"]).cloned();
             let metadata = new.get("metadata").cloned();
             new.clone_from(old);
-            replace(new, "metadata", metadata);
+            set_or_remove_field(new, "metadata", metadata);
             match written {
                 Some(list) => meta::set(new, &["spec", "finalizers"], list),
                 None => drop(meta::remove(new, &["spec", "finalizers"])),
@@ -189,7 +191,7 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
             let metadata = new.get("metadata").cloned();
             let conditions = meta::at(new, &["status", "conditions"]).cloned();
             new.clone_from(old);
-            replace(new, "metadata", metadata);
+            set_or_remove_field(new, "metadata", metadata);
             match conditions {
                 Some(list) => meta::set(new, &["status", "conditions"], list),
                 None => drop(meta::remove(new, &["status", "conditions"])),
@@ -203,7 +205,7 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
                 None => drop(meta::remove(new, &["spec", "ephemeralContainers"])),
             }
         }
-        "resize" => resize(new, old),
+        "resize" => keep_only_resize_changes(new, old),
         _ => {}
     }
 }
@@ -229,7 +231,7 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
 }
 
 /// Reduces `new` to `old` plus the changed container resources and resize policies.
-fn resize(new: &mut Value, old: &Value) {
+fn keep_only_resize_changes(new: &mut Value, old: &Value) {
     let wanted = std::mem::replace(new, old.clone());
     for list in ["containers", "initContainers"] {
         let by_name = |container: &Value| meta::text(container, &["name"]).to_owned();
@@ -250,7 +252,7 @@ fn resize(new: &mut Value, old: &Value) {
     }
 }
 
-fn replace(object: &mut Value, field: &str, with: Option<Value>) {
+fn set_or_remove_field(object: &mut Value, field: &str, with: Option<Value>) {
     let Some(map) = object.as_object_mut() else { return };
     match with {
         Some(value) => drop(map.insert(field.to_owned(), value)),
@@ -258,7 +260,7 @@ fn replace(object: &mut Value, field: &str, with: Option<Value>) {
     }
 }
 
-fn restore(new: &mut Value, old: &Value, path: &[&str]) {
+fn restore_field(new: &mut Value, old: &Value, path: &[&str]) {
     match meta::at(old, path) {
         Some(value) => meta::set(new, path, value.clone()),
         None => drop(meta::remove(new, path)),
@@ -267,7 +269,7 @@ fn restore(new: &mut Value, old: &Value, path: &[&str]) {
 
 /// Runs the strategy's update hook, and increments the generation if needed.
 pub fn update(call: &Call, new: &mut Value, old: &Value) {
-    carry_over(call, new, old);
+    restore_protected_fields(call, new, old);
     let (kind, write) = (&call.kind, call.write());
     if call.attributes.subresource == "status" {
         kind.strategy.prepare_status(&write, new, old);
@@ -361,7 +363,7 @@ mod tests {
                 "resources": {"limits": {"cpu": cpu}}}]}})
         };
         let mut new = pod("new", "2");
-        resize(&mut new, &pod("old", "1"));
+        keep_only_resize_changes(&mut new, &pod("old", "1"));
         assert_eq!(new, pod("old", "2"));
     }
 }

@@ -22,8 +22,8 @@ pub fn gvk() -> Gvk {
 }
 
 /// Returns the paths of the desired replicas, the observed replicas and the selector.
-fn paths(call: &Call) -> Result<[Vec<&str>; 3]> {
-    match (call.kind.subresource("scale"), call.kind.custom()) {
+fn scale_field_paths(call: &Call) -> Result<[Vec<&str>; 3]> {
+    match (call.kind.subresource("scale"), call.kind.crd_version()) {
         (Some(_), Some(version)) => Ok(version.scale_paths()),
         (Some(Subresource::Scale { spec, status, selector }), None) => {
             Ok([spec.to_vec(), status.to_vec(), selector.to_vec()])
@@ -34,7 +34,7 @@ fn paths(call: &Call) -> Result<[Vec<&str>; 3]> {
 
 /// Builds the Scale of an object.
 pub fn of(call: &Call, object: &Value) -> Result<Value> {
-    let [spec, status, selector] = &paths(call)?;
+    let [spec, status, selector] = &scale_field_paths(call)?;
     let number = |path: &[&str]| meta::at(object, path).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -97,14 +97,14 @@ pub async fn write(
 
 /// Validates a Scale and writes its replicas into the object.
 pub(super) fn set_replicas(call: &Call, object: &mut Value, scale: &Value) -> Result<()> {
-    check(call, scale)?;
-    let [spec, _, _] = &paths(call)?;
+    validate_scale(call, scale)?;
+    let [spec, _, _] = &scale_field_paths(call)?;
     let replicas = meta::at(scale, &["spec", "replicas"]).and_then(Value::as_i64);
     meta::set(object, spec, replicas.unwrap_or(0));
     Ok(())
 }
 
-fn check(call: &Call, scale: &Value) -> Result<()> {
+fn validate_scale(call: &Call, scale: &Value) -> Result<()> {
     let name = meta::name(scale);
     let wanted = call.attributes.name.as_str();
     if !name.is_empty() && name != wanted {

@@ -31,17 +31,17 @@ use crate::stdx::tasks::Tasks;
 use crate::store::{Config, Keyspace, Op, Store, Transport, Txn};
 
 /// Treats every request as anonymous and authorizes it.
-struct AllowAll;
+struct AllowAllAuth;
 
 #[async_trait]
-impl Authenticator for AllowAll {
+impl Authenticator for AllowAllAuth {
     async fn authenticate(&self, _credentials: &Credentials) -> Result<Option<User>> {
         Ok(None)
     }
 }
 
 #[async_trait]
-impl Authorizer for AllowAll {
+impl Authorizer for AllowAllAuth {
     async fn authorize(&self, _attributes: &Attributes) -> Decision {
         tracing::debug!("test authorizer called");
         Decision::Allow(String::new())
@@ -49,13 +49,13 @@ impl Authorizer for AllowAll {
 }
 
 /// A client of an API server on this store.
-pub(super) fn client(store: &Store, tasks: &Tasks) -> LocalClient {
-    LocalClient::new(api(store, tasks), User::default(), "test")
+pub(super) fn new_local_client(store: &Store, tasks: &Tasks) -> LocalClient {
+    LocalClient::new(new_api_server(store, tasks), User::default(), "test")
 }
 
-fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
+fn new_api_server(store: &Store, tasks: &Tasks) -> Arc<Api> {
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
-    let authorizer: Arc<dyn Authorizer> = Arc::new(AllowAll);
+    let authorizer: Arc<dyn Authorizer> = Arc::new(AllowAllAuth);
     let rbac = Arc::new(Rbac::load(&objects));
     let mut plugins = admission::plugins(&objects, &authorizer, &rbac);
     plugins.retain(|plugin| plugin.name() == "NamespaceLifecycle");
@@ -63,7 +63,7 @@ fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
         data: ObjectStore::new(store.clone()),
         kinds: resources::all(),
         virtuals: Vec::new(),
-        authenticator: Arc::new(AllowAll),
+        authenticator: Arc::new(AllowAllAuth),
         authorizers: vec![authorizer],
         admission: plugins,
         create_only: HashMap::new(),
@@ -92,7 +92,7 @@ async fn too_deeply_nested_object_is_skipped_and_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
-    let client = client(&store, &tasks);
+    let client = new_local_client(&store, &tasks);
     let put = async |name: &str, levels: usize| {
         let more = (0..levels).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
         let pod = json!({"apiVersion": "v1", "kind": "Pod",
@@ -124,18 +124,18 @@ async fn too_deeply_nested_object_is_skipped_and_can_be_deleted() {
 
 /// An in-memory network of three masters, which can delay the messages to one of them.
 #[derive(Default)]
-struct Network {
+struct InMemoryRaftNetwork {
     masters: Mutex<BTreeMap<u64, Store>>,
     held: Mutex<Option<(u64, Vec<(u64, Vec<u8>)>)>>,
 }
 
 /// One master's connection to the network.
-struct Link {
+struct MasterConnection {
     id: u64,
-    network: Arc<Network>,
+    network: Arc<InMemoryRaftNetwork>,
 }
 
-impl Transport for Link {
+impl Transport for MasterConnection {
     fn send(&self, to: u64, message: Vec<u8>) -> bool {
         let target = self.network.masters.lock().get(&to).cloned();
         let mut held = self.network.held.lock();
@@ -149,13 +149,13 @@ impl Transport for Link {
     }
 }
 
-impl Network {
-    fn hold(&self, id: u64) {
+impl InMemoryRaftNetwork {
+    fn delay_messages_to(&self, id: u64) {
         *self.held.lock() = Some((id, Vec::new()));
     }
 
     /// Delivers the delayed messages in order.
-    async fn release(&self) {
+    async fn deliver_delayed(&self) {
         let mut held = self.held.lock();
         let Some((id, waiting)) = held.take() else { return };
         let target = self.masters.lock()[&id].clone();
@@ -164,12 +164,12 @@ impl Network {
         }
     }
 
-    async fn open(self: &Arc<Self>, dir: &Path, id: u64, tasks: &Tasks) {
+    async fn start_master(self: &Arc<Self>, dir: &Path, id: u64, tasks: &Tasks) {
         let config = Config {
             node_id: id,
             cluster_id: "three".to_owned(),
             voters: vec![1, 2, 3],
-            transport: Some(Arc::new(Link { id, network: self.clone() })),
+            transport: Some(Arc::new(MasterConnection { id, network: self.clone() })),
             ballast_bytes: 0,
             tick: Duration::from_millis(50),
             ..Config::new(dir.join(id.to_string()))
@@ -180,8 +180,8 @@ impl Network {
 }
 
 /// Three masters, one of which can be made to lag.
-struct Masters {
-    network: Arc<Network>,
+struct ThreeMasterCluster {
+    network: Arc<InMemoryRaftNetwork>,
     /// A client of the leader.
     leader: LocalClient,
     /// A client of the follower that can lag.
@@ -193,20 +193,20 @@ struct Masters {
     _dir: tempfile::TempDir,
 }
 
-impl Masters {
+impl ThreeMasterCluster {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let network = Arc::new(Network::default());
+        let network = Arc::new(InMemoryRaftNetwork::default());
         let tasks = [Tasks::new(), Tasks::new(), Tasks::new()];
         for (id, tasks) in (1..).zip(&tasks) {
-            network.open(dir.path(), id, tasks).await;
+            network.start_master(dir.path(), id, tasks).await;
         }
         let masters = network.masters.lock().clone();
         let mut leadership = masters[&1].leadership();
         let known = leadership.wait_for(|known| known.leader_id.is_some()).await.unwrap().leader_id;
         let lagging_id = if known == Some(1) { 2 } else { 1 };
-        let leader = client(&masters[&known.unwrap()], &tasks[0]);
-        let lagging = client(&masters[&lagging_id], &tasks[0]);
+        let leader = new_local_client(&masters[&known.unwrap()], &tasks[0]);
+        let lagging = new_local_client(&masters[&lagging_id], &tasks[0]);
         let namespace = make_namespace(&leader).await;
         lagging.get(&namespace).await.unwrap();
         Self { network, leader, lagging, lagging_id, namespace, tasks, _dir: dir }
@@ -220,8 +220,8 @@ impl Masters {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_master_neither_skips_nor_rejects_a_write() {
-    let masters = Masters::start().await;
-    let Masters { network, leader, lagging, .. } = &masters;
+    let masters = ThreeMasterCluster::start().await;
+    let ThreeMasterCluster { network, leader, lagging, .. } = &masters;
     let lagging_id = masters.lagging_id;
     let map = Target::object(&Gvr::new("", "v1", "configmaps"), "a", "m");
     let object = |text: &str| json!({"metadata": {"name": "m"}, "data": {"a": text}});
@@ -230,47 +230,50 @@ async fn lagging_master_neither_skips_nor_rejects_a_write() {
     lagging.get(&map).await.unwrap();
 
     // On the lagging master, this update looks like a no-op.
-    network.hold(lagging_id);
+    network.delay_messages_to(lagging_id);
     leader.update(&map, object("2"), &options).await.unwrap();
-    let (same, ()) = tokio::join!(lagging.update(&map, object("1"), &options), network.release());
+    let (same, ()) =
+        tokio::join!(lagging.update(&map, object("1"), &options), network.deliver_delayed());
     same.unwrap();
     assert_eq!(leader.get(&map).await.unwrap()["data"]["a"], "1");
 
     // On the lagging master, the test in this patch fails.
-    network.hold(lagging_id);
+    network.delay_messages_to(lagging_id);
     leader.update(&map, object("3"), &options).await.unwrap();
     let patch = json!([{"op": "test", "path": "/data/a", "value": "3"},
         {"op": "replace", "path": "/data/a", "value": "4"}]);
     let patched = lagging.patch(&map, PatchKind::Json, patch, &options);
-    let (patched, ()) = tokio::join!(patched, network.release());
+    let (patched, ()) = tokio::join!(patched, network.deliver_delayed());
     assert_eq!(patched.unwrap()["data"]["a"], "4");
     masters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_master_creates_nothing_in_a_deleted_namespace() {
-    let masters = Masters::start().await;
-    let Masters { network, leader, lagging, namespace, .. } = &masters;
+    let masters = ThreeMasterCluster::start().await;
+    let ThreeMasterCluster { network, leader, lagging, namespace, .. } = &masters;
     let options = WriteOptions::default();
     let map = |name: &str| Target::object(&Gvr::new("", "v1", "configmaps"), "a", name);
     let object = |name: &str| json!({"metadata": {"name": name}});
 
     // An update of the namespace does not prevent the create.
-    network.hold(masters.lagging_id);
+    network.delay_messages_to(masters.lagging_id);
     let label = json!({"metadata": {"labels": {"is": "new"}}});
     leader.patch(namespace, PatchKind::Merge, label, &options).await.unwrap();
     let (first, second) = (map("first"), map("second"));
     let (created, ()) =
-        tokio::join!(lagging.create(&first, object("first"), &options), network.release());
+        tokio::join!(lagging.create(&first, object("first"), &options), network.deliver_delayed());
     created.unwrap();
 
-    network.hold(masters.lagging_id);
+    network.delay_messages_to(masters.lagging_id);
     leader.delete(&first, &DeleteOptions::default()).await.unwrap();
     let mut terminating = leader.delete(namespace, &DeleteOptions::default()).await.unwrap();
     terminating["spec"]["finalizers"] = json!([]);
     leader.update(&namespace.clone().sub("finalize"), terminating, &options).await.unwrap();
-    let (created, ()) =
-        tokio::join!(lagging.create(&second, object("second"), &options), network.release());
+    let (created, ()) = tokio::join!(
+        lagging.create(&second, object("second"), &options),
+        network.deliver_delayed()
+    );
     assert_eq!(created.unwrap_err().message, "namespaces \"a\" not found");
     assert!(leader.get(&second).await.unwrap_err().is_not_found());
     masters.stop().await;
@@ -280,7 +283,7 @@ async fn lagging_master_creates_nothing_in_a_deleted_namespace() {
 async fn starting_master_delays_a_request_before_returning_503() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
-    let api = api(&store, &tasks);
+    let api = new_api_server(&store, &tasks);
     let peer = Arc::new(chain::Peer { address: None, certificates: Vec::new() });
     let send = async || {
         let request = http::Request::get("/api/v1/pods").body(body::full("")).unwrap();
@@ -303,7 +306,7 @@ async fn lease_renewal_shares_an_fsync_and_events_are_not_delayed() {
     // Use a long Raft tick interval, so that no tick flushes the delayed write.
     let config = Config { tick: Duration::from_secs(3_600), ..Config::new(dir.path()) };
     let store = Store::open(config, &tasks).await.unwrap();
-    let client = client(&store, &tasks);
+    let client = new_local_client(&store, &tasks);
     make_namespace(&client).await;
     let options = WriteOptions::default();
     let lease = Target::object(&Gvr::new("coordination.k8s.io", "v1", "leases"), "a", "l");
@@ -330,7 +333,7 @@ async fn round_trip_through_a_typed_client_keeps_the_template() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
-    let client = client(&store, &tasks);
+    let client = new_local_client(&store, &tasks);
     make_namespace(&client).await;
     let web = Target::object(&Gvr::new("apps", "v1", "deployments"), "a", "web");
     let labels = json!({"app": "web"});
@@ -350,8 +353,8 @@ async fn round_trip_through_a_typed_client_keeps_the_template() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_master_serves_an_established_crd_even_if_invalid() {
-    let masters = Masters::start().await;
-    let Masters { network, lagging, lagging_id, .. } = &masters;
+    let masters = ThreeMasterCluster::start().await;
+    let ThreeMasterCluster { network, lagging, lagging_id, .. } = &masters;
     let metadata = json!({"type": "object", "properties": {"labels": {"default": 5}}});
     let properties = json!({"metadata": metadata, "a": {"type": "No Such!"}, "b": {"default": 1}});
     let version = json!({"name": "v1", "served": true, "storage": true,
@@ -362,14 +365,14 @@ async fn lagging_master_serves_an_established_crd_even_if_invalid() {
         "status": {"conditions": [{"type": "Established", "status": "True"}]}});
     let key = storage::key("customresourcedefinitions", "apiextensions.k8s.io", "", "things.a.b");
     let other = network.masters.lock()[&3].clone();
-    network.hold(*lagging_id);
+    network.delay_messages_to(*lagging_id);
     let put = Op::put(key, definition.to_string());
     other.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
 
     let (all, options) =
         (Target::all(&Gvr::new("a.b", "v1", "things"), ""), WriteOptions::default());
     let create = lagging.create(&all, json!({"metadata": {"name": "x"}}), &options);
-    let created = tokio::join!(create, network.release()).0.unwrap();
+    let created = tokio::join!(create, network.deliver_delayed()).0.unwrap();
     assert_eq!((&created["b"], &created["metadata"]["labels"]), (&json!(1), &Value::Null));
     masters.stop().await;
 }
@@ -378,7 +381,7 @@ async fn lagging_master_serves_an_established_crd_even_if_invalid() {
 async fn log_lines_carry_the_request_span_without_query_or_headers() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
     let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
-    let api = api(&store, &tasks);
+    let api = new_api_server(&store, &tasks);
     let log_path = dir.path().join("log");
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)

@@ -54,7 +54,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         let view = list::view(call, version).await?;
         let entries: Vec<_> = view.range(&filter.range, None).collect();
         for batch in entries.chunks(filter.batch(usize::MAX)) {
-            let matching = filter.select(&call.api, batch).await?;
+            let matching = filter.filter_entries(&call.api, batch).await?;
             ready.extend(matching.into_iter().flatten().map(|bytes| Ok(WatchEvent::Added(bytes))));
         }
         if options.send_initial_events && options.allow_bookmarks {
@@ -90,7 +90,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         last_bookmark,
         end,
         stop: call.api.tasks.stop_token(),
-        replaced: call.kind.custom().map(custom::Version::replaced),
+        replaced: call.kind.crd_version().map(custom::Version::definition_changed_token),
         ended: false,
     };
     // The stream is polled after this function has returned, so it carries the request's span itself.
@@ -134,7 +134,7 @@ impl WatchState {
                 biased;
                 () = self.stop.cancelled() => self.ended = true,
                 () = tokio::time::sleep_until(self.end) => self.ended = true,
-                () = replaced => Box::pin(self.finish()).await,
+                () = replaced => Box::pin(self.flush_and_close()).await,
                 events = self.watcher.next() => match events {
                     Some(Ok(events)) => self.enqueue(events).await,
                     Some(Err(error)) => {
@@ -142,16 +142,16 @@ impl WatchState {
                     }
                     None => self.ended = true,
                 },
-                () = tick => self.bookmark(),
+                () = tick => self.enqueue_bookmark(),
                 () = last => {
                     self.last_bookmark = None;
-                    self.bookmark();
+                    self.enqueue_bookmark();
                 }
             }
         }
     }
 
-    fn bookmark(&mut self) {
+    fn enqueue_bookmark(&mut self) {
         let resource_version = self.watcher.progress();
         if resource_version > self.last_revision {
             self.last_revision = resource_version;
@@ -162,7 +162,7 @@ impl WatchState {
 
     /// Ends the watch after sending pending events, such as the DELETED events that precede a CRD's
     /// removal.
-    async fn finish(&mut self) {
+    async fn flush_and_close(&mut self) {
         let last = self.api.data.cached().revision();
         while !self.ended && self.last_revision < last {
             let Some(Some(Ok(events))) = self.watcher.next().now_or_never() else { break };
@@ -174,7 +174,7 @@ impl WatchState {
     async fn enqueue(&mut self, events: Vec<Event>) {
         self.last_revision =
             events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
-        let filtered = match self.kind.custom() {
+        let filtered = match self.kind.crd_version() {
             Some(version) => {
                 Box::pin(filter_custom_events(&self.api, version, &self.filter, &events)).await
             }
@@ -196,7 +196,8 @@ impl WatchState {
     fn filter_event(&self, event: &Event) -> Result<Option<WatchEvent>> {
         let matched =
             |entry: Option<&Arc<Entry>>| entry.is_some_and(|entry| self.filter.matches(entry));
-        let last_state = |entry: &Entry| self.bytes(&entry.value_at_revision(event.revision));
+        let last_state =
+            |entry: &Entry| self.to_served_version(&entry.value_at_revision(event.revision));
         if event.kind == EventKind::Delete {
             let last = &event.entry;
             return Ok(match matched(Some(last)) {
@@ -206,14 +207,18 @@ impl WatchState {
         }
         let (before, after) = (matched(event.prev.as_ref()), matched(Some(&event.entry)));
         Ok(match (before, after, &event.prev) {
-            (false, true, _) => Some(WatchEvent::Added(self.bytes(&event.entry.value)?)),
-            (true, true, _) => Some(WatchEvent::Modified(self.bytes(&event.entry.value)?)),
+            (false, true, _) => {
+                Some(WatchEvent::Added(self.to_served_version(&event.entry.value)?))
+            }
+            (true, true, _) => {
+                Some(WatchEvent::Modified(self.to_served_version(&event.entry.value)?))
+            }
             (true, false, Some(prev)) => Some(WatchEvent::Deleted(last_state(prev)?)),
             _ => None,
         })
     }
 
-    fn bytes(&self, stored: &Bytes) -> Result<Bytes> {
+    fn to_served_version(&self, stored: &Bytes) -> Result<Bytes> {
         convert::built_in_bytes(&self.kind, stored)
     }
 }
@@ -236,7 +241,7 @@ async fn filter_custom_events(
             stored.push((bytes, entry.mod_revision));
         }
     }
-    let mut matching = filter.select_custom(api, version, stored).await?.into_iter();
+    let mut matching = filter.filter_custom_objects(api, version, stored).await?.into_iter();
     let mut next = || matching.next().flatten();
     let filtered = events.iter().filter_map(|event| match (event.kind, &event.prev) {
         (EventKind::Delete, _) => next().map(WatchEvent::Deleted),

@@ -43,7 +43,7 @@ pub struct Written {
 }
 
 impl Written {
-    fn unstored(value: Value, created: bool) -> Self {
+    fn without_storing(value: Value, created: bool) -> Self {
         let bytes = crate::api::body::to_bytes(&value).into();
         Self { value, bytes, created }
     }
@@ -60,7 +60,7 @@ pub async fn create(
     track: Track<'_>,
 ) -> Result<Written> {
     warn_inert(call, &call.kind);
-    if let Some(version) = call.kind.custom() {
+    if let Some(version) = call.kind.crd_version() {
         version.check_writable(call, true)?;
     }
     let start = meta::text(body, &["metadata", "generateName"]);
@@ -80,7 +80,7 @@ pub async fn create(
             meta::set(&mut object, &["metadata", "name"], name);
         }
         attempts -= 1;
-        match create_once(call, object, options, track).await {
+        match try_create_once(call, object, options, track).await {
             Err(status) if status.is_already_exists() && attempts > 0 => {}
             // The namespace may have just been created through another master.
             Err(status) if matches!(status.code, 403 | 404) => match checked_revision.take() {
@@ -92,7 +92,7 @@ pub async fn create(
     }
 }
 
-async fn create_once(
+async fn try_create_once(
     call: &Call,
     mut object: Value,
     options: &WriteOptions,
@@ -103,16 +103,16 @@ async fn create_once(
         let text = "resourceVersion should not be set on objects to be created";
         return Err(Status::failure(500, "", text));
     }
-    prepare::defaults(call, &mut object);
+    prepare::apply_defaults(call, &mut object);
     let object = track(None, object)?;
     let name = meta::name(&object).to_owned();
     let mut admission =
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
     let name = meta::name(&object).to_owned();
-    dedup_owners(call, &mut object, "after mutating admission");
-    prepare::defaults(call, &mut object);
-    prepare::system_fields(call, &mut object);
+    dedup_owner_references(call, &mut object, "after mutating admission");
+    prepare::apply_defaults(call, &mut object);
+    prepare::set_system_fields(call, &mut object);
     kind.strategy.prepare_create(&call.write(), &mut object);
     if kind.strategy.counts_generation() {
         meta::set(&mut object, &["metadata", "generation"], 1);
@@ -132,15 +132,18 @@ async fn create_once(
         errors.extend(kind.strategy.validate_create(&write, &attempt));
         reject_invalid(call, &name, &errors)?;
         let attempt = admission.validate(attempt).await?;
-        companions.extend(quotas(call, &key, Some(&attempt), None).companions(&view)?);
+        companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
         if options.dry_run {
             return match view.0.get(&key) {
-                Some(entry) => Err(exists(call, &name, &entry)),
-                None => Ok(Written::unstored(convert::dry_run(call, attempt).await?, true)),
+                Some(entry) => Err(already_exists_error(call, &name, &entry)),
+                None => Ok(Written::without_storing(
+                    convert::dry_run_result(call, attempt).await?,
+                    true,
+                )),
             };
         }
-        let stored = convert::stored(call, attempt, &mut companions).await?;
-        let expires_at_ms = expiry(call, &stored);
+        let stored = convert::to_storage_version(call, attempt, &mut companions).await?;
+        let expires_at_ms = expiry_time_millis(call, &stored);
         let change = Change {
             key: &key,
             expected: 0,
@@ -150,12 +153,17 @@ async fn create_once(
             patient: false,
             companions,
         };
-        match quotas(call, &key, Some(&stored), None).commit(&call.api.data, change).await? {
+        match quota_write_for(call, &key, Some(&stored), None)
+            .commit(&call.api.data, change)
+            .await?
+        {
             Outcome::Stored(entry) => {
-                let (value, bytes) = convert::written(call, stored, &entry).await?;
+                let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
                 return Ok(Written { value, bytes, created: true });
             }
-            Outcome::Conflict(Some(entry)) => return Err(exists(call, &name, &entry)),
+            Outcome::Conflict(Some(entry)) => {
+                return Err(already_exists_error(call, &name, &entry));
+            }
             Outcome::Conflict(None) | Outcome::Taken | Outcome::Removed(_) => {}
         }
     }
@@ -175,7 +183,7 @@ fn namespace_precondition(call: &Call, snapshot: &StoreView) -> Option<Companion
 }
 
 /// Describes the write for quota accounting.
-fn quotas<'a>(
+fn quota_write_for<'a>(
     call: &'a Call,
     key: &'a Bytes,
     new: Option<&'a Value>,
@@ -187,7 +195,7 @@ fn quotas<'a>(
     quota::Write { group, resource, namespace, key, subresource, new, old }
 }
 
-fn exists(call: &Call, name: &str, entry: &Entry) -> Status {
+fn already_exists_error(call: &Call, name: &str, entry: &Entry) -> Status {
     let mut status = Status::already_exists(&call.kind.gvr(), name);
     if object_store::decode(&entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
         status.message = format!("object is being deleted: {}", status.message);
@@ -195,7 +203,7 @@ fn exists(call: &Call, name: &str, entry: &Entry) -> Status {
     status
 }
 
-fn dedup_owners(call: &Call, object: &mut Value, when: &str) {
+fn dedup_owner_references(call: &Call, object: &mut Value, when: &str) {
     let repeated = metadata::dedup_owners(object);
     if !repeated.is_empty() {
         call.warn(repeated_owners(&repeated, when));
@@ -228,7 +236,7 @@ pub fn reject_invalid(call: &Call, name: &str, errors: &[FieldError]) -> Result<
     }
 }
 
-fn expiry(call: &Call, object: &Value) -> Option<u64> {
+fn expiry_time_millis(call: &Call, object: &Value) -> Option<u64> {
     let ttl = call.kind.strategy.time_to_live(object)?;
     let now = call.api.clock.now().as_millisecond();
     Some(u64::try_from(now).unwrap_or(0) + ttl.as_millis() as u64)
@@ -263,7 +271,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             if !rules.create {
                 return Err(Status::not_found(&call.kind.gvr(), name));
             }
-            match create_absent(call, rules, next).await {
+            match create_on_update(call, rules, next).await {
                 Err(status) if status.is_already_exists() => {
                     entry = call.api.data.fresh().await?.get(&key);
                     continue;
@@ -273,18 +281,18 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
         };
         let step = match plan_update(call, rules, next, &key, &current).await {
             Ok(UpdatePlan::Store(new, old, companions)) => {
-                store(call, &key, &current, new, &old, companions).await?
+                commit_update(call, &key, &current, new, &old, companions).await?
             }
             Ok(UpdatePlan::Remove(new, old)) => {
                 remove_finalized(call, &key, &current, new, &old).await?
             }
-            Ok(UpdatePlan::NoWrite(written)) => Attempt::NotCommitted(Ok(written)),
-            Err(status) => Attempt::NotCommitted(Err(status)),
+            Ok(UpdatePlan::NoWrite(written)) => UpdateAttemptResult::NotCommitted(Ok(written)),
+            Err(status) => UpdateAttemptResult::NotCommitted(Err(status)),
         };
         match step {
-            Attempt::Done(written) => return Ok(written),
-            Attempt::Conflict(now) => entry = now,
-            Attempt::NotCommitted(result) => {
+            UpdateAttemptResult::Done(written) => return Ok(written),
+            UpdateAttemptResult::Conflict(now) => entry = now,
+            UpdateAttemptResult::NotCommitted(result) => {
                 // The local state may lag behind writes that another master has acknowledged. A no-op or
                 // a rejection is only valid if a linearizable read confirms the revision.
                 let fresh = call.api.data.fresh().await?.get(&key);
@@ -298,7 +306,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
     Err(Status::stale(&call.kind.gvr(), name))
 }
 
-async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
+async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let mut create = call.for_name(&call.attributes.name);
     "create".clone_into(&mut create.attributes.verb);
     crate::api::authorize::authorize(&call.api, &create.attributes).await?;
@@ -330,7 +338,7 @@ enum UpdatePlan {
 }
 
 /// The result of one update attempt.
-enum Attempt {
+enum UpdateAttemptResult {
     Done(Written),
     /// Another write came first. Holds the current entry.
     Conflict(Option<Arc<Entry>>),
@@ -348,7 +356,7 @@ async fn plan_update(
 ) -> Result<UpdatePlan> {
     let (kind, name) = (&call.kind, call.attributes.name.as_str());
     let dry_run = rules.options.dry_run;
-    let old = Arc::new(convert::value(call, entry).await?);
+    let old = Arc::new(convert::entry_to_object(call, entry).await?);
     let mut new = next(Some(&old))?;
     prepare::check_name_and_namespace(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
@@ -356,9 +364,9 @@ async fn plan_update(
         && kind.resource == "nodes"
         && call.attributes.subresource == "status";
     let sent_spec = new.get("spec").filter(|_| is_node_status).cloned();
-    prepare::carry_over(call, &mut new, &old);
+    prepare::restore_protected_fields(call, &mut new, &old);
     prepare::defaults_of_changed(call, &mut new, &old);
-    dedup_owners(call, &mut new, "");
+    dedup_owner_references(call, &mut new, "");
     let mut new = (rules.track)(Some(&old), new)?;
     if let Some(spec) = sent_spec {
         // Show the submitted spec to admission, so that NodeRestriction rejects taints sent to
@@ -368,7 +376,7 @@ async fn plan_update(
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
         .with_options(rules.options);
     let mut new = admission.mutate(new).await?;
-    dedup_owners(call, &mut new, "after mutating admission");
+    dedup_owner_references(call, &mut new, "after mutating admission");
     prepare::defaults_of_changed(call, &mut new, &old);
     prepare::update(call, &mut new, &old);
     let write = call.write();
@@ -382,48 +390,59 @@ async fn plan_update(
     let new = admission.validate(new).await?;
     if prepare::completes_deletion(call, &new, &old) {
         return Ok(match dry_run {
-            true => UpdatePlan::NoWrite(Written::unstored(new, false)),
+            true => UpdatePlan::NoWrite(Written::without_storing(new, false)),
             false => UpdatePlan::Remove(new, old),
         });
     }
-    companions.extend(quotas(call, key, Some(&new), Some(&old)).companions(&view)?);
-    let migrates = || kind.custom().map_or(Ok(false), |version| version.needs_migration(entry));
+    companions.extend(quota_write_for(call, key, Some(&new), Some(&old)).companions(&view)?);
+    let migrates =
+        || kind.crd_version().map_or(Ok(false), |version| version.needs_migration(entry));
     if new == *old && companions.is_empty() && !migrates()? {
-        let bytes = convert::bytes(call, entry).await?;
+        let bytes = convert::entry_to_json_bytes(call, entry).await?;
         return Ok(UpdatePlan::NoWrite(Written { value: new, bytes, created: false }));
     }
     Ok(match dry_run {
-        true => UpdatePlan::NoWrite(Written::unstored(convert::dry_run(call, new).await?, false)),
+        true => UpdatePlan::NoWrite(Written::without_storing(
+            convert::dry_run_result(call, new).await?,
+            false,
+        )),
         false => UpdatePlan::Store(new, old, companions),
     })
 }
 
-async fn store(
+async fn commit_update(
     call: &Call,
     key: &Bytes,
     entry: &Arc<Entry>,
     new: Value,
     old: &Value,
     mut companions: Vec<Companion>,
-) -> Result<Attempt> {
-    let stored = convert::stored(call, new, &mut companions).await?;
+) -> Result<UpdateAttemptResult> {
+    let stored = convert::to_storage_version(call, new, &mut companions).await?;
     let change = Change {
         key,
         expected: entry.mod_revision,
         value: Some(&stored),
-        expires_at_ms: expiry(call, &stored),
+        expires_at_ms: expiry_time_millis(call, &stored),
         term: call.request.term,
         patient: call.kind.strategy.has_patient_updates(),
         companions,
     };
-    Ok(match quotas(call, key, Some(&stored), Some(old)).commit(&call.api.data, change).await? {
-        Outcome::Stored(entry) => {
-            let (value, bytes) = convert::written(call, stored, &entry).await?;
-            Attempt::Done(Written { value, bytes, created: false })
-        }
-        Outcome::Conflict(now) => Attempt::Conflict(now),
-        Outcome::Taken | Outcome::Removed(_) => Attempt::Conflict(Some(entry.clone())),
-    })
+    Ok(
+        match quota_write_for(call, key, Some(&stored), Some(old))
+            .commit(&call.api.data, change)
+            .await?
+        {
+            Outcome::Stored(entry) => {
+                let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
+                UpdateAttemptResult::Done(Written { value, bytes, created: false })
+            }
+            Outcome::Conflict(now) => UpdateAttemptResult::Conflict(now),
+            Outcome::Taken | Outcome::Removed(_) => {
+                UpdateAttemptResult::Conflict(Some(entry.clone()))
+            }
+        },
+    )
 }
 
 fn check_preconditions(call: &Call, new: &mut Value, old: &Value) -> Result<()> {
@@ -460,14 +479,14 @@ async fn remove_finalized(
     entry: &Arc<Entry>,
     mut new: Value,
     old: &Value,
-) -> Result<Attempt> {
+) -> Result<UpdateAttemptResult> {
     Ok(match remove(call, key, entry.mod_revision, old).await? {
         Outcome::Removed(revision) => {
             meta::set(&mut new, &["metadata", "resourceVersion"], revision.to_string());
-            Attempt::Done(Written::unstored(new, false))
+            UpdateAttemptResult::Done(Written::without_storing(new, false))
         }
-        Outcome::Conflict(now) => Attempt::Conflict(now),
-        Outcome::Taken | Outcome::Stored(_) => Attempt::Conflict(Some(entry.clone())),
+        Outcome::Conflict(now) => UpdateAttemptResult::Conflict(now),
+        Outcome::Taken | Outcome::Stored(_) => UpdateAttemptResult::Conflict(Some(entry.clone())),
     })
 }
 
@@ -475,11 +494,11 @@ async fn remove_finalized(
 pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Result<Outcome> {
     let view = StoreView(call.api.data.cached());
     let mut companions = call.kind.strategy.companions(&call.write(), None, Some(old), &view)?;
-    companions.extend(quotas(call, key, None, Some(old)).companions(&view)?);
+    companions.extend(quota_write_for(call, key, None, Some(old)).companions(&view)?);
     let term = call.request.term;
     let (value, expires_at_ms, patient) = (None, None, false);
     let change = Change { key, expected, value, expires_at_ms, term, patient, companions };
-    quotas(call, key, None, Some(old)).commit(&call.api.data, change).await
+    quota_write_for(call, key, None, Some(old)).commit(&call.api.data, change).await
 }
 
 /// Modifies a stored object without strategy, validation or admission. This is for the server's own
@@ -495,14 +514,14 @@ pub async fn rewrite(
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let current = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
-        let old = convert::value(call, &current).await?;
+        let old = convert::entry_to_object(call, &current).await?;
         let mut new = old.clone();
         change(&mut new)?;
         if dry_run || new == old {
             return Ok(new);
         }
         let mut companions = Vec::new();
-        let stored = convert::stored(call, new, &mut companions).await?;
+        let stored = convert::to_storage_version(call, new, &mut companions).await?;
         let change = Change {
             key: &key,
             expected: current.mod_revision,
@@ -513,7 +532,9 @@ pub async fn rewrite(
             companions,
         };
         match call.api.data.commit(change).await? {
-            Outcome::Stored(entry) => return Ok(convert::written(call, stored, &entry).await?.0),
+            Outcome::Stored(entry) => {
+                return Ok(convert::to_write_response(call, stored, &entry).await?.0);
+            }
             Outcome::Conflict(now) => entry = now,
             Outcome::Taken | Outcome::Removed(_) => entry = Some(current),
         }

@@ -55,7 +55,7 @@ pub fn list(store: &Store) -> MemberRecords {
     view.range(&KeyRange::prefix(PREFIX), None).filter_map(|entry| decode(&entry)).collect()
 }
 
-pub fn put_txn(id: u64, record: &MemberRecord) -> Txn {
+pub fn put_member_txn(id: u64, record: &MemberRecord) -> Txn {
     let value = serde_json::to_vec(record).unwrap_or_default();
     Txn::new(Keyspace::Internal).then(Op::put(key(id), value))
 }
@@ -66,5 +66,5 @@ pub async fn put(store: &Store, id: u64, record: &MemberRecord) -> Result<(), st
     if list(store).get(&id) == Some(record) {
         return Ok(());
     }
-    store.txn(put_txn(id, record)).await.map(drop)
+    store.txn(put_member_txn(id, record)).await.map(drop)
 }

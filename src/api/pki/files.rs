@@ -36,12 +36,12 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
 }
 
 /// A certificate and its key, `STEM.crt` and `STEM.key`.
-pub(super) struct Pair {
+pub(super) struct CertKeyFiles {
     pub(super) certificate: PathBuf,
     key: PathBuf,
 }
 
-impl Pair {
+impl CertKeyFiles {
     pub(super) fn new(dir: &Path, stem: &str) -> Self {
         Self { certificate: dir.join(format!("{stem}.crt")), key: dir.join(format!("{stem}.key")) }
     }

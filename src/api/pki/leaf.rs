@@ -145,7 +145,11 @@ impl Leaf {
     }
 
     /// Returns the parameters for issuing this certificate.
-    pub(super) fn params(self, options: &Options, now: Timestamp) -> Result<CertificateParams> {
+    pub(super) fn certificate_params(
+        self,
+        options: &Options,
+        now: Timestamp,
+    ) -> Result<CertificateParams> {
         let mut params = CertificateParams::default();
         for name in self.names(options) {
             params.subject_alt_names.push(match name.parse::<IpAddr>() {
@@ -168,7 +172,7 @@ impl Leaf {
     }
 
     /// Returns the reason why the certificate must be reissued, or `None` if it is still good.
-    pub(super) fn needs_renewal(
+    pub(super) fn renewal_reason(
         self,
         identity: &Identity,
         options: &Options,
@@ -230,7 +234,7 @@ pub(super) fn set_validity(params: &mut CertificateParams, now: Timestamp, life:
 }
 
 /// Checks that the certificate is a CA and matches the public key `spki`.
-pub(super) fn check_pair(
+pub(super) fn check_ca_matches_key(
     certificate: &CertificateDer<'_>,
     spki: &[u8],
 ) -> std::result::Result<(), String> {

@@ -58,12 +58,12 @@ pub fn of_certificate(certificate: &CertificateDer<'_>) -> Option<u64> {
 mod tests {
     use super::*;
     use crate::api::authn::x509::Certificates;
-    use crate::api::pki::{Leaf, tests::temporary};
+    use crate::api::pki::{Leaf, tests::temporary_pki};
     use rustls::pki_types::pem::PemObject;
 
     #[test]
     fn only_the_peer_certificate_identifies_a_member() {
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let authenticator = Certificates::new(pki.ca(), clock).unwrap();
         for leaf in Leaf::ALL.into_iter().filter(|leaf| *leaf != Leaf::FrontProxy) {
             let identity = pki.identity(leaf).unwrap();

@@ -109,8 +109,13 @@ pub struct Authority {
 }
 
 impl Authority {
-    fn open(dir: &Path, stem: &str, common_name: &str, now: jiff::Timestamp) -> Result<Self> {
-        let paths = files::Pair::new(dir, stem);
+    fn load_or_create(
+        dir: &Path,
+        stem: &str,
+        common_name: &str,
+        now: jiff::Timestamp,
+    ) -> Result<Self> {
+        let paths = files::CertKeyFiles::new(dir, stem);
         let (certificate_pem, key_pem) = match paths.read()? {
             (Some(certificate), Some(key)) => (certificate, key),
             (Some(_), None) => return Err(Error::HalfPair(paths.certificate)),
@@ -131,7 +136,7 @@ impl Authority {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| bad(error.to_string()))?;
         let key = KeyPair::from_pem(&key_pem).map_err(|error| bad(error.to_string()))?;
-        leaf::check_pair(&certificate, &key.subject_public_key_info()).map_err(bad)?;
+        leaf::check_ca_matches_key(&certificate, &key.subject_public_key_info()).map_err(bad)?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key)?;
         Ok(Self { certificate_pem, certificate, issuer })
     }
@@ -185,9 +190,13 @@ impl Pki {
     pub fn open(options: Options, clock: SharedClock) -> Result<Self> {
         files::make_dir(&options.dir)?;
         let now = clock.now();
-        let ca = Authority::open(&options.dir, "ca", "clusterd-ca", now)?;
-        let front =
-            Authority::open(&options.dir, "front-proxy-ca", "clusterd-front-proxy-ca", now)?;
+        let ca = Authority::load_or_create(&options.dir, "ca", "clusterd-ca", now)?;
+        let front = Authority::load_or_create(
+            &options.dir,
+            "front-proxy-ca",
+            "clusterd-front-proxy-ca",
+            now,
+        )?;
         let signing_key = open_signing_key(&options.dir)?;
         let pki = Self {
             clock,
@@ -245,10 +254,10 @@ impl Pki {
 
     /// Reads a leaf's certificate and key, and issues them if either is missing.
     pub fn identity(&self, leaf: Leaf) -> Result<Identity> {
-        let paths = files::Pair::new(&self.options.dir, leaf.stem());
+        let paths = files::CertKeyFiles::new(&self.options.dir, leaf.stem());
         match paths.read()? {
             (Some(certificate_pem), Some(key_pem)) => Ok(Identity { certificate_pem, key_pem }),
-            _ => self.issue(leaf),
+            _ => self.issue_certificate(leaf),
         }
     }
 
@@ -265,14 +274,14 @@ impl Pki {
         })
     }
 
-    fn issue(&self, leaf: Leaf) -> Result<Identity> {
+    fn issue_certificate(&self, leaf: Leaf) -> Result<Identity> {
         let key = KeyPair::generate()?;
-        let params = leaf.params(&self.options, self.clock.now())?;
+        let params = leaf.certificate_params(&self.options, self.clock.now())?;
         let authority = if leaf.is_front_proxy() { &self.front_proxy_ca } else { &self.ca };
         let certificate = params.signed_by(&key, &authority.issuer)?;
         let identity =
             Identity { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() };
-        files::Pair::new(&self.options.dir, leaf.stem())
+        files::CertKeyFiles::new(&self.options.dir, leaf.stem())
             .write(&identity.certificate_pem, &identity.key_pem)?;
         Ok(identity)
     }
@@ -283,7 +292,7 @@ impl Pki {
         for leaf in Leaf::ALL {
             let identity = self.identity(leaf)?;
             let authority = if leaf.is_front_proxy() { &self.front_proxy_ca } else { &self.ca };
-            let reason = leaf.needs_renewal(
+            let reason = leaf.renewal_reason(
                 &identity,
                 &self.options,
                 &authority.certificate,
@@ -294,7 +303,7 @@ impl Pki {
                 Some(reason) => {
                     tracing::info!(certificate = leaf.stem(), reason, "renewing certificate");
                     renewed.push(leaf.stem());
-                    self.issue(leaf)?
+                    self.issue_certificate(leaf)?
                 }
             };
             match leaf {
@@ -361,14 +370,14 @@ pub mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     /// Creates a PKI in a temporary directory, with a manual clock set to 2026.
-    pub fn temporary() -> (tempfile::TempDir, Arc<ManualClock>, Pki) {
+    pub fn temporary_pki() -> (tempfile::TempDir, Arc<ManualClock>, Pki) {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::at("2026-01-01T00:00:00Z".parse().unwrap());
-        let pki = Pki::open(options(dir.path()), clock.clone()).unwrap();
+        let pki = Pki::open(test_pki_options(dir.path()), clock.clone()).unwrap();
         (dir, clock, pki)
     }
 
-    fn options(dir: &Path) -> Options {
+    fn test_pki_options(dir: &Path) -> Options {
         Options {
             dir: dir.join("pki"),
             hostname: "host".to_owned(),
@@ -383,9 +392,9 @@ pub mod tests {
 
     #[test]
     fn files_are_reloaded_and_have_mode_0600() {
-        let (dir, clock, pki) = temporary();
+        let (dir, clock, pki) = temporary_pki();
         let (ca, admin) = (pki.ca().pem().to_owned(), pki.identity(Leaf::Admin).unwrap());
-        let again = Pki::open(options(dir.path()), clock).unwrap();
+        let again = Pki::open(test_pki_options(dir.path()), clock).unwrap();
         assert_eq!(again.ca().pem(), ca);
         assert_eq!(again.identity(Leaf::Admin).unwrap(), admin);
         assert_eq!(again.signing_key_pkcs8(), pki.signing_key_pkcs8());
@@ -398,7 +407,7 @@ pub mod tests {
 
     #[test]
     fn leaves_are_renewed_and_served_in_the_last_third_of_their_lifetime() {
-        let (_dir, clock, pki) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
         let before = pki.serving().current().unwrap().cert[0].clone();
         clock.advance(Duration::from_secs(240 * 86_400));
         assert_eq!(pki.renew().unwrap(), Vec::<&str>::new());
@@ -410,8 +419,8 @@ pub mod tests {
 
     #[test]
     fn new_san_renews_the_serving_certificate() {
-        let (dir, clock, _pki) = temporary();
-        let mut wider = options(dir.path());
+        let (dir, clock, _pki) = temporary_pki();
+        let mut wider = test_pki_options(dir.path());
         wider.sans.push("10.9.8.7".to_owned());
         let pki = Pki::open(wider, clock).unwrap();
         let identity = pki.identity(Leaf::Server).unwrap();
@@ -428,13 +437,13 @@ pub mod tests {
 
     #[test]
     fn ca_is_restored_from_its_key_but_not_from_its_certificate() {
-        let (dir, clock, pki) = temporary();
+        let (dir, clock, pki) = temporary_pki();
         let admin = pki.identity(Leaf::Admin).unwrap();
         std::fs::remove_file(dir.path().join("pki/ca.crt")).unwrap();
-        let again = Pki::open(options(dir.path()), clock.clone()).unwrap();
+        let again = Pki::open(test_pki_options(dir.path()), clock.clone()).unwrap();
         assert_eq!(again.identity(Leaf::Admin).unwrap(), admin);
         std::fs::remove_file(dir.path().join("pki/ca.key")).unwrap();
-        let error = Pki::open(options(dir.path()), clock).err().unwrap();
+        let error = Pki::open(test_pki_options(dir.path()), clock).err().unwrap();
         assert!(matches!(error, Error::HalfPair(path) if path.ends_with("ca.crt")));
     }
 }

@@ -38,7 +38,7 @@ impl Authority {
         let start = now - backdate;
         let end = now + life.as_secs() as i64 - if life < SHORT_LIFETIME { 0 } else { backdate };
         let key = self.issuer.key();
-        let algorithm = algorithm(key)?;
+        let algorithm = der_signature_algorithm(key)?;
         let issuer_key_id = own.iter_extensions().find_map(|one| match one.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
             _ => None,
@@ -46,22 +46,23 @@ impl Authority {
         let mut serial = rand::random::<[u8; SERIAL_BYTES]>();
         // Make the serial positive and without a leading zero byte, as DER requires.
         serial[0] = (serial[0] & 0x7f) | 0x40;
-        let body = tlv(
+        let body = der_element(
             SEQUENCE,
             &[
-                &tlv(0xa0, &[&tlv(INTEGER, &[&[2]])]),
-                &tlv(INTEGER, &[&serial]),
+                &der_element(0xa0, &[&der_element(INTEGER, &[&[2]])]),
+                &der_element(INTEGER, &[&serial]),
                 algorithm,
                 own.subject().as_raw(),
-                &tlv(SEQUENCE, &[&time(start)?, &time(end.min(ca_not_after))?]),
+                &der_element(SEQUENCE, &[&der_time(start)?, &der_time(end.min(ca_not_after))?]),
                 &request.subject,
                 &request.public_key,
-                &tlv(0xa3, &[&extensions(request, usages, issuer_key_id)?]),
+                &der_element(0xa3, &[&der_extensions(request, usages, issuer_key_id)?]),
             ],
         );
         let mut signature = vec![0];
         signature.extend(key.sign(&body).map_err(|error| error.to_string())?);
-        let der = tlv(SEQUENCE, &[&body, algorithm, &tlv(BIT_STRING, &[&signature])]);
+        let der =
+            der_element(SEQUENCE, &[&body, algorithm, &der_element(BIT_STRING, &[&signature])]);
         Ok(pem("CERTIFICATE", &der))
     }
 }
@@ -76,7 +77,7 @@ const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
 
 /// One DER element: tag, length, content.
-fn tlv(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+fn der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut out = vec![tag];
     match u8::try_from(length) {
@@ -93,7 +94,7 @@ fn tlv(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Returns the DER AlgorithmIdentifier of the signatures that `key` makes.
-fn algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
+fn der_signature_algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
     const ECDSA_SHA256: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02";
     const ECDSA_SHA384: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03";
     const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
@@ -108,32 +109,32 @@ fn algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
     found.map(|(_, encoded)| encoded).ok_or_else(|| "the CA's key type is not supported".to_owned())
 }
 
-fn time(second: i64) -> Result<Vec<u8>, String> {
+fn der_time(second: i64) -> Result<Vec<u8>, String> {
     let at = Timestamp::from_second(second).map_err(|error| error.to_string())?;
     let text = at.strftime("%Y%m%d%H%M%SZ").to_string();
     // X.509 requires UTCTime, with two-digit years, up to 2049.
     Ok(match text.as_str() < "2050" {
-        true => tlv(UTC_TIME, &[&text.as_bytes()[2..]]),
-        false => tlv(GENERALIZED_TIME, &[text.as_bytes()]),
+        true => der_element(UTC_TIME, &[&text.as_bytes()[2..]]),
+        false => der_element(GENERALIZED_TIME, &[text.as_bytes()]),
     })
 }
 
-fn extension(id: &[u8], critical: bool, value: &[u8]) -> Vec<u8> {
-    let id = tlv(OBJECT_IDENTIFIER, &[id]);
-    let flag = if critical { tlv(BOOLEAN, &[&[0xff]]) } else { Vec::new() };
-    tlv(SEQUENCE, &[&id, &flag, &tlv(OCTET_STRING, &[value])])
+fn der_extension(id: &[u8], critical: bool, value: &[u8]) -> Vec<u8> {
+    let id = der_element(OBJECT_IDENTIFIER, &[id]);
+    let flag = if critical { der_element(BOOLEAN, &[&[0xff]]) } else { Vec::new() };
+    der_element(SEQUENCE, &[&id, &flag, &der_element(OCTET_STRING, &[value])])
 }
 
-fn extensions(
+fn der_extensions(
     request: &SigningRequest,
     usages: &[String],
     issuer_key_id: Option<&[u8]>,
 ) -> Result<Vec<u8>, String> {
     let (mut bits, mut purposes) = (0_u16, Vec::new());
     for usage in usages {
-        match usage_of(usage).ok_or_else(|| format!("unrecognized usage value: {usage}"))? {
-            Usage::Bit(bit) => bits |= 0x8000 >> bit,
-            Usage::Purpose(id) => purposes.push(tlv(OBJECT_IDENTIFIER, &[id])),
+        match parse_key_usage(usage).ok_or_else(|| format!("unrecognized usage value: {usage}"))? {
+            X509KeyUsage::Bit(bit) => bits |= 0x8000 >> bit,
+            X509KeyUsage::Purpose(id) => purposes.push(der_element(OBJECT_IDENTIFIER, &[id])),
         }
     }
     let mut all = Vec::new();
@@ -141,25 +142,33 @@ fn extensions(
         let bytes = bits.to_be_bytes();
         let used = if bytes[1] == 0 { &bytes[..1] } else { &bytes[..] };
         let unused = used.last().map_or(0, |last| last.trailing_zeros() as u8);
-        all.push(extension(b"\x55\x1d\x0f", true, &tlv(BIT_STRING, &[&[unused], used])));
+        all.push(der_extension(
+            b"\x55\x1d\x0f",
+            true,
+            &der_element(BIT_STRING, &[&[unused], used]),
+        ));
     }
     if !purposes.is_empty() {
         let purposes: Vec<&[u8]> = purposes.iter().map(Vec::as_slice).collect();
-        all.push(extension(b"\x55\x1d\x25", false, &tlv(SEQUENCE, &purposes)));
+        all.push(der_extension(b"\x55\x1d\x25", false, &der_element(SEQUENCE, &purposes)));
     }
     // Empty BasicConstraints: the certificate is not a CA.
-    all.push(extension(b"\x55\x1d\x13", true, &tlv(SEQUENCE, &[])));
+    all.push(der_extension(b"\x55\x1d\x13", true, &der_element(SEQUENCE, &[])));
     if let Some(id) = issuer_key_id {
-        all.push(extension(b"\x55\x1d\x23", false, &tlv(SEQUENCE, &[&tlv(0x80, &[id])])));
+        all.push(der_extension(
+            b"\x55\x1d\x23",
+            false,
+            &der_element(SEQUENCE, &[&der_element(0x80, &[id])]),
+        ));
     }
     if let Some(names) = &request.alternative_names {
-        all.push(extension(b"\x55\x1d\x11", false, names));
+        all.push(der_extension(b"\x55\x1d\x11", false, names));
     }
     let all: Vec<&[u8]> = all.iter().map(Vec::as_slice).collect();
-    Ok(tlv(SEQUENCE, &all))
+    Ok(der_element(SEQUENCE, &all))
 }
 
-enum Usage {
+enum X509KeyUsage {
     /// A KeyUsage bit, numbered from the most significant.
     Bit(u8),
     /// An ExtendedKeyUsage OID.
@@ -167,8 +176,8 @@ enum Usage {
 }
 
 /// Maps a CertificateSigningRequest usage to its X.509 form.
-fn usage_of(name: &str) -> Option<Usage> {
-    use Usage::{Bit, Purpose};
+fn parse_key_usage(name: &str) -> Option<X509KeyUsage> {
+    use X509KeyUsage::{Bit, Purpose};
     Some(match name {
         "signing" | "digital signature" => Bit(0),
         "content commitment" => Bit(1),
@@ -218,13 +227,13 @@ pub fn pem(label: &str, der: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::api::authn::x509::Certificates;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use crate::stdx::clock::Clock;
     use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
 
-    fn request(names: &[&str]) -> (KeyPair, SigningRequest) {
+    fn new_signing_request(names: &[&str]) -> (KeyPair, SigningRequest) {
         let key = KeyPair::generate().unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
@@ -240,8 +249,8 @@ mod tests {
 
     #[test]
     fn signed_certificate_matches_the_request_and_authenticates() {
-        let (_dir, clock, pki) = temporary();
-        let (key, request) = request(&["example.org", "192.0.2.7"]);
+        let (_dir, clock, pki) = temporary_pki();
+        let (key, request) = new_signing_request(&["example.org", "192.0.2.7"]);
         assert_eq!((request.dns_names, request.ip_addresses), (1, 1));
         let spki = rcgen::PublicKeyData::subject_public_key_info(&key);
         assert_eq!(request.key_id(), key_id(&spki));
@@ -276,8 +285,8 @@ mod tests {
 
     #[test]
     fn lifetime_is_capped_by_the_ca_and_unknown_usages_are_rejected() {
-        let (_dir, clock, pki) = temporary();
-        let (_, request) = request(&[]);
+        let (_dir, clock, pki) = temporary_pki();
+        let (_, request) = new_signing_request(&[]);
         let long = Duration::from_secs(20 * 365 * 86_400);
         let pem = pki.ca().sign(&request, &[], long, clock.now()).unwrap();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();

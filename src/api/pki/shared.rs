@@ -55,18 +55,18 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::temporary;
+    use super::super::tests::temporary_pki;
     use super::*;
 
     #[test]
     fn install_copies_the_cas_and_never_overwrites() {
-        let (_dir, _, ours) = temporary();
+        let (_dir, _, ours) = temporary_pki();
         let shared = ours.shared().unwrap();
         let dir = tempfile::tempdir().unwrap();
         shared.install(dir.path()).unwrap();
         assert_eq!(Shared::read(dir.path()).unwrap(), shared);
         shared.install(dir.path()).unwrap();
-        let (_dir, _, foreign) = temporary();
+        let (_dir, _, foreign) = temporary_pki();
         let refused = foreign.shared().unwrap().install(dir.path()).unwrap_err();
         assert!(refused.to_string().contains("another cluster's"), "{refused}");
         assert_eq!(Shared::read(dir.path()).unwrap(), shared);

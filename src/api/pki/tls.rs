@@ -187,7 +187,7 @@ pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<Clien
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::{Leaf, Pki, tests::temporary};
+    use crate::api::pki::{Leaf, Pki, tests::temporary_pki};
     use rustls::pki_types::ServerName;
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -204,8 +204,8 @@ mod tests {
     }
 
     /// Creates a PKI that is valid now, because rustls reads the system clock.
-    fn now() -> (tempfile::TempDir, Pki) {
-        let (dir, clock, _old) = temporary();
+    fn pki_valid_now() -> (tempfile::TempDir, Pki) {
+        let (dir, clock, _old) = temporary_pki();
         let now = jiff::Timestamp::now().as_second();
         let past = crate::stdx::clock::Clock::now(&*clock).as_second();
         let ahead = u64::try_from(now - past).unwrap_or(0);
@@ -218,8 +218,8 @@ mod tests {
 
     #[tokio::test]
     async fn client_certificate_is_optional_and_not_verified() {
-        let (_dir, ours) = now();
-        let (_dir, foreign) = now();
+        let (_dir, ours) = pki_valid_now();
+        let (_dir, foreign) = pki_valid_now();
         let identity = |pki: &Pki| Some(pki.identity(Leaf::Admin).unwrap());
         let ca_pem = ours.ca().pem().to_owned();
         for (identity, seen) in [(None, 0), (identity(&ours), 1), (identity(&foreign), 1)] {
@@ -230,8 +230,8 @@ mod tests {
 
     #[tokio::test]
     async fn client_trusts_only_the_given_ca() {
-        let (_dir, ours) = now();
-        let (_dir, foreign) = now();
+        let (_dir, ours) = pki_valid_now();
+        let (_dir, foreign) = pki_valid_now();
         let options = ClientTlsOptions { ca_pem: foreign.ca().pem().to_owned(), identity: None };
         assert!(handshake(&ours, &options).await.is_err());
     }

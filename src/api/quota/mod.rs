@@ -17,7 +17,7 @@ use super::storage::{self, Companion, CompanionChange, Lookup};
 use crate::object::quantity::Quantity;
 #[doc(hidden)]
 pub use crate::object::quota as usage;
-use crate::object::quota::{Amounts, amounts, consumes, in_scope, usage};
+use crate::object::quota::{Amounts, amounts, consumes_quota_resource, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
@@ -50,7 +50,7 @@ fn format_amounts(amounts: &Amounts, names: &[&str]) -> String {
 }
 
 impl Write<'_> {
-    fn forbidden(&self, why: &str) -> Status {
+    fn forbidden_error(&self, why: &str) -> Status {
         let object = self.new.or(self.old);
         Status::forbidden(
             &Gvr::new(self.group, "v1", self.resource),
@@ -59,7 +59,7 @@ impl Write<'_> {
         )
     }
 
-    fn used_by(&self, quota: &Value, object: Option<&Value>) -> Amounts {
+    fn object_quota_usage(&self, quota: &Value, object: Option<&Value>) -> Amounts {
         let (group, resource) = (self.group, self.resource);
         match object.filter(|object| in_scope(quota, group, resource, object)) {
             Some(object) => usage(group, resource, object),
@@ -68,18 +68,19 @@ impl Write<'_> {
     }
 
     /// Returns a quota's usage after the write, or `None` if it is unchanged.
-    fn charge(&self, quota: &Value) -> Result<Option<Amounts>> {
+    fn usage_after_write(&self, quota: &Value) -> Result<Option<Amounts>> {
         let hard = amounts(meta::at(quota, &["status", "hard"]));
         let (group, resource) = (self.group, self.resource);
         let limited: BTreeSet<&str> = hard
             .keys()
             .map(String::as_str)
-            .filter(|name| consumes(group, resource, name))
+            .filter(|name| consumes_quota_resource(group, resource, name))
             .collect();
         if limited.is_empty() {
             return Ok(None);
         }
-        let (after, before) = (self.used_by(quota, self.new), self.used_by(quota, self.old));
+        let (after, before) =
+            (self.object_quota_usage(quota, self.new), self.object_quota_usage(quota, self.old));
         let mut used = amounts(meta::at(quota, &["status", "used"]));
         let (name, enters_scope) = (meta::name(quota), before.is_empty() && !after.is_empty());
         if enters_scope && self.subresource != "status" {
@@ -87,14 +88,14 @@ impl Write<'_> {
                 let missing = crate::object::quota::missing_resources(pod, &limited);
                 if !missing.is_empty() {
                     let why = format!("failed quota: {name}: must specify {missing}");
-                    return Err(self.forbidden(&why));
+                    return Err(self.forbidden_error(&why));
                 }
             }
             if limited.iter().any(|one| !used.contains_key(*one)) {
                 let names: Vec<&str> = limited.iter().copied().collect();
                 let names = names.join(",");
                 let why = format!("status unknown for quota: {name}, resources: {names}");
-                return Err(self.forbidden(&why));
+                return Err(self.forbidden_error(&why));
             }
         }
         let (mut requested, mut exceeded, mut changed) =
@@ -116,7 +117,7 @@ impl Write<'_> {
             let (requested, have) =
                 (format_amounts(&requested, &exceeded), format_amounts(&used, &exceeded));
             let limits = format_amounts(&hard, &exceeded);
-            return Err(self.forbidden(&format!(
+            return Err(self.forbidden_error(&format!(
                 "exceeded quota: {name}, requested: {requested}, used: {have}, limited: {limits}"
             )));
         }
@@ -144,7 +145,7 @@ impl Write<'_> {
         for key in keys {
             let Some((bytes, expected)) = view.get(&key) else { continue };
             let mut quota: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
-            if let Some(used) = self.charge(&quota)? {
+            if let Some(used) = self.usage_after_write(&quota)? {
                 let used = used.into_iter().map(|(name, amount)| (name, amount.to_string().into()));
                 meta::set(&mut quota, &["status", "used"], Value::Object(used.collect()));
                 companions.push(Companion { key, expected, change: CompanionChange::Put(quota) });

@@ -3,9 +3,9 @@
 use super::*;
 use serde_json::json;
 
-struct SingleQuota(Bytes, Value);
+struct SingleQuotaStore(Bytes, Value);
 
-impl Lookup for SingleQuota {
+impl Lookup for SingleQuotaStore {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {
         (self.0 == key).then(|| (self.1.to_string().into(), 7))
     }
@@ -14,21 +14,21 @@ impl Lookup for SingleQuota {
     }
 }
 
-fn quota(hard: Value, used: Value, spec: Value) -> SingleQuota {
+fn store_with_quota(hard: Value, used: Value, spec: Value) -> SingleQuotaStore {
     let key = storage::key("resourcequotas", "", "ns", "q");
     let quota = json!({"metadata": {"name": "q"}, "spec": spec,
         "status": {"hard": hard, "used": used}});
-    SingleQuota(key, quota)
+    SingleQuotaStore(key, quota)
 }
 
-fn pod(resources: Value) -> Value {
+fn pod_with_resources(resources: Value) -> Value {
     json!({"metadata": {"name": "p"}, "spec": {"containers": [
         {"name": "c", "resources": resources}]}, "status": {"qosClass": "Burstable"}})
 }
 
 /// Returns `status.used` after the write, or the error message.
-fn write(
-    quota: &SingleQuota,
+fn used_after_write(
+    quota: &SingleQuotaStore,
     new: Option<&Value>,
     old: Option<&Value>,
 ) -> std::result::Result<Value, String> {
@@ -46,32 +46,36 @@ fn write(
 fn a_pod_is_charged_and_freed_with_its_own_write() {
     let hard = json!({"pods": "2", "requests.cpu": "1", "secrets": "5"});
     let used = json!({"pods": "1", "requests.cpu": "400m", "secrets": "3"});
-    let quota = quota(hard, used, json!({}));
-    let small = pod(json!({"requests": {"cpu": "500m"}}));
+    let quota = store_with_quota(hard, used, json!({}));
+    let small = pod_with_resources(json!({"requests": {"cpu": "500m"}}));
     let after = json!({"pods": "2", "requests.cpu": "900m", "secrets": "3"});
-    assert_eq!(write(&quota, Some(&small), None).unwrap(), after);
-    let large = pod(json!({"requests": {"cpu": "700m"}}));
+    assert_eq!(used_after_write(&quota, Some(&small), None).unwrap(), after);
+    let large = pod_with_resources(json!({"requests": {"cpu": "700m"}}));
     assert_eq!(
-        write(&quota, Some(&large), None).unwrap_err(),
+        used_after_write(&quota, Some(&large), None).unwrap_err(),
         "pods \"p\" is forbidden: exceeded quota: q, requested: requests.cpu=700m, \
          used: requests.cpu=400m, limited: requests.cpu=1"
     );
-    let without_requests = pod(json!({}));
-    let refusal = write(&quota, Some(&without_requests), None).unwrap_err();
+    let without_requests = pod_with_resources(json!({}));
+    let refusal = used_after_write(&quota, Some(&without_requests), None).unwrap_err();
     assert!(refusal.ends_with("failed quota: q: must specify requests.cpu for: c"), "{refusal}");
     let mut ended = small.clone();
     ended["status"]["phase"] = json!("Succeeded");
     let free = json!({"pods": "0", "requests.cpu": "0", "secrets": "3"});
-    assert_eq!(write(&quota, Some(&ended), Some(&small)).unwrap()["pods"], free["pods"]);
-    assert_eq!(write(&quota, None, Some(&ended)).unwrap(), Value::Null, "it is free already");
-    assert_eq!(write(&quota, Some(&small), Some(&small)).unwrap(), Value::Null);
+    assert_eq!(used_after_write(&quota, Some(&ended), Some(&small)).unwrap()["pods"], free["pods"]);
+    assert_eq!(
+        used_after_write(&quota, None, Some(&ended)).unwrap(),
+        Value::Null,
+        "it is free already"
+    );
+    assert_eq!(used_after_write(&quota, Some(&small), Some(&small)).unwrap(), Value::Null);
 }
 
 #[test]
 fn scopes_select_the_pods_that_are_charged() {
     let is_charged = |scope: Value| {
-        let quota = quota(json!({"pods": "2"}), json!({"pods": "0"}), scope);
-        write(&quota, Some(&pod(json!({}))), None).unwrap() != Value::Null
+        let quota = store_with_quota(json!({"pods": "2"}), json!({"pods": "0"}), scope);
+        used_after_write(&quota, Some(&pod_with_resources(json!({}))), None).unwrap() != Value::Null
     };
     assert!(is_charged(json!({"scopes": ["NotBestEffort", "NotTerminating"]})));
     assert!(!is_charged(json!({"scopes": ["Terminating"]})));
@@ -104,10 +108,10 @@ fn services_and_claims_are_counted_by_their_kind() {
             "requests.storage=1Gi",
         ]
     );
-    assert!(consumes(
+    assert!(consumes_quota_resource(
         "",
         "persistentvolumeclaims",
         "gold.storageclass.storage.k8s.io/requests.storage"
     ));
-    assert!(!consumes("apps", "deployments", "pods"));
+    assert!(!consumes_quota_resource("apps", "deployments", "pods"));
 }

@@ -9,23 +9,23 @@ use crate::object::selector::{Operator, Selector};
 use crate::object::{Map, Value, meta};
 
 /// A string column that is always shown.
-pub(super) const fn col(name: &'static str) -> Column {
+pub(super) const fn string_column(name: &'static str) -> Column {
     Column { name, kind: "string", format: "", priority: 0 }
 }
 
 /// A string column that is shown only with `-o wide`.
-pub(super) const fn wide(name: &'static str) -> Column {
-    Column { priority: 1, ..col(name) }
+pub(super) const fn wide_column(name: &'static str) -> Column {
+    Column { priority: 1, ..string_column(name) }
 }
 
 /// An integer column.
-pub(super) const fn int(name: &'static str) -> Column {
-    Column { kind: "integer", ..col(name) }
+pub(super) const fn integer_column(name: &'static str) -> Column {
+    Column { kind: "integer", ..string_column(name) }
 }
 
 /// A boolean column.
-pub(super) const fn boolean(name: &'static str) -> Column {
-    Column { kind: "boolean", ..col(name) }
+pub(super) const fn boolean_column(name: &'static str) -> Column {
+    Column { kind: "boolean", ..string_column(name) }
 }
 
 /// The Name column, for kinds that position or format it themselves.
@@ -34,14 +34,14 @@ pub(super) const fn name_column(priority: i32) -> Column {
 }
 
 /// The Age column.
-pub(super) const AGE: Column = col("Age");
+pub(super) const AGE: Column = string_column("Age");
 
 /// The creation timestamp column, for kinds without specific columns.
-pub(super) const CREATED_AT: Column = Column { kind: "date", ..col("Created At") };
+pub(super) const CREATED_AT: Column = Column { kind: "date", ..string_column("Created At") };
 
 /// The source of a table cell's value.
 #[derive(Clone, Copy)]
-pub(super) enum Cell {
+pub(super) enum CellSource {
     /// The string at a path, or "" if missing.
     Text(&'static [&'static str]),
     /// The value at a path, or the given placeholder if it is missing or empty.
@@ -58,40 +58,40 @@ pub(super) enum Cell {
     Computed(fn(&Value) -> Value),
 }
 
-impl Cell {
+impl CellSource {
     /// The cell of [`CREATED_AT`].
     pub(super) const CREATED_AT: Self = Self::Text(&["metadata", "creationTimestamp"]);
 }
 
 /// Renders one table row for `object`.
-pub(super) fn cells(object: &Value, sources: &[Cell], now: Timestamp) -> Vec<Value> {
-    sources.iter().map(|cell| render(object, *cell, now)).collect()
+pub(super) fn render_row(object: &Value, sources: &[CellSource], now: Timestamp) -> Vec<Value> {
+    sources.iter().map(|cell| render_cell(object, *cell, now)).collect()
 }
 
-fn render(object: &Value, cell: Cell, now: Timestamp) -> Value {
+fn render_cell(object: &Value, cell: CellSource, now: Timestamp) -> Value {
     match cell {
-        Cell::Text(path) => meta::text(object, path).into(),
-        Cell::Or(path, missing) => match meta::at(object, path) {
+        CellSource::Text(path) => meta::text(object, path).into(),
+        CellSource::Or(path, missing) => match meta::at(object, path) {
             None | Some(Value::Null) => missing.into(),
             Some(Value::String(text)) if text.is_empty() => missing.into(),
             Some(Value::String(text)) => text.as_str().into(),
             Some(other) => other.to_string().into(),
         },
-        Cell::Int(path) => number(object, path).into(),
-        Cell::Bool(path) => (meta::at(object, path) == Some(&Value::Bool(true))).into(),
-        Cell::Count(path) => count(object, path).into(),
-        Cell::Age => age(object, now).into(),
-        Cell::Computed(make) => make(object),
+        CellSource::Int(path) => integer_at(object, path).into(),
+        CellSource::Bool(path) => (meta::at(object, path) == Some(&Value::Bool(true))).into(),
+        CellSource::Count(path) => length_at(object, path).into(),
+        CellSource::Age => age(object, now).into(),
+        CellSource::Computed(make) => make(object),
     }
 }
 
 /// Returns the integer at `path`, or 0 if missing.
-pub(super) fn number(object: &Value, path: &[&str]) -> i64 {
+pub(super) fn integer_at(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
 /// Returns the length of the list or map at `path`.
-pub(super) fn count(object: &Value, path: &[&str]) -> usize {
+pub(super) fn length_at(object: &Value, path: &[&str]) -> usize {
     match meta::at(object, path) {
         Some(Value::Array(list)) => list.len(),
         Some(Value::Object(map)) => map.len(),
@@ -100,39 +100,39 @@ pub(super) fn count(object: &Value, path: &[&str]) -> usize {
 }
 
 /// Returns the list at `path`, or an empty slice.
-pub(super) fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
+pub(super) fn list_at<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the strings in the list at `path`.
-pub(super) fn texts<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
-    list(object, path).iter().filter_map(Value::as_str).collect()
+pub(super) fn strings_at<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
+    list_at(object, path).iter().filter_map(Value::as_str).collect()
 }
 
 /// Returns `text`, or the placeholder `missing` if it is empty.
-pub(super) fn or<'a>(text: &'a str, missing: &'a str) -> &'a str {
+pub(super) fn or_placeholder<'a>(text: &'a str, missing: &'a str) -> &'a str {
     if text.is_empty() { missing } else { text }
 }
 
 /// Returns the status of the condition of type `kind`, or "" if there is none.
-pub(super) fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
-    list(object, &["status", "conditions"])
+pub(super) fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
+    list_at(object, &["status", "conditions"])
         .iter()
         .find(|condition| meta::text(condition, &["type"]) == kind)
         .map_or("", |condition| meta::text(condition, &["status"]))
 }
 
 /// Formats the time elapsed since the timestamp at `path`.
-pub(super) fn since(object: &Value, path: &[&str], now: Timestamp) -> Option<String> {
+pub(super) fn format_time_since(object: &Value, path: &[&str], now: Timestamp) -> Option<String> {
     let time = crate::object::time::parse(meta::text(object, path))?;
     Some(human_duration(now.as_second() - time.as_second()))
 }
 
 /// Returns the Containers and Images cells for the PodSpec at `path`.
-pub(super) fn containers(object: &Value, path: &[&str]) -> [Value; 2] {
+pub(super) fn container_and_image_cells(object: &Value, path: &[&str]) -> [Value; 2] {
     let spec = meta::at(object, path).unwrap_or(&Value::Null);
     let column = |member: &str| {
-        let all: Vec<&str> = list(spec, &["containers"])
+        let all: Vec<&str> = list_at(spec, &["containers"])
             .iter()
             .map(|container| meta::text(container, &[member]))
             .collect();
@@ -142,7 +142,7 @@ pub(super) fn containers(object: &Value, path: &[&str]) -> [Value; 2] {
 }
 
 /// Formats labels as `a=b,c=d`.
-pub(super) fn labels(map: Option<&Map>) -> String {
+pub(super) fn format_labels(map: Option<&Map>) -> String {
     let pairs: Vec<String> = map
         .into_iter()
         .flatten()
@@ -152,13 +152,13 @@ pub(super) fn labels(map: Option<&Map>) -> String {
 }
 
 /// Formats the LabelSelector at `path` in query syntax.
-pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
+pub(super) fn selector_cell(object: &Value, path: &[&str]) -> Value {
     let value = meta::at(object, path).unwrap_or(&Value::Null);
     match Selector::from_label_selector(value) {
         Ok(selector) if selector.nothing || selector.is_everything() => "<none>".into(),
         Ok(selector) => {
             // Print `matchExpressions` in set notation, such as `a in (b)`, even with one value.
-            let labels = count(value, &["matchLabels"]);
+            let labels = length_at(value, &["matchLabels"]);
             let mut requirements: Vec<_> = selector.requirements.iter().enumerate().collect();
             requirements.sort_by(|a, b| a.1.key.cmp(&b.1.key));
             let displayed = requirements.into_iter().map(|(at, requirement)| {

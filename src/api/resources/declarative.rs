@@ -4,10 +4,10 @@
 
 use jiff::Timestamp;
 
-use super::columns::{AGE, Cell, cells};
-use super::defaulting::selectable;
+use super::columns::{AGE, CellSource, render_row};
+use super::defaulting::selectable_field_values;
 use super::names::{self, Format};
-use super::rules::{Rules, check, check_immutable};
+use super::rules::{Rules, check_immutable, validate_object};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
@@ -39,7 +39,7 @@ pub(super) struct DeclarativeStrategy {
     pub(super) new_status: fn() -> Option<Value>,
     /// Table columns after Name, and their cells.
     pub(super) columns: &'static [Column],
-    pub(super) cells: &'static [Cell],
+    pub(super) cells: &'static [CellSource],
     /// Dotted paths of the additional fields that field selectors support.
     pub(super) selectable: &'static [&'static str],
 }
@@ -47,7 +47,7 @@ pub(super) struct DeclarativeStrategy {
 impl DeclarativeStrategy {
     /// The base for other strategies: a DNS subdomain name, no rules, and an Age column.
     pub(super) const DEFAULT: Self = Self {
-        name: names::dns_subdomain,
+        name: names::validate_dns_subdomain,
         rules: &[],
         status_rules: &[],
         immutable: &[],
@@ -59,7 +59,7 @@ impl DeclarativeStrategy {
         patient_updates: false,
         new_status: || None,
         columns: &[AGE],
-        cells: &[Cell::Age],
+        cells: &[CellSource::Age],
         selectable: &[],
     };
 }
@@ -93,14 +93,14 @@ impl Strategy for DeclarativeStrategy {
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
-        check(object, self.rules)
+        validate_object(object, self.rules)
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         if write.subresource == "status" {
-            return check(new, self.status_rules);
+            return validate_object(new, self.status_rules);
         }
-        let mut out = check(new, self.rules);
+        let mut out = validate_object(new, self.rules);
         check_immutable(new, old, self.immutable, &mut out);
         out
     }
@@ -110,11 +110,11 @@ impl Strategy for DeclarativeStrategy {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(self.name, name)
+        names::first_validation_error(self.name, name)
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        selectable(object, self.selectable)
+        selectable_field_values(object, self.selectable)
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {
@@ -126,6 +126,6 @@ impl Strategy for DeclarativeStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, self.cells, now)
+        render_row(object, self.cells, now)
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn set_default_if_zero(map: &mut Map, name: &str, value: impl Into<Va
 }
 
 /// Iterates mutably over the list field `name`, if it exists.
-pub(super) fn list_mut<'a>(
+pub(super) fn list_items_mut<'a>(
     map: &'a mut Map,
     name: &str,
 ) -> impl Iterator<Item = &'a mut Value> + use<'a> {
@@ -28,7 +28,7 @@ pub(super) fn list_mut<'a>(
 }
 
 /// Returns the map field `name`, creating it if it is missing.
-pub(super) fn map_mut<'a>(map: &'a mut Map, name: &str) -> Option<&'a mut Map> {
+pub(super) fn get_or_create_map<'a>(map: &'a mut Map, name: &str) -> Option<&'a mut Map> {
     let value = map.entry(name).or_insert(Value::Null);
     if value.is_null() {
         *value = Value::Object(Map::new());
@@ -37,12 +37,12 @@ pub(super) fn map_mut<'a>(map: &'a mut Map, name: &str) -> Option<&'a mut Map> {
 }
 
 /// Returns the map at `path`, without creating it.
-pub(super) fn child_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Map> {
+pub(super) fn existing_map_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Map> {
     path.iter().try_fold(value, |value, step| value.get_mut(step))?.as_object_mut()
 }
 
 /// Returns the values of the selectable fields at the dotted paths `names`.
-pub(super) fn selectable(
+pub(super) fn selectable_field_values(
     object: &Value,
     names: &'static [&'static str],
 ) -> Vec<(&'static str, String)> {

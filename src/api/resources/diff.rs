@@ -12,16 +12,16 @@ const TABLE_CELLS_MAX: usize = 4_000_000;
 const CONTEXT_LINES: usize = 3;
 
 /// Returns the unified diff from `old` to `new`.
-pub(super) fn unified(old: &Value, new: &Value) -> String {
+pub(super) fn unified_diff(old: &Value, new: &Value) -> String {
     let text = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();
     let (old, new) = (text(old), text(new));
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
-    let script = script(&old, &new);
-    hunks(&script)
+    let script = edit_script(&old, &new);
+    format_hunks(&script)
 }
 
 /// Returns the edit script: each line tagged with ' ', '-' or '+'.
-fn script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
+fn edit_script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let prefix = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let rest = old.len().min(new.len()) - prefix;
     let tail = old.iter().rev().zip(new.iter().rev()).take(rest);
@@ -66,7 +66,7 @@ fn script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     out
 }
 
-fn hunks(script: &[(char, &str)]) -> String {
+fn format_hunks(script: &[(char, &str)]) -> String {
     let mut out = String::new();
     let changed: Vec<usize> =
         script.iter().enumerate().filter(|(_, line)| line.0 != ' ').map(|(at, _)| at).collect();
@@ -112,11 +112,11 @@ mod tests {
         let old = json!({"a": 1, "b": 2, "c": 3, "d": 4, "e": 5, "f": 6});
         let new = json!({"a": 1, "b": 2, "c": 3, "d": 9, "e": 5, "f": 6});
         assert_eq!(
-            unified(&old, &new),
+            unified_diff(&old, &new),
             "@@ -2,7 +2,7 @@\n   \"a\": 1,\n   \"b\": 2,\n   \"c\": 3,\n-  \"d\": 4,\n+  \
              \"d\": 9,\n   \
              \"e\": 5,\n   \"f\": 6\n }\n"
         );
-        assert_eq!(unified(&old, &old), "");
+        assert_eq!(unified_diff(&old, &old), "");
     }
 }

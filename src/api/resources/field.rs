@@ -42,18 +42,18 @@ impl<'p, 'v> Field<'p, 'v> {
 
     /// Returns a child with an explicit path element and value, for errors whose upstream path differs
     /// from the real one.
-    pub(super) fn named<'q>(&'q self, name: &'q str, value: &'v Value) -> Field<'q, 'v> {
+    pub(super) fn named_child<'q>(&'q self, name: &'q str, value: &'v Value) -> Field<'q, 'v> {
         Field { parent: Some(self), step: PathElement::Name(name), value }
     }
 
     /// Returns the map entry `key`, whose path element is `[key]`.
-    pub(super) fn key<'q>(&'q self, key: &'q str) -> Field<'q, 'v> {
+    pub(super) fn map_entry<'q>(&'q self, key: &'q str) -> Field<'q, 'v> {
         let value = self.value.get(key).unwrap_or(&NULL);
         Field { parent: Some(self), step: PathElement::Key(key), value }
     }
 
     /// Returns a list item by index. Its value is null if it is out of range.
-    pub(super) fn index(&self, at: usize) -> Field<'_, 'v> {
+    pub(super) fn list_item(&self, at: usize) -> Field<'_, 'v> {
         let value = self.value.get(at).unwrap_or(&NULL);
         Field { parent: Some(self), step: PathElement::Index(at), value }
     }
@@ -99,17 +99,17 @@ impl<'p, 'v> Field<'p, 'v> {
     }
 
     /// Returns the string value, or "" if it is not a string.
-    pub(super) fn text(&self) -> &'v str {
+    pub(super) fn str_or_empty(&self) -> &'v str {
         self.value.as_str().unwrap_or("")
     }
 
     /// Returns the integer value, if it is one.
-    pub(super) fn int(&self) -> Option<i64> {
+    pub(super) fn as_integer(&self) -> Option<i64> {
         self.value.as_i64()
     }
 
     /// Returns whether the value is `true`.
-    pub(super) fn flag(&self) -> bool {
+    pub(super) fn is_true(&self) -> bool {
         self.value == &Value::Bool(true)
     }
 
@@ -154,7 +154,7 @@ impl<'p, 'v> Field<'p, 'v> {
     }
 
     /// Builds an "Invalid value" error that reports `bad_value` instead of this field's value.
-    pub(super) fn invalid_as(
+    pub(super) fn invalid_with_value(
         &self,
         bad_value: impl Into<Value>,
         detail: impl Into<String>,
@@ -207,7 +207,7 @@ mod tests {
         let item = list.items().next().unwrap();
         let map = item.get("map");
         let (key, field) = map.entries().next().unwrap();
-        assert_eq!((key, field.int()), ("a/b", Some(1)));
+        assert_eq!((key, field.as_integer()), ("a/b", Some(1)));
         assert_eq!(field.path(), "spec.list[0].map[a/b]");
         assert!(!spec.get("missing").is_set());
     }

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use super::{
-    Row, SCALE, admissionregistration, apps, autoscaling, batch, certificates, coordination, core,
-    discovery, extensions, flowcontrol, networking, node, policy, rbac, resource, scheduling,
-    storage,
+    BuiltInKindRow, SCALE, admissionregistration, apps, autoscaling, batch, certificates,
+    coordination, core, discovery, extensions, flowcontrol, networking, node, policy, rbac,
+    resource, scheduling, storage,
 };
 use crate::api::kind::Subresource;
 
@@ -16,7 +16,7 @@ const GET_PATCH_UPDATE: &[&str] = &["get", "patch", "update"];
 const CONNECT: &[&str] = &["create", "get"];
 const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const fn special(
+const fn special_subresource(
     name: &'static str,
     verbs: &'static [&'static str],
     body: (&'static str, &'static str, &'static str),
@@ -25,27 +25,27 @@ const fn special(
 }
 
 const POD: &[Subresource] = &[
-    special("attach", CONNECT, ("", "v1", "PodAttachOptions")),
-    special("binding", &["create"], ("", "v1", "Binding")),
-    special("ephemeralcontainers", GET_PATCH_UPDATE, ("", "v1", "Pod")),
-    special("eviction", &["create"], ("policy", "v1", "Eviction")),
-    special("exec", CONNECT, ("", "v1", "PodExecOptions")),
-    special("log", &["get"], ("", "v1", "Pod")),
-    special("portforward", CONNECT, ("", "v1", "PodPortForwardOptions")),
-    special("proxy", PROXY, ("", "v1", "PodProxyOptions")),
-    special("resize", GET_PATCH_UPDATE, ("", "v1", "Pod")),
+    special_subresource("attach", CONNECT, ("", "v1", "PodAttachOptions")),
+    special_subresource("binding", &["create"], ("", "v1", "Binding")),
+    special_subresource("ephemeralcontainers", GET_PATCH_UPDATE, ("", "v1", "Pod")),
+    special_subresource("eviction", &["create"], ("policy", "v1", "Eviction")),
+    special_subresource("exec", CONNECT, ("", "v1", "PodExecOptions")),
+    special_subresource("log", &["get"], ("", "v1", "Pod")),
+    special_subresource("portforward", CONNECT, ("", "v1", "PodPortForwardOptions")),
+    special_subresource("proxy", PROXY, ("", "v1", "PodProxyOptions")),
+    special_subresource("resize", GET_PATCH_UPDATE, ("", "v1", "Pod")),
     Subresource::Status,
 ];
 const NODE: &[Subresource] =
-    &[special("proxy", PROXY, ("", "v1", "NodeProxyOptions")), Subresource::Status];
+    &[special_subresource("proxy", PROXY, ("", "v1", "NodeProxyOptions")), Subresource::Status];
 const SERVICE: &[Subresource] =
-    &[special("proxy", PROXY, ("", "v1", "ServiceProxyOptions")), Subresource::Status];
+    &[special_subresource("proxy", PROXY, ("", "v1", "ServiceProxyOptions")), Subresource::Status];
 const NAMESPACE: &[Subresource] =
-    &[special("finalize", &["update"], ("", "v1", "Namespace")), Subresource::Status];
+    &[special_subresource("finalize", &["update"], ("", "v1", "Namespace")), Subresource::Status];
 const SERVICE_ACCOUNT: &[Subresource] =
-    &[special("token", &["create"], ("authentication.k8s.io", "v1", "TokenRequest"))];
+    &[special_subresource("token", &["create"], ("authentication.k8s.io", "v1", "TokenRequest"))];
 const CSR: &[Subresource] = &[
-    special(
+    special_subresource(
         "approval",
         GET_PATCH_UPDATE,
         ("certificates.k8s.io", "v1", "CertificateSigningRequest"),
@@ -72,122 +72,136 @@ const NO_RUNTIME: &str = "runtime classes are not honoured yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
 /// Returns a row for every persisted kind.
-pub(super) fn rows() -> Vec<Row> {
-    let mut rows = core_group();
-    rows.extend(workloads());
-    rows.extend(admission());
+pub(super) fn built_in_kind_rows() -> Vec<BuiltInKindRow> {
+    let mut rows = core_kind_rows();
+    rows.extend(workload_kind_rows());
+    rows.extend(admission_kind_rows());
     rows.extend(extensions_and_access());
     rows.extend(networking_and_discovery());
     rows.extend(scheduling_and_storage());
     rows
 }
 
-fn core_group() -> Vec<Row> {
-    let row = |kind, resource, strategy| Row::new("", "v1", kind, resource, strategy);
+fn core_kind_rows() -> Vec<BuiltInKindRow> {
+    let row = |kind, resource, strategy| BuiltInKindRow::new("", "v1", kind, resource, strategy);
     vec![
-        row("ConfigMap", "configmaps", || Arc::new(core::configmap::ConfigMap)).short("cm"),
+        row("ConfigMap", "configmaps", || Arc::new(core::configmap::ConfigMap))
+            .with_short_names("cm"),
         row("Endpoints", "endpoints", || Arc::new(core::endpoints::ENDPOINTS))
-            .short("ep")
-            .singular("endpoints"),
-        row("Event", "events", || Arc::new(core::event::Event { events_api: false })).short("ev"),
+            .with_short_names("ep")
+            .with_singular_name("endpoints"),
+        row("Event", "events", || Arc::new(core::event::Event { events_api: false }))
+            .with_short_names("ev"),
         row("LimitRange", "limitranges", || Arc::new(core::limitrange::LIMIT_RANGE))
-            .short("limits"),
+            .with_short_names("limits"),
         row("Namespace", "namespaces", || Arc::new(core::namespace::Namespace))
-            .short("ns")
-            .cluster()
-            .sub(NAMESPACE)
-            .no_collection(),
-        row("Node", "nodes", || Arc::new(core::node::Node)).short("no").cluster().sub(NODE),
+            .with_short_names("ns")
+            .cluster_scoped()
+            .with_subresources(NAMESPACE)
+            .without_delete_collection(),
+        row("Node", "nodes", || Arc::new(core::node::Node))
+            .with_short_names("no")
+            .cluster_scoped()
+            .with_subresources(NODE),
         row("PersistentVolumeClaim", "persistentvolumeclaims", || {
             Arc::new(core::persistentvolumeclaim::PersistentVolumeClaim)
         })
-        .short("pvc")
-        .sub(STATUS),
+        .with_short_names("pvc")
+        .with_subresources(STATUS),
         row("PersistentVolume", "persistentvolumes", || {
             Arc::new(core::persistentvolume::PersistentVolume)
         })
-        .short("pv")
-        .cluster()
-        .sub(STATUS),
-        row("Pod", "pods", || Arc::new(core::pod::Pod)).short("po").category("all").sub(POD),
+        .with_short_names("pv")
+        .cluster_scoped()
+        .with_subresources(STATUS),
+        row("Pod", "pods", || Arc::new(core::pod::Pod))
+            .with_short_names("po")
+            .with_category("all")
+            .with_subresources(POD),
         row("PodTemplate", "podtemplates", || Arc::new(core::podtemplate::POD_TEMPLATE)),
         row("ReplicationController", "replicationcontrollers", || {
             Arc::new(core::replicationcontroller::ReplicationController)
         })
-        .short("rc")
-        .category("all")
-        .sub(SCALE),
+        .with_short_names("rc")
+        .with_category("all")
+        .with_subresources(SCALE),
         row("ResourceQuota", "resourcequotas", || Arc::new(core::resourcequota::RESOURCE_QUOTA))
-            .short("quota")
-            .sub(STATUS),
+            .with_short_names("quota")
+            .with_subresources(STATUS),
         row("Secret", "secrets", || Arc::new(core::secret::Secret)),
         row("ServiceAccount", "serviceaccounts", || {
             Arc::new(core::serviceaccount::SERVICE_ACCOUNT)
         })
-        .short("sa")
-        .sub(SERVICE_ACCOUNT),
+        .with_short_names("sa")
+        .with_subresources(SERVICE_ACCOUNT),
         row("Service", "services", || Arc::new(core::service::Service))
-            .short("svc")
-            .category("all")
-            .sub(SERVICE),
+            .with_short_names("svc")
+            .with_category("all")
+            .with_subresources(SERVICE),
     ]
 }
 
-fn workloads() -> Vec<Row> {
-    let apps = |kind, resource, strategy| Row::new("apps", "v1", kind, resource, strategy);
-    let batch = |kind, resource, strategy| Row::new("batch", "v1", kind, resource, strategy);
+fn workload_kind_rows() -> Vec<BuiltInKindRow> {
+    let apps =
+        |kind, resource, strategy| BuiltInKindRow::new("apps", "v1", kind, resource, strategy);
+    let batch =
+        |kind, resource, strategy| BuiltInKindRow::new("batch", "v1", kind, resource, strategy);
     let hpa = |version| {
-        Row::new(
+        BuiltInKindRow::new(
             "autoscaling",
             version,
             "HorizontalPodAutoscaler",
             "horizontalpodautoscalers",
             || Arc::new(autoscaling::horizontalpodautoscaler::HorizontalPodAutoscaler),
         )
-        .short("hpa")
-        .category("all")
-        .sub(STATUS)
+        .with_short_names("hpa")
+        .with_category("all")
+        .with_subresources(STATUS)
         .stored_as("v2")
-        .inert(NO_HPA)
+        .with_no_effect_warning(NO_HPA)
     };
     vec![
         apps("ControllerRevision", "controllerrevisions", || {
             Arc::new(apps::controllerrevision::CONTROLLER_REVISION)
         }),
         apps("DaemonSet", "daemonsets", || Arc::new(apps::daemonset::DaemonSet))
-            .short("ds")
-            .category("all")
-            .sub(STATUS),
+            .with_short_names("ds")
+            .with_category("all")
+            .with_subresources(STATUS),
         apps("Deployment", "deployments", || Arc::new(apps::deployment::Deployment))
-            .short("deploy")
-            .category("all")
-            .sub(SCALE),
+            .with_short_names("deploy")
+            .with_category("all")
+            .with_subresources(SCALE),
         apps("ReplicaSet", "replicasets", || Arc::new(apps::replicaset::ReplicaSet))
-            .short("rs")
-            .category("all")
-            .sub(SCALE),
+            .with_short_names("rs")
+            .with_category("all")
+            .with_subresources(SCALE),
         apps("StatefulSet", "statefulsets", || Arc::new(apps::statefulset::StatefulSet))
-            .short("sts")
-            .category("all")
-            .sub(SCALE),
+            .with_short_names("sts")
+            .with_category("all")
+            .with_subresources(SCALE),
         hpa("v1"),
         hpa("v2"),
         batch("CronJob", "cronjobs", || Arc::new(batch::cronjob::CronJob))
-            .short("cj")
-            .category("all")
-            .sub(STATUS),
-        batch("Job", "jobs", || Arc::new(batch::job::Job)).category("all").sub(STATUS),
-        Row::new("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets", || {
+            .with_short_names("cj")
+            .with_category("all")
+            .with_subresources(STATUS),
+        batch("Job", "jobs", || Arc::new(batch::job::Job))
+            .with_category("all")
+            .with_subresources(STATUS),
+        BuiltInKindRow::new("policy", "v1", "PodDisruptionBudget", "poddisruptionbudgets", || {
             Arc::new(policy::poddisruptionbudget::POD_DISRUPTION_BUDGET)
         })
-        .short("pdb")
-        .sub(STATUS),
+        .with_short_names("pdb")
+        .with_subresources(STATUS),
     ]
 }
 
-fn admission() -> Vec<Row> {
+fn admission_kind_rows() -> Vec<BuiltInKindRow> {
     let admission = |kind, resource, strategy| {
-        Row::new(ADMISSION, "v1", kind, resource, strategy).cluster().category("api-extensions")
+        BuiltInKindRow::new(ADMISSION, "v1", kind, resource, strategy)
+            .cluster_scoped()
+            .with_category("api-extensions")
     };
     vec![
         admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies", || {
@@ -202,7 +216,7 @@ fn admission() -> Vec<Row> {
         admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies", || {
             Arc::new(admissionregistration::policy::VALIDATING)
         })
-        .sub(STATUS),
+        .with_subresources(STATUS),
         admission("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings", || {
             Arc::new(admissionregistration::policybinding::VALIDATING)
         }),
@@ -212,142 +226,150 @@ fn admission() -> Vec<Row> {
     ]
 }
 
-fn extensions_and_access() -> Vec<Row> {
-    let rbac = |kind, resource, strategy| Row::new(RBAC, "v1", kind, resource, strategy);
+fn extensions_and_access() -> Vec<BuiltInKindRow> {
+    let rbac = |kind, resource, strategy| BuiltInKindRow::new(RBAC, "v1", kind, resource, strategy);
     vec![
-        Row::new(
+        BuiltInKindRow::new(
             "apiextensions.k8s.io",
             "v1",
             "CustomResourceDefinition",
             "customresourcedefinitions",
             || Arc::new(extensions::customresourcedefinition::CustomResourceDefinition),
         )
-        .short("crd,crds")
-        .cluster()
-        .category("api-extensions")
-        .sub(STATUS),
-        Row::new("apiregistration.k8s.io", "v1", "APIService", "apiservices", || {
+        .with_short_names("crd,crds")
+        .cluster_scoped()
+        .with_category("api-extensions")
+        .with_subresources(STATUS),
+        BuiltInKindRow::new("apiregistration.k8s.io", "v1", "APIService", "apiservices", || {
             Arc::new(extensions::apiservice::API_SERVICE)
         })
-        .cluster()
-        .category("api-extensions")
-        .sub(STATUS),
-        Row::new(
+        .cluster_scoped()
+        .with_category("api-extensions")
+        .with_subresources(STATUS),
+        BuiltInKindRow::new(
             "certificates.k8s.io",
             "v1",
             "CertificateSigningRequest",
             "certificatesigningrequests",
             || Arc::new(certificates::certificatesigningrequest::CertificateSigningRequest),
         )
-        .short("csr")
-        .cluster()
-        .sub(CSR),
+        .with_short_names("csr")
+        .cluster_scoped()
+        .with_subresources(CSR),
         rbac("ClusterRoleBinding", "clusterrolebindings", || {
-            Arc::new(rbac::binding::Binding { namespaced: false })
+            Arc::new(rbac::binding::RoleBindingStrategy { namespaced: false })
         })
-        .cluster(),
-        rbac("ClusterRole", "clusterroles", || Arc::new(rbac::role::CLUSTER_ROLE)).cluster(),
+        .cluster_scoped(),
+        rbac("ClusterRole", "clusterroles", || Arc::new(rbac::role::CLUSTER_ROLE)).cluster_scoped(),
         rbac("RoleBinding", "rolebindings", || {
-            Arc::new(rbac::binding::Binding { namespaced: true })
+            Arc::new(rbac::binding::RoleBindingStrategy { namespaced: true })
         }),
         rbac("Role", "roles", || Arc::new(rbac::role::ROLE)),
-        Row::new(FLOW, "v1", "FlowSchema", "flowschemas", || {
+        BuiltInKindRow::new(FLOW, "v1", "FlowSchema", "flowschemas", || {
             Arc::new(flowcontrol::flowschema::FLOW_SCHEMA)
         })
-        .cluster()
-        .sub(STATUS)
-        .inert(NO_FAIRNESS),
-        Row::new(FLOW, "v1", "PriorityLevelConfiguration", "prioritylevelconfigurations", || {
-            Arc::new(flowcontrol::prioritylevelconfiguration::PRIORITY_LEVEL_CONFIGURATION)
-        })
-        .cluster()
-        .sub(STATUS)
-        .inert(NO_FAIRNESS),
+        .cluster_scoped()
+        .with_subresources(STATUS)
+        .with_no_effect_warning(NO_FAIRNESS),
+        BuiltInKindRow::new(
+            FLOW,
+            "v1",
+            "PriorityLevelConfiguration",
+            "prioritylevelconfigurations",
+            || Arc::new(flowcontrol::prioritylevelconfiguration::PRIORITY_LEVEL_CONFIGURATION),
+        )
+        .cluster_scoped()
+        .with_subresources(STATUS)
+        .with_no_effect_warning(NO_FAIRNESS),
     ]
 }
 
-fn networking_and_discovery() -> Vec<Row> {
-    let net = |kind, resource, strategy| Row::new(NETWORKING, "v1", kind, resource, strategy);
+fn networking_and_discovery() -> Vec<BuiltInKindRow> {
+    let net =
+        |kind, resource, strategy| BuiltInKindRow::new(NETWORKING, "v1", kind, resource, strategy);
     vec![
-        Row::new("coordination.k8s.io", "v1", "Lease", "leases", || {
+        BuiltInKindRow::new("coordination.k8s.io", "v1", "Lease", "leases", || {
             Arc::new(coordination::lease::LEASE)
         }),
-        Row::new("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices", || {
+        BuiltInKindRow::new("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices", || {
             Arc::new(discovery::endpointslice::ENDPOINT_SLICE)
         }),
-        Row::new("events.k8s.io", "v1", "Event", "events", || {
+        BuiltInKindRow::new("events.k8s.io", "v1", "Event", "events", || {
             Arc::new(core::event::Event { events_api: true })
         })
-        .short("ev")
+        .with_short_names("ev")
         .stored_in_core(),
         net("IngressClass", "ingressclasses", || Arc::new(networking::ingressclass::INGRESS_CLASS))
-            .cluster(),
+            .cluster_scoped(),
         net("Ingress", "ingresses", || Arc::new(networking::ingress::INGRESS))
-            .short("ing")
-            .sub(STATUS)
-            .inert(NO_INGRESS),
+            .with_short_names("ing")
+            .with_subresources(STATUS)
+            .with_no_effect_warning(NO_INGRESS),
         net("IPAddress", "ipaddresses", || Arc::new(networking::ipaddress::IP_ADDRESS))
-            .short("ip")
-            .cluster(),
+            .with_short_names("ip")
+            .cluster_scoped(),
         net("NetworkPolicy", "networkpolicies", || {
             Arc::new(networking::networkpolicy::NETWORK_POLICY)
         })
-        .short("netpol")
-        .inert(NO_NETPOL),
+        .with_short_names("netpol")
+        .with_no_effect_warning(NO_NETPOL),
         net("ServiceCIDR", "servicecidrs", || Arc::new(networking::servicecidr::ServiceCidr))
-            .cluster()
-            .sub(STATUS)
-            .inert(NO_CIDR),
+            .cluster_scoped()
+            .with_subresources(STATUS)
+            .with_no_effect_warning(NO_CIDR),
     ]
 }
 
-fn scheduling_and_storage() -> Vec<Row> {
-    let dra =
-        |kind, resource, strategy| Row::new(RESOURCE, "v1", kind, resource, strategy).inert(NO_DRA);
-    let storage = |kind, resource, strategy| Row::new(STORAGE, "v1", kind, resource, strategy);
+fn scheduling_and_storage() -> Vec<BuiltInKindRow> {
+    let dra = |kind, resource, strategy| {
+        BuiltInKindRow::new(RESOURCE, "v1", kind, resource, strategy).with_no_effect_warning(NO_DRA)
+    };
+    let storage =
+        |kind, resource, strategy| BuiltInKindRow::new(STORAGE, "v1", kind, resource, strategy);
     vec![
-        Row::new("node.k8s.io", "v1", "RuntimeClass", "runtimeclasses", || {
+        BuiltInKindRow::new("node.k8s.io", "v1", "RuntimeClass", "runtimeclasses", || {
             Arc::new(node::runtimeclass::RUNTIME_CLASS)
         })
-        .cluster()
-        .inert(NO_RUNTIME),
+        .cluster_scoped()
+        .with_no_effect_warning(NO_RUNTIME),
         dra("DeviceClass", "deviceclasses", || Arc::new(resource::deviceclass::DEVICE_CLASS))
-            .cluster(),
+            .cluster_scoped(),
         dra("ResourceClaim", "resourceclaims", || {
             Arc::new(resource::resourceclaim::RESOURCE_CLAIM)
         })
-        .sub(STATUS),
+        .with_subresources(STATUS),
         dra("ResourceClaimTemplate", "resourceclaimtemplates", || {
             Arc::new(resource::resourceclaimtemplate::RESOURCE_CLAIM_TEMPLATE)
         }),
         dra("ResourceSlice", "resourceslices", || {
             Arc::new(resource::resourceslice::RESOURCE_SLICE)
         })
-        .cluster(),
-        Row::new("scheduling.k8s.io", "v1", "PriorityClass", "priorityclasses", || {
+        .cluster_scoped(),
+        BuiltInKindRow::new("scheduling.k8s.io", "v1", "PriorityClass", "priorityclasses", || {
             Arc::new(scheduling::priorityclass::PriorityClass)
         })
-        .short("pc")
-        .cluster(),
-        storage("CSIDriver", "csidrivers", || Arc::new(storage::csidriver::CSI_DRIVER)).cluster(),
-        storage("CSINode", "csinodes", || Arc::new(storage::csinode::CSI_NODE)).cluster(),
+        .with_short_names("pc")
+        .cluster_scoped(),
+        storage("CSIDriver", "csidrivers", || Arc::new(storage::csidriver::CSI_DRIVER))
+            .cluster_scoped(),
+        storage("CSINode", "csinodes", || Arc::new(storage::csinode::CSI_NODE)).cluster_scoped(),
         storage("CSIStorageCapacity", "csistoragecapacities", || {
             Arc::new(storage::csistoragecapacity::CSI_STORAGE_CAPACITY)
         }),
         storage("StorageClass", "storageclasses", || {
             Arc::new(storage::storageclass::STORAGE_CLASS)
         })
-        .short("sc")
-        .cluster(),
+        .with_short_names("sc")
+        .cluster_scoped(),
         storage("VolumeAttachment", "volumeattachments", || {
             Arc::new(storage::volumeattachment::VOLUME_ATTACHMENT)
         })
-        .cluster()
-        .sub(STATUS),
+        .cluster_scoped()
+        .with_subresources(STATUS),
         storage("VolumeAttributesClass", "volumeattributesclasses", || {
             Arc::new(storage::volumeattributesclass::VOLUME_ATTRIBUTES_CLASS)
         })
-        .short("vac")
-        .cluster(),
+        .with_short_names("vac")
+        .cluster_scoped(),
     ]
 }

@@ -52,7 +52,7 @@ const SCALE: &[Subresource] = &[
 ];
 
 /// One row of the table of built-in kinds.
-struct Row {
+struct BuiltInKindRow {
     gvk: (&'static str, &'static str, &'static str),
     resource: &'static str,
     singular: Option<&'static str>,
@@ -66,7 +66,7 @@ struct Row {
     inert: Option<&'static str>,
 }
 
-impl Row {
+impl BuiltInKindRow {
     fn new(
         group: &'static str,
         version: &'static str,
@@ -90,28 +90,28 @@ impl Row {
     }
 
     /// Sets the comma-separated short names.
-    fn short(self, short: &'static str) -> Self {
+    fn with_short_names(self, short: &'static str) -> Self {
         Self { short, ..self }
     }
 
     /// Overrides the singular name, which defaults to the lower-case kind.
-    fn singular(self, singular: &'static str) -> Self {
+    fn with_singular_name(self, singular: &'static str) -> Self {
         Self { singular: Some(singular), ..self }
     }
 
-    fn category(self, category: &'static str) -> Self {
+    fn with_category(self, category: &'static str) -> Self {
         Self { category, ..self }
     }
 
-    fn cluster(self) -> Self {
+    fn cluster_scoped(self) -> Self {
         Self { cluster: true, ..self }
     }
 
-    fn no_collection(self) -> Self {
+    fn without_delete_collection(self) -> Self {
         Self { no_collection: true, ..self }
     }
 
-    fn sub(self, subresources: &'static [Subresource]) -> Self {
+    fn with_subresources(self, subresources: &'static [Subresource]) -> Self {
         Self { subresources, ..self }
     }
 
@@ -125,11 +125,11 @@ impl Row {
         Self { storage: ("", "v1"), ..self }
     }
 
-    fn inert(self, detail: &'static str) -> Self {
+    fn with_no_effect_warning(self, detail: &'static str) -> Self {
         Self { inert: Some(detail), ..self }
     }
 
-    fn kind(self) -> Kind {
+    fn into_kind(self) -> Kind {
         let (group, version, kind) = self.gvk;
         let split_names = |text: &str| {
             text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>()
@@ -154,7 +154,7 @@ impl Row {
 
 /// Returns every persisted kind of Kubernetes 1.36, once for each GA version.
 pub fn all() -> Vec<Kind> {
-    list::rows().into_iter().map(Row::kind).collect()
+    list::built_in_kind_rows().into_iter().map(BuiltInKindRow::into_kind).collect()
 }
 
 /// A virtual resource: served by a dedicated handler and never persisted.
@@ -192,30 +192,35 @@ pub const VIRTUAL: &[Virtual] = &[
         namespaced: false,
         verbs: &["get", "list"],
     },
-    review("authentication.k8s.io", "SelfSubjectReview", "selfsubjectreviews", "selfsubjectreview"),
-    review("authentication.k8s.io", "TokenReview", "tokenreviews", "tokenreview"),
+    review_resource(
+        "authentication.k8s.io",
+        "SelfSubjectReview",
+        "selfsubjectreviews",
+        "selfsubjectreview",
+    ),
+    review_resource("authentication.k8s.io", "TokenReview", "tokenreviews", "tokenreview"),
     Virtual {
         namespaced: true,
-        ..review(
+        ..review_resource(
             "authorization.k8s.io",
             "LocalSubjectAccessReview",
             "localsubjectaccessreviews",
             "localsubjectaccessreview",
         )
     },
-    review(
+    review_resource(
         "authorization.k8s.io",
         "SelfSubjectAccessReview",
         "selfsubjectaccessreviews",
         "selfsubjectaccessreview",
     ),
-    review(
+    review_resource(
         "authorization.k8s.io",
         "SelfSubjectRulesReview",
         "selfsubjectrulesreviews",
         "selfsubjectrulesreview",
     ),
-    review(
+    review_resource(
         "authorization.k8s.io",
         "SubjectAccessReview",
         "subjectaccessreviews",
@@ -225,7 +230,7 @@ pub const VIRTUAL: &[Virtual] = &[
     built_in::POD_METRICS,
 ];
 
-const fn review(
+const fn review_resource(
     group: &'static str,
     kind: &'static str,
     resource: &'static str,
@@ -254,12 +259,12 @@ mod tests {
 
     macro_rules! add_all {
         ($known:expr, $namespaced:expr, $($kind:ty),* $(,)?) => {
-            $(add::<$kind, _>($known, $namespaced);)*
+            $(add_known_kind::<$kind, _>($known, $namespaced);)*
         };
     }
 
     /// Returns the kinds that k8s-openapi defines.
-    fn known() -> Known {
+    fn k8s_openapi_kinds() -> Known {
         let mut known = Known::new();
         add_cluster_kinds(&mut known);
         add_namespaced_kinds(&mut known);
@@ -343,7 +348,7 @@ mod tests {
         );
     }
 
-    fn add<K, S>(known: &mut Known, namespaced: bool)
+    fn add_known_kind<K, S>(known: &mut Known, namespaced: bool)
     where
         K: k8s_openapi::Resource<Scope = S>,
         S: k8s_openapi::ResourceScope,
@@ -364,7 +369,7 @@ mod tests {
                 kind.gvk
             );
         }
-        let known = known();
+        let known = k8s_openapi_kinds();
         assert_eq!(listed.keys().collect::<Vec<_>>(), known.keys().collect::<Vec<_>>());
         for (version, kinds) in &known {
             assert_eq!(&listed[version], kinds, "{version}");
@@ -412,10 +417,10 @@ mod tests {
                     "spec": part, "status": part, "data": part, "subsets": part, "rules": part,
                     "webhooks": part, "endpoints": part, "roleRef": part, "template": part,
                 });
-                let object = testing::created(strategy, old.clone());
+                let object = testing::prepared_for_create(strategy, old.clone());
                 testing::create_errors(strategy, &object);
                 for sub in ["", "status", "finalize", "approval", "resize", "ephemeralcontainers"] {
-                    let new = testing::updated(strategy, sub, old.clone(), &object);
+                    let new = testing::prepared_for_update(strategy, sub, old.clone(), &object);
                     testing::update_errors(strategy, sub, &new, &object);
                 }
                 let (columns, cells) = (strategy.columns(), strategy.cells(&object, now));

@@ -10,7 +10,7 @@ use crate::object::Value;
 
 /// A validation rule for one field.
 #[derive(Clone, Copy)]
-pub(super) enum Rule {
+pub(super) enum FieldValidationRule {
     /// The field must be set and not empty.
     Required,
     /// The field is required and must be one of these values.
@@ -36,31 +36,31 @@ pub(super) enum Rule {
 }
 
 /// Rules by field path. `[]` selects every list item, as in `spec.ports[].name`.
-pub(super) type Rules = &'static [(&'static str, Rule)];
+pub(super) type Rules = &'static [(&'static str, FieldValidationRule)];
 
 /// Validates an object against `rules`.
-pub(super) fn check(object: &Value, rules: Rules) -> Errors {
+pub(super) fn validate_object(object: &Value, rules: Rules) -> Errors {
     let mut out = Errors::new();
-    check_below(&Field::root(object), rules, &mut out);
+    validate_relative_to(&Field::root(object), rules, &mut out);
     out
 }
 
-/// Like [`check`], with paths relative to `field`.
-pub(super) fn check_below(field: &Field, rules: Rules, out: &mut Errors) {
+/// Like [`validate_object`], with paths relative to `field`.
+pub(super) fn validate_relative_to(field: &Field, rules: Rules, out: &mut Errors) {
     for (path, rule) in rules {
-        visit(field, path, rule, out);
+        apply_rule_at_path(field, path, rule, out);
     }
 }
 
-fn visit(field: &Field, path: &str, rule: &Rule, out: &mut Errors) {
+fn apply_rule_at_path(field: &Field, path: &str, rule: &FieldValidationRule, out: &mut Errors) {
     if path.is_empty() {
-        return apply(field, rule, out);
+        return apply_rule_to_field(field, rule, out);
     }
     let (step, rest) = path.split_once('.').unwrap_or((path, ""));
     match step.strip_suffix("[]") {
         Some(name) => {
             let list = field.get(name);
-            list.items().for_each(|item| visit(&item, rest, rule, out));
+            list.items().for_each(|item| apply_rule_at_path(&item, rest, rule, out));
         }
         None => {
             let member = field.get(step);
@@ -68,24 +68,30 @@ fn visit(field: &Field, path: &str, rule: &Rule, out: &mut Errors) {
             if !rest.is_empty() && !member.is_set() {
                 return;
             }
-            visit(&member, rest, rule, out);
+            apply_rule_at_path(&member, rest, rule, out);
         }
     }
 }
 
-fn apply(field: &Field, rule: &Rule, out: &mut Errors) {
+fn apply_rule_to_field(field: &Field, rule: &FieldValidationRule, out: &mut Errors) {
     match rule {
-        Rule::Required => validate::required(field, out),
-        Rule::OneOf(allowed) => validate::one_of(field, allowed, out),
-        Rule::OptionalOneOf(allowed) => validate::optional_one_of(field, allowed, out),
-        Rule::NonNegative => validate::non_negative(field, out),
-        Rule::Range(low, high) => validate::in_range(field, *low, *high, out),
-        Rule::RequiredFormat(format) => validate::required_format(field, *format, out),
-        Rule::OptionalFormat(format) => validate::optional_format(field, *format, out),
-        Rule::Selector => validate::label_selector(field, out),
-        Rule::Labels => validate::labels(field, out),
-        Rule::Quantity => validate::quantity_non_negative(field, out),
-        Rule::Check(check) => check(field, out),
+        FieldValidationRule::Required => validate::require_non_empty(field, out),
+        FieldValidationRule::OneOf(allowed) => validate::require_one_of(field, allowed, out),
+        FieldValidationRule::OptionalOneOf(allowed) => {
+            validate::optional_one_of(field, allowed, out)
+        }
+        FieldValidationRule::NonNegative => validate::non_negative(field, out),
+        FieldValidationRule::Range(low, high) => validate::in_range(field, *low, *high, out),
+        FieldValidationRule::RequiredFormat(format) => {
+            validate::required_format(field, *format, out)
+        }
+        FieldValidationRule::OptionalFormat(format) => {
+            validate::optional_format(field, *format, out)
+        }
+        FieldValidationRule::Selector => validate::label_selector(field, out),
+        FieldValidationRule::Labels => validate::labels(field, out),
+        FieldValidationRule::Quantity => validate::quantity_non_negative(field, out),
+        FieldValidationRule::Check(check) => check(field, out),
     }
 }
 
@@ -105,12 +111,13 @@ mod tests {
     #[test]
     fn rules_apply_to_list_items_and_skip_missing_parents() {
         const RULES: Rules = &[
-            ("spec.kind", Rule::OneOf(&["A", "B"])),
-            ("spec.ports[].port", Rule::Range(1, 65_535)),
-            ("spec.extra.name", Rule::Required),
+            ("spec.kind", FieldValidationRule::OneOf(&["A", "B"])),
+            ("spec.ports[].port", FieldValidationRule::Range(1, 65_535)),
+            ("spec.extra.name", FieldValidationRule::Required),
         ];
         let object = json!({"spec": {"kind": "C", "ports": [{"port": 80}, {"port": 0}]}});
-        let texts: Vec<String> = check(&object, RULES).iter().map(ToString::to_string).collect();
+        let texts: Vec<String> =
+            validate_object(&object, RULES).iter().map(ToString::to_string).collect();
         assert_eq!(
             texts,
             [

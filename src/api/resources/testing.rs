@@ -8,7 +8,7 @@ use crate::api::kind::{DefaultStrategy, Kind, Strategy, Write};
 use crate::client::User;
 use crate::object::{Gvk, Value};
 
-fn with_write<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
+fn with_write_context<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
     let gvk = Gvk::new("", "v1", "Thing");
     let kind = Kind {
         gvk: gvk.clone(),
@@ -26,11 +26,11 @@ fn with_write<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
     };
     let request = RequestContext::default();
     let now = "2026-01-01T00:00:00Z".parse().unwrap();
-    let user = user();
+    let user = test_user();
     call(&Write { kind: &kind, request: &request, user: &user, now, subresource })
 }
 
-fn user() -> User {
+fn test_user() -> User {
     User {
         name: "jane".to_owned(),
         uid: "7".to_owned(),
@@ -40,16 +40,21 @@ fn user() -> User {
 }
 
 /// Defaults and prepares `object` for a create.
-pub(super) fn created(strategy: &dyn Strategy, mut object: Value) -> Value {
+pub(super) fn prepared_for_create(strategy: &dyn Strategy, mut object: Value) -> Value {
     strategy.default(&mut object);
-    with_write("", |write| strategy.prepare_create(write, &mut object));
+    with_write_context("", |write| strategy.prepare_create(write, &mut object));
     object
 }
 
 /// Defaults and prepares `new` for an update of the subresource `sub`.
-pub(super) fn updated(strategy: &dyn Strategy, sub: &str, mut new: Value, old: &Value) -> Value {
+pub(super) fn prepared_for_update(
+    strategy: &dyn Strategy,
+    sub: &str,
+    mut new: Value,
+    old: &Value,
+) -> Value {
     strategy.default(&mut new);
-    with_write(sub, |write| match sub {
+    with_write_context(sub, |write| match sub {
         "status" => strategy.prepare_status(write, &mut new, old),
         _ => strategy.prepare_update(write, &mut new, old),
     });
@@ -58,7 +63,7 @@ pub(super) fn updated(strategy: &dyn Strategy, sub: &str, mut new: Value, old: &
 
 /// Returns the validation errors of a create, as strings.
 pub(super) fn create_errors(strategy: &dyn Strategy, object: &Value) -> Vec<String> {
-    let errors = with_write("", |write| strategy.validate_create(write, object));
+    let errors = with_write_context("", |write| strategy.validate_create(write, object));
     errors.iter().map(ToString::to_string).collect()
 }
 
@@ -69,6 +74,6 @@ pub(super) fn update_errors(
     new: &Value,
     old: &Value,
 ) -> Vec<String> {
-    let errors = with_write(sub, |write| strategy.validate_update(write, new, old));
+    let errors = with_write_context(sub, |write| strategy.validate_update(write, new, old));
     errors.iter().map(ToString::to_string).collect()
 }

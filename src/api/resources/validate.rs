@@ -22,47 +22,47 @@ pub(super) const IMMUTABLE: &str = "field is immutable";
 pub(super) const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
 /// Validates a string's format, even if it is empty.
-pub(super) fn format(field: &Field, format: Format, out: &mut Errors) {
-    for message in format(field.text()) {
-        out.push(field.invalid_as(field.text(), message));
+pub(super) fn string_format(field: &Field, format: Format, out: &mut Errors) {
+    for message in format(field.str_or_empty()) {
+        out.push(field.invalid_with_value(field.str_or_empty(), message));
     }
 }
 
-/// Like [`format`], but accepts an empty or missing string.
+/// Like [`string_format`], but accepts an empty or missing string.
 pub(super) fn optional_format(field: &Field, check: Format, out: &mut Errors) {
-    if !field.text().is_empty() {
-        format(field, check, out);
+    if !field.str_or_empty().is_empty() {
+        string_format(field, check, out);
     }
 }
 
-/// Like [`format`], for a field that is a pointer upstream: it may be unset, but not empty.
+/// Like [`string_format`], for a field that is a pointer upstream: it may be unset, but not empty.
 pub(super) fn format_if_set(field: &Field, check: Format, out: &mut Errors) {
     if field.is_set() {
-        format(field, check, out);
+        string_format(field, check, out);
     }
 }
 
 /// Requires one of the `allowed` values. An empty string is reported as unsupported.
-pub(super) fn supported(field: &Field, allowed: &[&str], out: &mut Errors) {
-    if !allowed.contains(&field.text()) {
-        out.push(FieldError::not_supported(field.path(), field.text(), allowed));
+pub(super) fn supported_value(field: &Field, allowed: &[&str], out: &mut Errors) {
+    if !allowed.contains(&field.str_or_empty()) {
+        out.push(FieldError::not_supported(field.path(), field.str_or_empty(), allowed));
     }
 }
 
 /// Requires the field `member` to be unique among the items of a list.
-pub(super) fn unique(list: &Field, member: &str, out: &mut Errors) {
+pub(super) fn unique_by_field(list: &Field, member: &str, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in list.items() {
         let key = item.get(member);
-        if !seen.insert(key.text()) {
+        if !seen.insert(key.str_or_empty()) {
             out.push(key.duplicate());
         }
     }
 }
 
 /// Returns the distinct values of the field `member` in a list's items.
-pub(super) fn values_of<'v>(list: &Field<'_, 'v>, member: &str) -> HashSet<&'v str> {
-    list.items().map(|item| item.get(member).text()).collect()
+pub(super) fn distinct_field_values<'v>(list: &Field<'_, 'v>, member: &str) -> HashSet<&'v str> {
+    list.items().map(|item| item.get(member).str_or_empty()).collect()
 }
 
 /// Parses a LabelSelector. Returns `None` if it is invalid.
@@ -74,23 +74,23 @@ pub(super) fn parse_selector(field: &Field) -> Option<Selector> {
 
 /// Requires a non-empty string and validates its format.
 pub(super) fn required_format(field: &Field, check: Format, out: &mut Errors) {
-    if field.text().is_empty() {
+    if field.str_or_empty().is_empty() {
         out.push(field.required(""));
     } else {
-        format(field, check, out);
+        string_format(field, check, out);
     }
 }
 
 /// Requires a non-empty value.
-pub(super) fn required(field: &Field, out: &mut Errors) {
+pub(super) fn require_non_empty(field: &Field, out: &mut Errors) {
     if field.is_empty() {
         out.push(field.required(""));
     }
 }
 
 /// Requires one of the `allowed` values. An empty string is reported as missing.
-pub(super) fn one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
-    if field.text().is_empty() {
+pub(super) fn require_one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
+    if field.str_or_empty().is_empty() {
         out.push(field.required(""));
     } else {
         optional_one_of(field, allowed, out);
@@ -99,14 +99,14 @@ pub(super) fn one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
 
 /// Requires one of the `allowed` values if the field is set.
 pub(super) fn optional_one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
-    if field.is_set() && !allowed.contains(&field.text()) {
+    if field.is_set() && !allowed.contains(&field.str_or_empty()) {
         out.push(field.not_supported(allowed));
     }
 }
 
 /// Rejects a negative integer.
 pub(super) fn non_negative(field: &Field, out: &mut Errors) {
-    if field.int().is_some_and(|number| number < 0) {
+    if field.as_integer().is_some_and(|number| number < 0) {
         out.push(field.invalid(NEGATIVE));
     }
 }
@@ -120,22 +120,22 @@ pub(super) fn all_non_negative(parent: &Field, names: &[&str], out: &mut Errors)
 
 /// Rejects an integer outside the inclusive range.
 pub(super) fn in_range(field: &Field, low: i64, high: i64, out: &mut Errors) {
-    if field.int().is_some_and(|number| number < low || number > high) {
+    if field.as_integer().is_some_and(|number| number < low || number > high) {
         out.push(field.invalid(format!("must be between {low} and {high}, inclusive")));
     }
 }
 
 /// Requires a port number between 1 and 65535.
 pub(super) fn port_number(field: &Field, out: &mut Errors) {
-    if let Some(message) = names::port_number(field.int().unwrap_or(0)) {
-        out.push(field.invalid_as(field.int().unwrap_or(0), message));
+    if let Some(message) = names::validate_port_number(field.as_integer().unwrap_or(0)) {
+        out.push(field.invalid_with_value(field.as_integer().unwrap_or(0), message));
     }
 }
 
 /// Validates an IntOrString port: a number or an IANA service name.
 pub(super) fn port_number_or_name(field: &Field, out: &mut Errors) {
     if field.value().is_string() {
-        format(field, names::port_name, out);
+        string_format(field, names::validate_port_name, out);
     } else {
         port_number(field, out);
     }
@@ -143,17 +143,17 @@ pub(super) fn port_number_or_name(field: &Field, out: &mut Errors) {
 
 /// Requires one of [`PROTOCOLS`].
 pub(super) fn protocol(field: &Field, out: &mut Errors) {
-    one_of(field, PROTOCOLS, out);
+    require_one_of(field, PROTOCOLS, out);
 }
 
 /// Validates a map of labels, such as `metadata.labels` or a node selector.
 pub(super) fn labels(field: &Field, out: &mut Errors) {
     for (key, value) in field.entries() {
-        for message in names::qualified_name(key) {
-            out.push(field.invalid_as(key, message));
+        for message in names::validate_qualified_name(key) {
+            out.push(field.invalid_with_value(key, message));
         }
-        for message in names::label_value(value.text()) {
-            out.push(field.invalid_as(value.text(), message));
+        for message in names::validate_label_value(value.str_or_empty()) {
+            out.push(field.invalid_with_value(value.str_or_empty(), message));
         }
     }
 }
@@ -162,10 +162,10 @@ pub(super) fn labels(field: &Field, out: &mut Errors) {
 pub(super) fn annotations(field: &Field, out: &mut Errors) {
     let mut bytes = 0;
     for (key, value) in field.entries() {
-        for message in names::qualified_name(&key.to_lowercase()) {
-            out.push(field.invalid_as(key, message));
+        for message in names::validate_qualified_name(&key.to_lowercase()) {
+            out.push(field.invalid_with_value(key, message));
         }
-        bytes += key.len() + value.text().len();
+        bytes += key.len() + value.str_or_empty().len();
     }
     let max = crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
     if bytes > max {
@@ -193,7 +193,7 @@ pub(super) fn label_selector(field: &Field, out: &mut Errors) {
     for expression in expressions.items() {
         let values = expression.get("values");
         let operator = expression.get("operator");
-        match operator.text() {
+        match operator.str_or_empty() {
             "In" | "NotIn" if values.is_empty() => {
                 out.push(values.required("must be specified when `operator` is 'In' or 'NotIn'"));
             }
@@ -203,11 +203,11 @@ pub(super) fn label_selector(field: &Field, out: &mut Errors) {
                 ));
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            other => out.push(operator.invalid_as(other, "not a valid selector operator")),
+            other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
-        format(&expression.get("key"), names::qualified_name, out);
+        string_format(&expression.get("key"), names::validate_qualified_name, out);
         for value in values.items() {
-            format(&value, names::label_value, out);
+            string_format(&value, names::validate_label_value, out);
         }
     }
 }
@@ -220,11 +220,11 @@ pub(super) fn selects_everything(selector: &Field) -> bool {
 /// Checks that a selector matches the labels of its pod template.
 pub(super) fn selector_matches(selector: &Field, template: &Field, out: &mut Errors) {
     let Some(parsed) = parse_selector(selector) else { return };
-    template_matches(&parsed, template, out);
+    template_matches_selector(&parsed, template, out);
 }
 
 /// Like [`selector_matches`], for a parsed selector.
-pub(super) fn template_matches(selector: &Selector, template: &Field, out: &mut Errors) {
+pub(super) fn template_matches_selector(selector: &Selector, template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
     if !selector.is_everything() && !selector.matches(labels.value().as_object()) {
@@ -233,7 +233,7 @@ pub(super) fn template_matches(selector: &Selector, template: &Field, out: &mut 
 }
 
 /// Parses a quantity. Returns `None` if it is missing or malformed; the decoder rejects the latter.
-pub(super) fn quantity(value: &Value) -> Option<Quantity> {
+pub(super) fn parse_quantity(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
         Value::Number(number) => Quantity::parse(&number.to_string()).ok(),
@@ -243,17 +243,17 @@ pub(super) fn quantity(value: &Value) -> Option<Quantity> {
 
 /// Rejects a negative quantity.
 pub(super) fn quantity_non_negative(field: &Field, out: &mut Errors) {
-    if let Some(quantity) = quantity(field.value()).filter(Quantity::is_negative) {
-        out.push(field.invalid_as(quantity.to_string(), NEGATIVE));
+    if let Some(quantity) = parse_quantity(field.value()).filter(Quantity::is_negative) {
+        out.push(field.invalid_with_value(quantity.to_string(), NEGATIVE));
     }
 }
 
 /// Validates a resource quantity: non-negative, and an integer if the resource is countable.
 pub(super) fn resource_amount(resource: &str, field: &Field, out: &mut Errors) {
     quantity_non_negative(field, out);
-    let Some(amount) = quantity(field.value()) else { return };
+    let Some(amount) = parse_quantity(field.value()) else { return };
     if is_integer_resource(resource) && !amount.is_whole() {
-        out.push(field.invalid_as(amount.to_string(), "must be an integer"));
+        out.push(field.invalid_with_value(amount.to_string(), "must be an integer"));
     }
 }
 
@@ -277,7 +277,7 @@ fn is_integer_resource(name: &str) -> bool {
 pub(super) fn is_extended_resource(name: &str) -> bool {
     !is_native_resource(name)
         && !name.starts_with("requests.")
-        && names::qualified_name(&format!("requests.{name}")).is_empty()
+        && names::validate_qualified_name(&format!("requests.{name}")).is_empty()
 }
 
 /// Returns whether `name` has no domain or is in the `kubernetes.io` domain.
@@ -330,7 +330,7 @@ pub(super) fn semantic_eq(a: &Value, b: &Value) -> bool {
 /// Validates a non-negative integer or a percentage string.
 pub(super) fn int_or_percent(field: &Field, out: &mut Errors) {
     if field.value().is_string() {
-        format(field, names::percent, out);
+        string_format(field, names::validate_percentage, out);
     } else {
         non_negative(field, out);
     }
@@ -338,24 +338,24 @@ pub(super) fn int_or_percent(field: &Field, out: &mut Errors) {
 
 /// Rejects a percentage above 100.
 pub(super) fn at_most_100_percent(field: &Field, out: &mut Errors) {
-    if percent_of(field).is_some_and(|percent| percent > 100) {
+    if parse_percentage(field).is_some_and(|percent| percent > 100) {
         out.push(field.invalid("must not be greater than 100%"));
     }
 }
 
 /// Parses a non-negative percentage such as "25%".
-pub(super) fn percent_of(field: &Field) -> Option<i64> {
-    field.text().strip_suffix('%')?.parse().ok().filter(|percent: &i64| *percent >= 0)
+pub(super) fn parse_percentage(field: &Field) -> Option<i64> {
+    field.str_or_empty().strip_suffix('%')?.parse().ok().filter(|percent: &i64| *percent >= 0)
 }
 
 /// Returns the number in an integer or percentage, or 0 if there is none.
 pub(super) fn int_or_percent_number(field: &Field) -> i64 {
-    percent_of(field).or(field.int()).unwrap_or(0)
+    parse_percentage(field).or(field.as_integer()).unwrap_or(0)
 }
 
 /// Validates a domain-prefixed path such as "acme.io/foo".
-pub(super) fn domain_path(field: &Field, out: &mut Errors) {
-    let text = field.text();
+pub(super) fn domain_prefixed_path(field: &Field, out: &mut Errors) {
+    let text = field.str_or_empty();
     let (domain, path) = text.split_once('/').unwrap_or((text, ""));
     if text.is_empty() {
         out.push(field.required(""));
@@ -365,37 +365,37 @@ pub(super) fn domain_path(field: &Field, out: &mut Errors) {
         out.push(field.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")"));
         return;
     }
-    for message in names::dns_subdomain(domain) {
-        out.push(field.invalid_as(domain, message));
+    for message in names::validate_dns_subdomain(domain) {
+        out.push(field.invalid_with_value(domain, message));
     }
 }
 
 /// Validates a path inside a volume: relative, and without "..".
-pub(super) fn descending_path(field: &Field, out: &mut Errors) {
-    if field.text().starts_with('/') {
+pub(super) fn relative_volume_path(field: &Field, out: &mut Errors) {
+    if field.str_or_empty().starts_with('/') {
         out.push(field.invalid("must be a relative path"));
     }
-    no_backsteps(field, out);
+    reject_dot_dot_segments(field, out);
 }
 
 /// Rejects a path that contains a ".." element.
-pub(super) fn no_backsteps(field: &Field, out: &mut Errors) {
-    if field.text().split('/').any(|part| part == "..") {
+pub(super) fn reject_dot_dot_segments(field: &Field, out: &mut Errors) {
+    if field.str_or_empty().split('/').any(|part| part == "..") {
         out.push(field.invalid("must not contain '..'"));
     }
 }
 
-/// Like [`descending_path`], and also rejects the ".." prefix that the atomic writer reserves.
-pub(super) fn unreserved_path(field: &Field, out: &mut Errors) {
-    descending_path(field, out);
-    if field.text().starts_with("..") && !field.text().starts_with("../") {
+/// Like [`relative_volume_path`], and also rejects the ".." prefix that the atomic writer reserves.
+pub(super) fn non_reserved_volume_path(field: &Field, out: &mut Errors) {
+    relative_volume_path(field, out);
+    if field.str_or_empty().starts_with("..") && !field.str_or_empty().starts_with("../") {
         out.push(field.invalid("must not start with '..'"));
     }
 }
 
 /// Validates Unix permission bits.
 pub(super) fn file_mode(field: &Field, out: &mut Errors) {
-    if field.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
+    if field.as_integer().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         out.push(field.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
     }
 }

@@ -20,7 +20,7 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Takes over a request body that the handler dropped before reading all of it.
-pub(super) struct BodyDrain {
+pub(super) struct RequestBodyDrainer {
     body: oneshot::Receiver<Body>,
     expects_continue: bool,
 }
@@ -30,7 +30,7 @@ struct TrackedBody {
     unread: Option<oneshot::Sender<Body>>,
 }
 
-impl BodyDrain {
+impl RequestBodyDrainer {
     /// Tracks the body of an HTTP/1.1 request that has one.
     pub(super) fn track(request: &mut Request<Body>) -> Option<Self> {
         if request.version() != Version::HTTP_11 || request.body().is_end_stream() {
@@ -45,7 +45,7 @@ impl BodyDrain {
 
     /// Reads and discards the rest of the request body. If it cannot, sets `Connection: close` on
     /// `reply`.
-    pub(super) async fn finish(mut self, reply: &mut Reply) {
+    pub(super) async fn discard_unread_body(mut self, reply: &mut Reply) {
         let Ok(body) = self.body.try_recv() else { return };
         let mut body = Limited::new(body, REQUEST_BODY_BYTES_MAX);
         let drain = async move {

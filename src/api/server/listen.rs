@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::Api;
-use super::drain::BodyDrain;
+use super::drain::RequestBodyDrainer;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
@@ -71,11 +71,11 @@ pub fn serve(api: &Arc<Api>, listener: Listener) {
     let served = api.clone();
     accept("api listener", listener.socket, &api.tasks, move |stream, from| {
         let (api, acceptor, protocols) = (served.clone(), acceptor.clone(), protocols.clone());
-        async move { handshake(api, acceptor, &protocols, stream, from).await }
+        async move { serve_tls_connection(api, acceptor, &protocols, stream, from).await }
     });
 }
 
-async fn handshake(
+async fn serve_tls_connection(
     api: Arc<Api>,
     acceptor: TlsAcceptor,
     protocols: &[Arc<dyn Protocol>],
@@ -112,22 +112,22 @@ pub async fn connection(
         async move {
             let mut request =
                 request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            let drain = BodyDrain::track(&mut request);
+            let drain = RequestBodyDrainer::track(&mut request);
             let mut reply = chain::handle(api, peer, request).await;
             if let Some(drain) = drain {
-                drain.finish(&mut reply).await;
+                drain.discard_unread_body(&mut reply).await;
             }
             Ok::<_, std::convert::Infallible>(reply)
         }
     });
-    let builder = builder();
+    let builder = http_server_builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     if let Err(error) = serve_until_shutdown(running, &stop).await {
         tracing::debug!(?address, %error, "client connection failed");
     }
 }
 
-fn builder() -> auto::Builder<TokioExecutor> {
+fn http_server_builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()

@@ -159,7 +159,7 @@ impl Api {
 
     /// Returns this server's instance of `T`, which is created on first use. Higher modules keep their
     /// caches and connection pools here, so that this module need not know their types.
-    pub(super) fn extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+    pub(super) fn get_or_init_extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
@@ -178,7 +178,7 @@ impl Api {
         self.endpoints.get(path.trim_end_matches('/')).cloned()
     }
 
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_holding_requests(&self) -> bool {
         *self.held.borrow()
     }
 

@@ -21,7 +21,7 @@ const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.
 const SERIES_MAX: usize = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Series {
+struct RequestMetricLabels {
     group: String,
     resource: String,
     scope: &'static str,
@@ -38,8 +38,8 @@ struct StatusCodeLabel {
 /// `apiserver_request_total` and `apiserver_request_duration_seconds`.
 pub struct RequestMetrics {
     registry: prometheus_client::registry::Registry,
-    totals: Family<(StatusCodeLabel, Series), Counter>,
-    durations: Family<Series, Histogram, fn() -> Histogram>,
+    totals: Family<(StatusCodeLabel, RequestMetricLabels), Counter>,
+    durations: Family<RequestMetricLabels, Histogram, fn() -> Histogram>,
     series_created: AtomicUsize,
 }
 
@@ -67,11 +67,12 @@ impl RequestMetrics {
         code: u16,
         latency: Option<Duration>,
     ) {
-        let mut labels = (StatusCodeLabel { code }, series(route, known));
+        let mut labels = (StatusCodeLabel { code }, labels_for_route(route, known));
         if self.totals.get(&labels).is_none()
             && self.series_created.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX
         {
-            labels.1 = series(&Route { verb: route.verb.clone(), ..Route::default() }, None);
+            labels.1 =
+                labels_for_route(&Route { verb: route.verb.clone(), ..Route::default() }, None);
         }
         self.totals.get_or_create(&labels).inc();
         if let Some(latency) = latency {
@@ -86,7 +87,7 @@ pub fn subresource(registry: &Registry, route: &Route) -> &'static str {
     kind.and_then(|kind| kind.subresource(&route.subresource)).map_or("", Subresource::name)
 }
 
-fn series(route: &Route, known: Option<&'static str>) -> Series {
+fn labels_for_route(route: &Route, known: Option<&'static str>) -> RequestMetricLabels {
     let gvr = route.gvr.as_ref().filter(|_| known.is_some());
     let scope = match (gvr, route.name.as_str(), route.namespace.as_str()) {
         (None, ..) => "",
@@ -100,7 +101,7 @@ fn series(route: &Route, known: Option<&'static str>) -> Series {
         "update" | "put" => "put",
         _ => "other",
     };
-    Series {
+    RequestMetricLabels {
         verb: method.to_uppercase(),
         group: gvr.map(|gvr| gvr.group.clone()).unwrap_or_default(),
         version: gvr.map(|gvr| gvr.version.clone()).unwrap_or_default(),
@@ -112,7 +113,7 @@ fn series(route: &Route, known: Option<&'static str>) -> Series {
 
 impl Metrics for RequestMetrics {
     fn write(&self, out: &mut String) {
-        crate::stdx::metrics::write(&self.registry, out);
+        crate::stdx::metrics::append_registry_metrics(&self.registry, out);
     }
 }
 

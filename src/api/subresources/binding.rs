@@ -43,13 +43,13 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
     let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
-        .of_kind(super::body_kind(call)?);
+        .with_kind(super::body_kind(call)?);
     let body = admission.mutate(body.clone()).await?;
-    check(&body)?;
+    validate_binding(&body)?;
     let body = admission.validate(body).await?;
     let now = call.api.clock.now();
     write::rewrite(call, name, dry_run, &|pod| {
-        assign(pod, &body, now).map_err(|reason| {
+        assign_pod_to_node(pod, &body, now).map_err(|reason| {
             let gvr = Gvr::new("", "v1", "pods/binding");
             Status::conflict(&gvr, name, &reason)
         })
@@ -58,7 +58,7 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     Ok(Status { status: "Success".to_owned(), code: 201, ..Status::default() })
 }
 
-fn check(binding: &Value) -> Result<()> {
+fn validate_binding(binding: &Value) -> Result<()> {
     let mut errors = Vec::new();
     let kind = meta::text(binding, &["target", "kind"]);
     if !matches!(kind, "" | "Node") {
@@ -73,7 +73,11 @@ fn check(binding: &Value) -> Result<()> {
     Err(Status::invalid("", "Binding", meta::name(binding), &errors))
 }
 
-fn assign(pod: &mut Value, binding: &Value, now: Timestamp) -> std::result::Result<(), String> {
+fn assign_pod_to_node(
+    pod: &mut Value,
+    binding: &Value,
+    now: Timestamp,
+) -> std::result::Result<(), String> {
     let name = meta::name(pod).to_owned();
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
         let want = meta::text(binding, &["metadata", field]);
@@ -136,9 +140,9 @@ mod tests {
             "status": {"conditions": [{"type": "PodScheduled", "status": "False"}]}});
         let mut binding = json!({"metadata": {"name": "p", "uid": "other",
             "annotations": {"a": "b"}}, "target": {"name": "n1"}});
-        assert!(assign(&mut pod, &binding, now).unwrap_err().contains("UID"));
+        assert!(assign_pod_to_node(&mut pod, &binding, now).unwrap_err().contains("UID"));
         binding["metadata"]["uid"] = json!("u");
-        assign(&mut pod, &binding, now).unwrap();
+        assign_pod_to_node(&mut pod, &binding, now).unwrap();
         assert_eq!(pod["spec"]["nodeName"], "n1");
         assert_eq!(pod["metadata"]["annotations"]["a"], "b");
         let condition = &pod["status"]["conditions"][0];
@@ -147,7 +151,7 @@ mod tests {
             (&json!("True"), &json!("2023-11-14T22:13:20Z"))
         );
         assert_eq!(
-            assign(&mut pod, &binding, now).unwrap_err(),
+            assign_pod_to_node(&mut pod, &binding, now).unwrap_err(),
             "pod p is already assigned to node \"n1\""
         );
     }

@@ -15,25 +15,25 @@ use crate::object::{Value, meta};
 
 /// Runs admission for an exec, attach, port-forward or proxy request, and applies any mutation of its
 /// options to the request.
-pub(super) async fn admit(call: &Call, request: &mut Request) -> Result<()> {
+pub(super) async fn admit_connect_request(call: &Call, request: &mut Request) -> Result<()> {
     let gvk = super::body_kind(call)?;
-    let mut options = options(&call.attributes.subresource, request)?;
+    let mut options = parse_connect_options(&call.attributes.subresource, request)?;
     options["apiVersion"] = gvk.api_version().into();
     options["kind"] = gvk.kind.as_str().into();
     let name = &call.attributes.name;
-    let mut admission = Admission::new(call, Operation::Connect, name, None, false).of_kind(gvk);
+    let mut admission = Admission::new(call, Operation::Connect, name, None, false).with_kind(gvk);
     let admitted = admission.mutate(options.clone()).await?;
     let admitted = admission.validate(admitted).await?;
     if admitted["path"] != options["path"] {
         let segments = meta::text(&admitted, &["path"]).trim_start_matches('/').split('/');
         request.rest = format!("/{}", segments.map(escape).collect::<Vec<_>>().join("/"));
     } else if admitted != options {
-        request.query = to_query(&admitted);
+        request.query = options_to_query(&admitted);
     }
     Ok(())
 }
 
-fn options(subresource: &str, request: &Request) -> Result<Value> {
+fn parse_connect_options(subresource: &str, request: &Request) -> Result<Value> {
     let query = &request.query;
     let mut options = match subresource {
         "proxy" => json!({"path": percent_decode(&request.rest, false)}),
@@ -59,7 +59,7 @@ fn options(subresource: &str, request: &Request) -> Result<Value> {
     Ok(options)
 }
 
-fn to_query(options: &Value) -> Query {
+fn options_to_query(options: &Value) -> Query {
     let mut pairs = Vec::new();
     for name in ["stdin", "stdout", "stderr", "tty", "container", "command", "ports"] {
         let value = &options[name];

@@ -36,7 +36,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     }
     let dry_run = dry_run || Query::default().delete(body.get("deleteOptions"))?.dry_run;
     let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
-        .of_kind(super::body_kind(call)?);
+        .with_kind(super::body_kind(call)?);
     let body = admission.mutate(body.clone()).await?;
     let body = admission.validate(body).await?;
     let mut options = Query::default().delete(body.get("deleteOptions"))?;
@@ -60,12 +60,12 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             other => return other.map(|()| success()),
         }
     };
-    let budgets = budgets_of(call, &pod)?;
+    let budgets = budgets_matching_pod(call, &pod)?;
     let exempt = match budgets.as_slice() {
         [] => false,
-        [budget] if exempts_unhealthy(budget, &pod) => true,
+        [budget] if can_evict_unhealthy_pod(budget, &pod) => true,
         [budget] => {
-            use_disruption(call, budget, name, options.dry_run).await?;
+            consume_allowed_disruption(call, budget, name, options.dry_run).await?;
             false
         }
         _ => {
@@ -76,7 +76,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     };
     match remove(call, name, with_version_precondition(&options, exempt.then_some(&pod))).await {
         Err(status) if status.is_conflict() && exempt && no_client_precondition => {
-            Err(budget_violation(budgets.first().map_or("", meta::name)))
+            Err(budget_violation_error(budgets.first().map_or("", meta::name)))
         }
         other => other.map(|()| success()),
     }
@@ -126,7 +126,7 @@ fn ignores_budgets(pod: &Value) -> bool {
     matches!(phase, "Succeeded" | "Failed" | "Pending") || meta::is_deleting(pod)
 }
 
-fn budgets_of(call: &Call, pod: &Value) -> Result<Vec<Value>> {
+fn budgets_matching_pod(call: &Call, pod: &Value) -> Result<Vec<Value>> {
     let at = storage::namespace_prefix("poddisruptionbudgets", "policy", meta::namespace(pod));
     let range = KeyRange::prefix(at);
     let mut found = Vec::new();
@@ -143,7 +143,7 @@ fn budgets_of(call: &Call, pod: &Value) -> Result<Vec<Value>> {
 
 /// Returns whether the pod is unready and may be evicted without using a disruption: either enough pods
 /// are healthy, or the policy is AlwaysAllow.
-fn exempts_unhealthy(budget: &Value, pod: &Value) -> bool {
+fn can_evict_unhealthy_pod(budget: &Value, pod: &Value) -> bool {
     let conditions = meta::at(pod, &["status", "conditions"]).and_then(Value::as_array);
     let ready = conditions
         .into_iter()
@@ -159,7 +159,12 @@ fn exempts_unhealthy(budget: &Value, pod: &Value) -> bool {
 }
 
 /// Decrements the budget's allowed disruptions, or returns 429.
-async fn use_disruption(call: &Call, budget: &Value, pod: &str, dry_run: bool) -> Result<()> {
+async fn consume_allowed_disruption(
+    call: &Call,
+    budget: &Value,
+    pod: &str,
+    dry_run: bool,
+) -> Result<()> {
     let gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
     let kind = call.api.registry.load().resource(&gvr).cloned();
     let kind = kind.ok_or_else(Status::no_such_path)?;
@@ -181,7 +186,7 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
     let number = |path: &[&str]| meta::at(budget, path).and_then(Value::as_i64).unwrap_or(0);
     let allowed = number(&["status", "disruptionsAllowed"]);
     if number(&["status", "observedGeneration"]) < meta::generation(budget) {
-        return Err(budget_violation(&name));
+        return Err(budget_violation_error(&name));
     }
     let forbidden = |reason: &str| {
         Err(Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudget"), &name, reason))
@@ -206,12 +211,12 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
     meta::set(budget, &["status", "disruptionsAllowed"], allowed - 1);
     meta::set(budget, &["status", "disruptedPods", pod], now);
     if allowed == 1 {
-        mark_exhausted(budget, now);
+        mark_disruption_disallowed(budget, now);
     }
     Ok(())
 }
 
-fn allowed_condition(budget: &Value) -> Option<&Value> {
+fn disruption_allowed_condition(budget: &Value) -> Option<&Value> {
     let conditions = meta::at(budget, &["status", "conditions"])?.as_array()?;
     conditions.iter().find(|it| it["type"] == "DisruptionAllowed")
 }
@@ -221,7 +226,7 @@ fn denial_message(budget: &Value) -> String {
     let name = meta::name(budget);
     let number = |field| meta::at(budget, &["status", field]).and_then(Value::as_i64).unwrap_or(0);
     let (desired, healthy) = (number("desiredHealthy"), number("currentHealthy"));
-    let condition = allowed_condition(budget).filter(|it| it["status"] == "False");
+    let condition = disruption_allowed_condition(budget).filter(|it| it["status"] == "False");
     let text = |field| condition.map_or("", |it| meta::text(it, &[field]));
     let (reason, message) = (text("reason"), text("message"));
     let begin = format!("The disruption budget {name}");
@@ -237,8 +242,8 @@ fn denial_message(budget: &Value) -> String {
 }
 
 /// Sets DisruptionAllowed to False, as the disruption controller would shortly afterwards.
-fn mark_exhausted(budget: &mut Value, now: &str) {
-    let known = allowed_condition(budget).filter(|it| it["status"] == "False");
+fn mark_disruption_disallowed(budget: &mut Value, now: &str) {
+    let known = disruption_allowed_condition(budget).filter(|it| it["status"] == "False");
     let since = known.map_or(now, |it| meta::text(it, &["lastTransitionTime"])).to_owned();
     let generation = meta::at(budget, &["status", "observedGeneration"]).cloned();
     let condition = json!({"type": "DisruptionAllowed", "status": "False", "message": "",
@@ -253,7 +258,7 @@ fn mark_exhausted(budget: &mut Value, now: &str) {
     meta::set(budget, &["status", "conditions"], conditions);
 }
 
-fn budget_violation(budget: &str) -> Status {
+fn budget_violation_error(budget: &str) -> Status {
     let mut status = Status::too_many_requests(
         "Cannot evict pod as it would violate the pod's disruption budget.",
         RETRY_AFTER_SECONDS,

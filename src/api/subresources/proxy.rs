@@ -22,8 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tracing::Instrument;
 
-use super::rewrite::{self, LinkContext};
-use super::streams::to_node;
+use super::rewrite::{self, LinkRewriteContext};
+use super::streams::forward_to_node;
 use crate::api::body::{self, Body, Reply};
 use crate::api::handlers::{Request, get};
 use crate::api::object_store;
@@ -49,39 +49,42 @@ pub(crate) const HOP_BY_HOP: [&str; 7] = [
 ];
 
 /// The pod that a request is proxied to.
-struct Target {
+struct ProxyTarget {
     https: bool,
     at: SocketAddr,
     /// The pod's node. The pod's IP may be reachable only from there.
     node: String,
 }
 
-fn node_of(pod: &Value) -> String {
+fn pod_node_name(pod: &Value) -> String {
     meta::text(pod, &["spec", "nodeName"]).to_owned()
 }
 
 /// Serves any method on `pods/proxy`, `services/proxy` and `nodes/proxy`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
-    super::connect::admit(call, request).await?;
+    super::connect::admit_connect_request(call, request).await?;
     if call.kind.resource == "nodes" {
         let (_, node, _) = parse_target_name(&name, "node")?;
         object_store::decode(&get::get(&call.for_name(&node), "").await?)?;
-        let path = with_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
-        return to_node(call, request, &node, &path).await;
+        let path = append_request_query(
+            request,
+            if request.rest.is_empty() { "/" } else { &request.rest },
+        );
+        return forward_to_node(call, request, &node, &path).await;
     }
     let reads = matches!(request.parts.method, http::Method::GET | http::Method::HEAD);
     if request.rest.is_empty() && reads {
-        return Ok(redirect(request));
+        return Ok(redirect_to_trailing_slash(request));
     }
     let target = match call.kind.resource.as_str() {
         "pods" => pod_target(call, &name).await?,
         _ => service_target(call, &name).await?,
     };
-    forward(call, request, &target).await
+    forward_to_pod(call, request, &target).await
 }
 
-fn with_query(request: &Request, path: &str) -> String {
+fn append_request_query(request: &Request, path: &str) -> String {
     match request.parts.uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
@@ -89,8 +92,8 @@ fn with_query(request: &Request, path: &str) -> String {
 }
 
 /// Redirects to the path with a trailing slash, which relative links on the root page need.
-fn redirect(request: &Request) -> Reply {
-    let to = with_query(request, &format!("{}/", request.parts.uri.path()));
+fn redirect_to_trailing_slash(request: &Request) -> Reply {
+    let to = append_request_query(request, &format!("{}/", request.parts.uri.path()));
     let mut reply = Reply::new(body::full(""));
     *reply.status_mut() = StatusCode::MOVED_PERMANENTLY;
     if let Ok(to) = HeaderValue::from_str(&to) {
@@ -114,7 +117,7 @@ fn parse_target_name(id: &str, what: &str) -> Result<(bool, String, String)> {
     Ok((scheme == "https", name.to_owned(), port.to_owned()))
 }
 
-async fn pod_target(call: &Call, id: &str) -> Result<Target> {
+async fn pod_target(call: &Call, id: &str) -> Result<ProxyTarget> {
     let (https, name, mut port) = parse_target_name(id, "pod")?;
     let pod = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
     if port.is_empty() {
@@ -128,17 +131,17 @@ async fn pod_target(call: &Call, id: &str) -> Result<Target> {
     }
     let port =
         port.parse().map_err(|_| Status::bad_request(format!("invalid pod request {id:?}")))?;
-    Ok(Target { https, at: SocketAddr::new(pod_ip(&pod)?, port), node: node_of(&pod) })
+    Ok(ProxyTarget { https, at: SocketAddr::new(pod_ip(&pod)?, port), node: pod_node_name(&pod) })
 }
 
 fn pod_ip(pod: &Value) -> Result<IpAddr> {
-    let ip = allowed_ip(meta::text(pod, &["status", "podIP"]));
+    let ip = parse_proxyable_ip(meta::text(pod, &["status", "podIP"]));
     ip.ok_or_else(|| Status::bad_request("address not allowed"))
 }
 
 /// Parses an IP address and returns it if it may be proxied to. An IPv4-mapped IPv6 address is checked as
 /// IPv4.
-fn allowed_ip(text: &str) -> Option<IpAddr> {
+fn parse_proxyable_ip(text: &str) -> Option<IpAddr> {
     let ip: IpAddr = text.parse().ok()?;
     Some(ip.to_canonical()).filter(is_global_unicast)
 }
@@ -152,7 +155,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
     !(ip.is_loopback() || ip.is_multicast() || ip.is_unspecified() || link_local)
 }
 
-async fn service_target(call: &Call, id: &str) -> Result<Target> {
+async fn service_target(call: &Call, id: &str) -> Result<ProxyTarget> {
     let (https, name, mut port) = parse_target_name(id, "service")?;
     if let Ok(number) = port.parse::<u64>() {
         let service = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
@@ -179,7 +182,7 @@ async fn service_target(call: &Call, id: &str) -> Result<Target> {
             continue;
         };
         for address in list("addresses") {
-            let ip = allowed_ip(meta::text(address, &["ip"]));
+            let ip = parse_proxyable_ip(meta::text(address, &["ip"]));
             if let Some((ip, node)) = ip.zip(node_of_endpoint(call, &view, address)) {
                 found.push((SocketAddr::new(ip, number), node));
             }
@@ -189,12 +192,12 @@ async fn service_target(call: &Call, id: &str) -> Result<Target> {
         return Err(none(id));
     }
     let (at, node) = found.swap_remove(rand::rng().random_range(0..found.len()));
-    Ok(Target { https, at, node })
+    Ok(ProxyTarget { https, at, node })
 }
 
 /// Returns the pod name from an endpoint's `targetRef`, if the pod is in `namespace`. Access to one
 /// namespace's Services must not give access to another's pods.
-fn target_pod<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
+fn target_ref_pod_name<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
     let target = |field: &str| meta::text(address, &["targetRef", field]);
     (target("kind") == "Pod" && target("namespace") == namespace).then(|| target("name"))
 }
@@ -203,41 +206,41 @@ fn target_pod<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
 /// so other addresses are not proxied to.
 fn node_of_endpoint(call: &Call, view: &crate::store::View, address: &Value) -> Option<String> {
     let namespace = call.attributes.namespace.as_str();
-    let name = target_pod(address, namespace)?;
+    let name = target_ref_pod_name(address, namespace)?;
     let pod =
         object_store::decode(&view.get(&storage::key("pods", "", namespace, name))?.value).ok()?;
     let wanted = meta::text(address, &["ip"]);
     let ips = meta::at(&pod, &["status", "podIPs"]).and_then(Value::as_array);
     let is_its = meta::text(&pod, &["status", "podIP"]) == wanted
         || ips.into_iter().flatten().any(|one| meta::text(one, &["ip"]) == wanted);
-    is_its.then(|| node_of(&pod))
+    is_its.then(|| pod_node_name(&pod))
 }
 
-async fn forward(call: &Call, request: &mut Request, target: &Target) -> Result<Reply> {
+async fn forward_to_pod(call: &Call, request: &mut Request, target: &ProxyTarget) -> Result<Reply> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Status::unavailable(format!("error trying to reach service: {error}"))
     };
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect(call, target));
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect_to_pod(call, target));
     let stream = match connecting.await {
         Ok(stream) => stream.map_err(|error| unreachable(&error))?,
         Err(elapsed) => return Err(unreachable(&elapsed)),
     };
     let client = request.parts.extensions.remove::<OnUpgrade>();
-    let outgoing = outgoing(request, target)?;
+    let outgoing = build_upstream_request(request, target)?;
     let response = if target.https {
         let name = ServerName::from(target.at.ip());
         let connector =
             tokio_rustls::TlsConnector::from(insecure_tls_config().map_err(Status::internal)?);
         let stream = connector.connect(name, stream).await.map_err(|e| unreachable(&e))?;
-        send(call, stream, outgoing).await
+        send_upstream_request(call, stream, outgoing).await
     } else {
-        send(call, stream, outgoing).await
+        send_upstream_request(call, stream, outgoing).await
     };
     let mut response = response.map_err(|error| unreachable(&error))?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = response.extensions_mut().remove::<OnUpgrade>();
         if let (Some(client), Some(server)) = (client, server) {
-            join(&call.api, client, server);
+            copy_upgraded_streams(&call.api, client, server);
         }
         return Ok(response.map(|_| body::full("")));
     }
@@ -245,11 +248,11 @@ async fn forward(call: &Call, request: &mut Request, target: &Target) -> Result<
     let at = target.at.to_string();
     let path = request.parts.uri.path();
     let prefix = path.strip_suffix(request.rest.as_str()).unwrap_or(path);
-    let context = LinkContext { prefix, target: &at, host: host.unwrap_or("") };
+    let context = LinkRewriteContext { prefix, target: &at, host: host.unwrap_or("") };
     rewrite_response(response, &context).await
 }
 
-async fn connect(call: &Call, target: &Target) -> std::io::Result<Connection> {
+async fn connect_to_pod(call: &Call, target: &ProxyTarget) -> std::io::Result<Connection> {
     match &call.api.nodes {
         Some(nodes) => nodes.connect(&target.node, target.at).await,
         None => Ok(Box::new(TcpStream::connect(target.at).await?)),
@@ -257,9 +260,13 @@ async fn connect(call: &Call, target: &Target) -> std::io::Result<Connection> {
 }
 
 /// Builds the request to send to the pod.
-fn outgoing(request: &mut Request, target: &Target) -> Result<HttpRequest<Body>> {
+fn build_upstream_request(
+    request: &mut Request,
+    target: &ProxyTarget,
+) -> Result<HttpRequest<Body>> {
     let body = request.body.take().unwrap_or_else(|| body::full(""));
-    let path = with_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
+    let path =
+        append_request_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
     let mut outgoing = HttpRequest::new(body);
     *outgoing.method_mut() = request.parts.method.clone();
     *outgoing.uri_mut() = path.parse::<Uri>().map_err(|e| Status::bad_request(e.to_string()))?;
@@ -289,7 +296,7 @@ fn outgoing(request: &mut Request, target: &Target) -> Result<HttpRequest<Body>>
     Ok(outgoing)
 }
 
-async fn send(
+async fn send_upstream_request(
     call: &Call,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: HttpRequest<Body>,
@@ -307,7 +314,7 @@ async fn send(
 }
 
 /// Copies bytes in both directions between two upgraded connections until they close.
-pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
+pub(crate) fn copy_upgraded_streams(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     let stop = api.tasks.stop_token();
     let copy = async move {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
@@ -324,7 +331,7 @@ pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     api.tasks.spawn_once("api proxy stream", copy.in_current_span());
 }
 
-async fn rewrite_response(response: Reply, context: &LinkContext<'_>) -> Result<Reply> {
+async fn rewrite_response(response: Reply, context: &LinkRewriteContext<'_>) -> Result<Reply> {
     let (mut parts, body) = response.into_parts();
     for name in HOP_BY_HOP.into_iter().chain(["connection"]) {
         parts.headers.remove(name);
@@ -438,10 +445,10 @@ mod tests {
     fn loopback_and_link_local_addresses_are_rejected() {
         for ip in ["127.0.0.1", "169.254.1.1", "::1", "::ffff:127.0.0.1", "::ffff:169.254.169.254"]
         {
-            assert_eq!(allowed_ip(ip), None, "{ip}");
+            assert_eq!(parse_proxyable_ip(ip), None, "{ip}");
         }
         for ip in ["10.42.0.3", "::ffff:10.42.0.3"] {
-            assert_eq!(allowed_ip(ip), Some("10.42.0.3".parse().unwrap()), "{ip}");
+            assert_eq!(parse_proxyable_ip(ip), Some("10.42.0.3".parse().unwrap()), "{ip}");
         }
     }
 
@@ -449,7 +456,7 @@ mod tests {
     fn service_proxy_targets_only_pods_in_its_namespace() {
         let of = |kind: &str, namespace: &str| {
             let target = json!({"kind": kind, "namespace": namespace, "name": "p"});
-            target_pod(&json!({ "targetRef": target }), "a").map(str::to_owned)
+            target_ref_pod_name(&json!({ "targetRef": target }), "a").map(str::to_owned)
         };
         assert_eq!(of("Pod", "a").as_deref(), Some("p"));
         for (kind, namespace) in [("Pod", "b"), ("Pod", ""), ("Node", "a")] {

@@ -28,7 +28,7 @@ const LINKS: [(&str, &[&str]); 19] = [
 ];
 
 /// The addresses that are needed to rewrite a link.
-pub struct LinkContext<'a> {
+pub struct LinkRewriteContext<'a> {
     /// The proxy's path on this server, as in `/api/v1/namespaces/a/pods/b/proxy`.
     pub prefix: &'a str,
     /// The host and port of the proxy's backend.
@@ -38,8 +38,8 @@ pub struct LinkContext<'a> {
 }
 
 /// Rewrites one URL from a page or a `Location` header.
-pub fn address(context: &LinkContext<'_>, text: &str) -> String {
-    let (host, path) = match split(text) {
+pub fn address(context: &LinkRewriteContext<'_>, text: &str) -> String {
+    let (host, path) = match split_url_host(text) {
         Some(parts) => parts,
         None => return text.to_owned(),
     };
@@ -51,7 +51,7 @@ pub fn address(context: &LinkContext<'_>, text: &str) -> String {
 }
 
 /// Splits a URL into its host ("" if it has none) and the rest. Returns `None` for non-HTTP schemes.
-fn split(text: &str) -> Option<(&str, &str)> {
+fn split_url_host(text: &str) -> Option<(&str, &str)> {
     let rest = match text.split_once("://") {
         Some(("http" | "https", rest)) => rest,
         Some(_) => return None,
@@ -65,7 +65,7 @@ fn split(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Rewrites all links in an HTML page.
-pub fn page(html: &str, context: &LinkContext<'_>) -> String {
+pub fn page(html: &str, context: &LinkRewriteContext<'_>) -> String {
     let mut out = String::with_capacity(html.len() + html.len() / 8);
     let mut rest = html;
     while let Some(at) = rest.find('<') {
@@ -77,8 +77,8 @@ pub fn page(html: &str, context: &LinkContext<'_>) -> String {
             rest = &rest[end..];
             continue;
         }
-        let end = tag_end(rest);
-        out.push_str(&tag(&rest[..end], context));
+        let end = html_tag_length(rest);
+        out.push_str(&rewrite_tag_links(&rest[..end], context));
         rest = &rest[end..];
     }
     out.push_str(rest);
@@ -86,7 +86,7 @@ pub fn page(html: &str, context: &LinkContext<'_>) -> String {
 }
 
 /// Returns the length of the tag at the start of `text`. A quoted value may contain `>`.
-fn tag_end(text: &str) -> usize {
+fn html_tag_length(text: &str) -> usize {
     let mut quote = None;
     for (at, character) in text.char_indices() {
         match (quote, character) {
@@ -99,7 +99,7 @@ fn tag_end(text: &str) -> usize {
     text.len()
 }
 
-fn tag(text: &str, context: &LinkContext<'_>) -> String {
+fn rewrite_tag_links(text: &str, context: &LinkRewriteContext<'_>) -> String {
     let name_end =
         text[1..].find(|c: char| !c.is_ascii_alphanumeric()).map_or(text.len(), |end| end + 1);
     let name = text[1..name_end].to_ascii_lowercase();
@@ -118,7 +118,7 @@ fn tag(text: &str, context: &LinkContext<'_>) -> String {
         let spaces = rest.len() - rest.trim_start().len();
         out.push_str(&rest[..spaces]);
         rest = &rest[spaces..];
-        let (open, value, after) = value(rest);
+        let (open, value, after) = split_attribute_value(rest);
         let quote = open.map(String::from).unwrap_or_default();
         let rewritten = if known { address(context, value) } else { value.to_owned() };
         out.push_str(&format!("{quote}{rewritten}{quote}"));
@@ -129,7 +129,7 @@ fn tag(text: &str, context: &LinkContext<'_>) -> String {
 }
 
 /// Splits off an attribute value. Returns its quote character, the value and the remaining text.
-fn value(text: &str) -> (Option<char>, &str, &str) {
+fn split_attribute_value(text: &str) -> (Option<char>, &str, &str) {
     match text.chars().next() {
         Some(quote @ ('"' | '\'')) => match text[1..].find(quote) {
             Some(end) => (Some(quote), &text[1..=end], &text[end + 2..]),
@@ -146,7 +146,7 @@ fn value(text: &str) -> (Option<char>, &str, &str) {
 mod tests {
     use super::*;
 
-    const CONTEXT: LinkContext<'_> = LinkContext {
+    const CONTEXT: LinkRewriteContext<'_> = LinkRewriteContext {
         prefix: "/api/v1/namespaces/a/pods/b/proxy",
         target: "10.42.0.5:80",
         host: "h:1",

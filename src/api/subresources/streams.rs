@@ -23,7 +23,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         // A WebSocket upgrade is a GET, but must require the same `create` permission as a POST.
         let create = Attributes { verb: "create".to_owned(), ..call.attributes.clone() };
         authorize(&call.api, &create).await?;
-        super::connect::admit(call, request).await?;
+        super::connect::admit_connect_request(call, request).await?;
     }
     let pod = object_store::decode(&get::get(call, "").await?)?;
     let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
@@ -31,11 +31,11 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let path = match subresource {
         "log" => {
             check_log_options(name, query)?;
-            let container = container(&pod, query.get("container"))?;
+            let container = resolve_container_name(&pod, query.get("container"))?;
             if meta::text(&pod, &["spec", "nodeName"]).is_empty() {
                 return Ok(body::reply(http::StatusCode::OK, "text/plain", ""));
             }
-            format!("/containerLogs/{namespace}/{name}/{container}?{}", log_query(query))
+            format!("/containerLogs/{namespace}/{name}/{container}?{}", kubelet_log_query(query))
         }
         "portforward" => {
             let ports: Vec<&str> = query.all("ports").collect();
@@ -44,19 +44,24 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
             format!("/portForward/{namespace}/{name}?{ports}")
         }
         _ => {
-            let container = container(&pod, query.get("container"))?;
-            format!("/{subresource}/{namespace}/{name}/{container}?{}", stream_query(query))
+            let container = resolve_container_name(&pod, query.get("container"))?;
+            format!("/{subresource}/{namespace}/{name}/{container}?{}", kubelet_stream_query(query))
         }
     };
     let node = meta::text(&pod, &["spec", "nodeName"]);
     if node.is_empty() {
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
     }
-    to_node(call, request, node, &path).await
+    forward_to_node(call, request, node, &path).await
 }
 
 /// Forwards a request to `path` on a node.
-pub async fn to_node(call: &Call, request: &mut Request, node: &str, path: &str) -> Result<Reply> {
+pub async fn forward_to_node(
+    call: &Call,
+    request: &mut Request,
+    node: &str,
+    path: &str,
+) -> Result<Reply> {
     let nodes = call.api.nodes.clone();
     let nodes =
         nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
@@ -75,15 +80,16 @@ pub async fn to_node(call: &Call, request: &mut Request, node: &str, path: &str)
     nodes.call(node, forwarded).await
 }
 
-fn names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
+fn container_names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
     let list = meta::at(pod, &["spec", list]).and_then(Value::as_array);
     list.into_iter().flatten().map(|one| meta::text(one, &["name"])).collect()
 }
 
 /// Returns the requested container, or the pod's only one. The errors are upstream's.
-fn container(pod: &Value, requested: &str) -> Result<String> {
-    let containers = names(pod, "containers");
-    let (init, ephemeral) = (names(pod, "initContainers"), names(pod, "ephemeralContainers"));
+fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
+    let containers = container_names(pod, "containers");
+    let (init, ephemeral) =
+        (container_names(pod, "initContainers"), container_names(pod, "ephemeralContainers"));
     let pod_name = meta::name(pod);
     if !requested.is_empty() {
         let known =
@@ -121,7 +127,7 @@ const LOG_PARAMETERS: [&str; 8] = [
     "stream",
 ];
 
-fn log_query(query: &Query) -> String {
+fn kubelet_log_query(query: &Query) -> String {
     let given = LOG_PARAMETERS.iter().filter(|name| query.has(name)).map(|name| {
         let value = match (*name, query.get(name)) {
             ("follow" | "previous" | "timestamps", _) => query.flag(name).to_string(),
@@ -164,7 +170,7 @@ fn check_log_options(pod: &str, query: &Query) -> Result<()> {
 }
 
 /// Translates the client's query parameters to those of the kubelet API.
-fn stream_query(query: &Query) -> String {
+fn kubelet_stream_query(query: &Query) -> String {
     let flags = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
     let mut parts: Vec<String> = flags
         .iter()
@@ -184,12 +190,15 @@ mod tests {
     fn container_is_defaulted_or_must_be_named() {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}],
             "initContainers": [{"name": "i"}]}});
-        assert_eq!(container(&pod, "").unwrap(), "a");
-        assert_eq!(container(&pod, "i").unwrap(), "i");
-        assert_eq!(container(&pod, "x").unwrap_err().message, "container x is not valid for pod p");
+        assert_eq!(resolve_container_name(&pod, "").unwrap(), "a");
+        assert_eq!(resolve_container_name(&pod, "i").unwrap(), "i");
+        assert_eq!(
+            resolve_container_name(&pod, "x").unwrap_err().message,
+            "container x is not valid for pod p"
+        );
         pod["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
         assert_eq!(
-            container(&pod, "").unwrap_err().message,
+            resolve_container_name(&pod, "").unwrap_err().message,
             "a container name must be specified for pod p, choose one of: [a b] or one of the init \
              containers: [i]"
         );
@@ -199,9 +208,12 @@ mod tests {
     fn parameters_get_the_names_that_nodes_use() {
         let query =
             Query::parse("stdin=true&stdout=1&tty=false&command=sh&command=-c&command=a%20b");
-        assert_eq!(stream_query(&query), "input=1&output=1&command=sh&command=-c&command=a%20b");
+        assert_eq!(
+            kubelet_stream_query(&query),
+            "input=1&output=1&command=sh&command=-c&command=a%20b"
+        );
         let query = Query::parse("follow=true&tailLines=5&container=x");
-        assert_eq!(log_query(&query), "follow=true&tailLines=5");
+        assert_eq!(kubelet_log_query(&query), "follow=true&tailLines=5");
         assert_eq!(check_log_options("p", &Query::parse("tailLines=-1")).unwrap_err().code, 422);
     }
 }

@@ -22,7 +22,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a mock master handles requests.
 #[derive(Clone, Copy, Default)]
-enum Behavior {
+enum MockMasterBehavior {
     Respond(u16),
     /// Responds with 200 and reports this revision.
     ReportRevision(u64),
@@ -40,12 +40,12 @@ enum Behavior {
 }
 
 /// A self-signed certificate that all mock masters present and their clients trust.
-struct Authority {
+struct TestCertificate {
     pem: String,
     tls: TlsAcceptor,
 }
 
-impl Authority {
+impl TestCertificate {
     fn new() -> Self {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -61,7 +61,7 @@ impl Authority {
         Self { pem: certificate.pem(), tls: TlsAcceptor::from(Arc::new(config)) }
     }
 
-    fn client(&self, masters: &[&Master], tasks: &Tasks) -> Http {
+    fn client(&self, masters: &[&MockMaster], tasks: &Tasks) -> Http {
         let mut urls = masters.iter().map(|master| master.url.clone());
         let access = Access {
             server: urls.next().unwrap(),
@@ -74,9 +74,9 @@ impl Authority {
 }
 
 #[derive(Default)]
-struct Master {
+struct MockMaster {
     url: String,
-    behavior: Arc<Mutex<Behavior>>,
+    behavior: Arc<Mutex<MockMasterBehavior>>,
     requests: Arc<AtomicUsize>,
     connected: Arc<AtomicUsize>,
     gate: Arc<Notify>,
@@ -85,30 +85,34 @@ struct Master {
 
 type Body = BoxBody<Bytes, Infallible>;
 
-fn respond(behavior: Behavior) -> std::io::Result<Response<Body>> {
+fn respond(behavior: MockMasterBehavior) -> std::io::Result<Response<Body>> {
     let (code, body) = match behavior {
-        Behavior::Disconnect => return Err(std::io::Error::other("gone")),
-        Behavior::Respond(code) => (code, Full::default().boxed()),
-        Behavior::ReportRevision(_) => (200, Full::default().boxed()),
-        Behavior::Slow | Behavior::Frozen => (200, Full::default().boxed()),
-        Behavior::Reject => (503, Full::default().boxed()),
-        Behavior::Stream => {
+        MockMasterBehavior::Disconnect => return Err(std::io::Error::other("gone")),
+        MockMasterBehavior::Respond(code) => (code, Full::default().boxed()),
+        MockMasterBehavior::ReportRevision(_) => (200, Full::default().boxed()),
+        MockMasterBehavior::Slow | MockMasterBehavior::Frozen => (200, Full::default().boxed()),
+        MockMasterBehavior::Reject => (503, Full::default().boxed()),
+        MockMasterBehavior::Stream => {
             let never = futures::stream::pending::<std::result::Result<Frame<Bytes>, _>>();
             (200, BodyExt::boxed(StreamBody::new(never)))
         }
     };
     let mut response = Response::builder().status(code);
-    if matches!(behavior, Behavior::Reject) {
+    if matches!(behavior, MockMasterBehavior::Reject) {
         response = response.header(header::RETRY_AFTER, 1);
     }
-    if let Behavior::ReportRevision(revision) = behavior {
+    if let MockMasterBehavior::ReportRevision(revision) = behavior {
         response = response.header(REVISION, revision);
     }
     Ok(response.body(body).unwrap())
 }
 
-impl Master {
-    async fn start(authority: &Authority, behavior: Behavior, tasks: &Tasks) -> Self {
+impl MockMaster {
+    async fn start(
+        authority: &TestCertificate,
+        behavior: MockMasterBehavior,
+        tasks: &Tasks,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let master = Self { url, behavior: Arc::new(Mutex::new(behavior)), ..Self::default() };
@@ -121,7 +125,7 @@ impl Master {
                     (tls.clone(), behavior.clone(), gate.clone(), requests.clone());
                 connected.fetch_add(1, Ordering::SeqCst);
                 all.spawn_once("connection", async move {
-                    let is_stopped = matches!(*behavior.lock(), Behavior::Frozen);
+                    let is_stopped = matches!(*behavior.lock(), MockMasterBehavior::Frozen);
                     if is_stopped {
                         gate.notified().await;
                     }
@@ -131,7 +135,11 @@ impl Master {
                         let (behavior, gate) = (*behavior.lock(), gate.clone());
                         let is_check = request.uri().path() == "/readyz";
                         async move {
-                            if matches!(behavior, Behavior::Slow | Behavior::Frozen) && !is_check {
+                            if matches!(
+                                behavior,
+                                MockMasterBehavior::Slow | MockMasterBehavior::Frozen
+                            ) && !is_check
+                            {
                                 gate.notified().await;
                             }
                             respond(behavior)
@@ -152,11 +160,11 @@ impl Master {
         Self { url, _listener: Some(listener), ..Self::default() }
     }
 
-    fn set_behavior(&self, behavior: Behavior) {
+    fn set_behavior(&self, behavior: MockMasterBehavior) {
         *self.behavior.lock() = behavior;
     }
 
-    fn requests(&self) -> usize {
+    fn request_count(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
 }
@@ -168,10 +176,11 @@ async fn send(http: &Http, method: Method) -> Result<u16> {
 
 #[tokio::test]
 async fn fails_over_from_dead_and_unresponsive_masters() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let unresponsive = Master::unresponsive().await;
-    let healthy = Master::start(&authority, Behavior::Respond(200), &tasks).await;
-    let dead = Master { url: "https://127.0.0.1:1".to_owned(), ..Master::unresponsive().await };
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let unresponsive = MockMaster::unresponsive().await;
+    let healthy = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
+    let dead =
+        MockMaster { url: "https://127.0.0.1:1".to_owned(), ..MockMaster::unresponsive().await };
     for method in [Method::GET, Method::POST] {
         let http = authority.client(&[&dead, &unresponsive, &healthy], &tasks);
         assert_eq!(send(&http, method).await.unwrap(), 200);
@@ -185,48 +194,51 @@ async fn fails_over_from_dead_and_unresponsive_masters() {
 
 #[tokio::test]
 async fn write_is_retried_only_if_it_was_not_executed() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Behavior::Disconnect, &tasks).await;
-    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let first = MockMaster::start(&authority, MockMasterBehavior::Disconnect, &tasks).await;
+    let second = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
     let client = || authority.client(&[&first, &second], &tasks);
     let lost = send(&client(), Method::POST).await.unwrap_err();
-    assert_eq!((lost.code, first.requests(), second.requests()), (504, 1, 0), "{lost}");
+    assert_eq!((lost.code, first.request_count(), second.request_count()), (504, 1, 0), "{lost}");
     assert!(lost.message.contains("may or may not have been executed"), "{lost}");
     assert_eq!(send(&client(), Method::GET).await.unwrap(), 200);
 
-    for (behavior, code, others) in [(Behavior::Reject, 200, 2), (Behavior::Respond(503), 503, 2)] {
+    for (behavior, code, others) in
+        [(MockMasterBehavior::Reject, 200, 2), (MockMasterBehavior::Respond(503), 503, 2)]
+    {
         first.set_behavior(behavior);
         assert_eq!(send(&client(), Method::POST).await.unwrap(), code);
-        assert_eq!(second.requests(), others);
+        assert_eq!(second.request_count(), others);
     }
     // If all servers reject the write, their response is returned after one attempt each.
-    second.set_behavior(Behavior::Reject);
-    first.set_behavior(Behavior::Reject);
+    second.set_behavior(MockMasterBehavior::Reject);
+    first.set_behavior(MockMasterBehavior::Reject);
     assert_eq!(send(&client(), Method::POST).await.unwrap(), 503);
-    assert_eq!(second.requests(), 3);
+    assert_eq!(second.request_count(), 3);
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
 async fn superseded_master_is_ignored() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let old = Master::start(&authority, Behavior::ReportRevision(1_000), &tasks).await;
-    let new = Master::start(&authority, Behavior::Reject, &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let old =
+        MockMaster::start(&authority, MockMasterBehavior::ReportRevision(1_000), &tasks).await;
+    let new = MockMaster::start(&authority, MockMasterBehavior::Reject, &tasks).await;
     let http = authority.client(&[&old, &new], &tasks);
     assert_eq!(send(&http, Method::GET).await.unwrap(), 200, "no newer revision has been seen yet");
-    old.set_behavior(Behavior::Reject);
-    new.set_behavior(Behavior::ReportRevision(1_001 + SUPERSEDED_REVISION_GAP));
+    old.set_behavior(MockMasterBehavior::Reject);
+    new.set_behavior(MockMasterBehavior::ReportRevision(1_001 + SUPERSEDED_REVISION_GAP));
     assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
 
-    old.set_behavior(Behavior::ReportRevision(1_000));
-    new.set_behavior(Behavior::Reject);
+    old.set_behavior(MockMasterBehavior::ReportRevision(1_000));
+    new.set_behavior(MockMasterBehavior::Reject);
     for method in [Method::GET, Method::POST] {
         assert_eq!(send(&http, method).await.unwrap(), 503, "the old master must be ignored");
     }
-    new.set_behavior(Behavior::Disconnect);
+    new.set_behavior(MockMasterBehavior::Disconnect);
     let message = send(&http, Method::GET).await.unwrap_err().message;
     assert!(message.contains("if it is the current one, restart this process"), "{message}");
-    new.set_behavior(Behavior::ReportRevision(2_000 + SUPERSEDED_REVISION_GAP));
+    new.set_behavior(MockMasterBehavior::ReportRevision(2_000 + SUPERSEDED_REVISION_GAP));
     for method in [Method::POST, Method::GET] {
         assert_eq!(send(&http, method).await.unwrap(), 200);
         assert_eq!(http.servers().all()[0].url, new.url);
@@ -236,15 +248,15 @@ async fn superseded_master_is_ignored() {
 
 #[tokio::test]
 async fn streams_from_a_master_without_quorum_close_after_failover() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Behavior::Stream, &tasks).await;
-    let second = Master::start(&authority, Behavior::Respond(504), &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let first = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+    let second = MockMaster::start(&authority, MockMasterBehavior::Respond(504), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
     let mut body = http.send(watch).await.unwrap().into_body();
-    first.set_behavior(Behavior::Respond(504));
+    first.set_behavior(MockMasterBehavior::Respond(504));
     assert_eq!(send(&http, Method::GET).await.unwrap(), 504);
-    second.set_behavior(Behavior::Respond(200));
+    second.set_behavior(MockMasterBehavior::Respond(200));
     assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
     assert!(body.frame().await.unwrap().is_err());
     assert_eq!(http.servers().all()[0].url, second.url);
@@ -253,14 +265,14 @@ async fn streams_from_a_master_without_quorum_close_after_failover() {
 
 #[tokio::test]
 async fn streams_from_a_hung_master_close_after_failover() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
     for method in [Method::GET, Method::POST] {
-        let first = Master::start(&authority, Behavior::Stream, &tasks).await;
-        let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+        let first = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+        let second = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
         let http = authority.client(&[&first, &second], &tasks);
         let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
         let mut body = http.send(watch).await.unwrap().into_body();
-        first.set_behavior(Behavior::Frozen);
+        first.set_behavior(MockMasterBehavior::Frozen);
         assert_eq!(send(&http, method).await.unwrap(), 200);
         // Everything now waits on timeouts, so use virtual time.
         tokio::time::pause();
@@ -273,17 +285,17 @@ async fn streams_from_a_hung_master_close_after_failover() {
 
 #[tokio::test]
 async fn slow_master_keeps_its_streams_while_healthy() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Behavior::Stream, &tasks).await;
-    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let first = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+    let second = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
     let mut body = http.send(watch).await.unwrap().into_body();
-    first.set_behavior(Behavior::Slow);
+    first.set_behavior(MockMasterBehavior::Slow);
     assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
     // Three requests: the watch, the read and the health check.
     let checked = async {
-        while first.requests() < 3 {
+        while first.request_count() < 3 {
             tokio::task::yield_now().await;
         }
     };
@@ -297,7 +309,7 @@ async fn slow_master_keeps_its_streams_while_healthy() {
     assert!(futures::FutureExt::now_or_never(body.frame()).is_none(), "the stream has ended");
 
     // The server gets no more regular requests, but its failure must still be detected.
-    first.set_behavior(Behavior::Respond(504));
+    first.set_behavior(MockMasterBehavior::Respond(504));
     tokio::time::pause();
     tokio::time::advance(HEALTH_CHECK_INTERVAL).await;
     tokio::time::resume();
@@ -312,36 +324,36 @@ async fn slow_master_keeps_its_streams_while_healthy() {
 
 #[tokio::test]
 async fn in_flight_write_to_a_slow_master_completes() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Behavior::Slow, &tasks).await;
-    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let first = MockMaster::start(&authority, MockMasterBehavior::Slow, &tasks).await;
+    let second = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let read = async {
-        while first.requests() < 1 {
+        while first.request_count() < 1 {
             tokio::task::yield_now().await;
         }
         assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
         first.gate.notify_waiters();
     };
     let (written, ()) = tokio::join!(send(&http, Method::POST), read);
-    assert_eq!((written.unwrap(), second.requests()), (200, 1));
+    assert_eq!((written.unwrap(), second.request_count()), (200, 1));
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
 async fn connections_are_not_reused_after_certificate_rotation() {
-    let (tasks, authority) = (Tasks::new(), Authority::new());
-    let master = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let master = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
     let http = authority.client(&[&master], &tasks);
     for _ in 0..2 {
         send(&http, Method::POST).await.unwrap();
     }
     let connected = || master.connected.load(Ordering::SeqCst);
-    assert_eq!((connected(), master.requests()), (1, 2), "the connection is reused");
+    assert_eq!((connected(), master.request_count()), (1, 2), "the connection is reused");
     // Rotate the certificate while a request is in flight.
-    master.set_behavior(Behavior::Slow);
+    master.set_behavior(MockMasterBehavior::Slow);
     let change = async {
-        while master.requests() < 3 {
+        while master.request_count() < 3 {
             tokio::task::yield_now().await;
         }
         let access = Access { authority: authority.pem.clone().into_bytes(), ..Access::default() };
@@ -350,7 +362,7 @@ async fn connections_are_not_reused_after_certificate_rotation() {
     };
     let (result, ()) = tokio::join!(send(&http, Method::POST), change);
     assert_eq!((result.unwrap(), connected()), (200, 1));
-    master.set_behavior(Behavior::Respond(200));
+    master.set_behavior(MockMasterBehavior::Respond(200));
     send(&http, Method::POST).await.unwrap();
     assert_eq!(connected(), 2);
     tasks.stop_token().cancel();

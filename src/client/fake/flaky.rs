@@ -48,7 +48,7 @@ impl FlakyClient {
         self.set_offline(cut);
     }
 
-    fn connected(&self) -> Result<&SharedClient> {
+    fn client_if_online(&self) -> Result<&SharedClient> {
         match self.offline.load(Ordering::SeqCst) {
             true => Err(Status::unavailable("simulated network outage")),
             false => Ok(&self.server),
@@ -63,22 +63,22 @@ pub use FlakyClient as Cable;
 #[async_trait]
 impl Client for FlakyClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        self.connected()?.get(target).await
+        self.client_if_online()?.get(target).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let connected = self.connected().inspect_err(|_| {
+        let connected = self.client_if_online().inspect_err(|_| {
             self.failed_lists.fetch_add(1, Ordering::SeqCst);
         });
         connected?.list(target, options).await
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        self.connected()?.watch(target, options).await
+        self.client_if_online()?.watch(target, options).await
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let server = self.connected()?;
+        let server = self.client_if_online()?;
         if target.subresource == "token" {
             // The fake server does not issue tokens.
             return Ok(serde_json::json!({"status": {"token": "fake-token"}}));
@@ -87,7 +87,7 @@ impl Client for FlakyClient {
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.connected()?.update(target, body, options).await
+        self.client_if_online()?.update(target, body, options).await
     }
 
     async fn patch(
@@ -97,11 +97,11 @@ impl Client for FlakyClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        self.connected()?.patch(target, kind, body, options).await
+        self.client_if_online()?.patch(target, kind, body, options).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        self.connected()?.delete(target, options).await
+        self.client_if_online()?.delete(target, options).await
     }
 
     async fn delete_collection(
@@ -110,6 +110,6 @@ impl Client for FlakyClient {
         options: &DeleteOptions,
         list_options: &ListOptions,
     ) -> Result<()> {
-        self.connected()?.delete_collection(target, options, list_options).await
+        self.client_if_online()?.delete_collection(target, options, list_options).await
     }
 }

@@ -219,7 +219,7 @@ pub(super) fn is_deletion_complete(gvr: &Gvr, object: &Value) -> bool {
         && !has_spec_finalizers
 }
 
-fn grace_seconds(gvr: &Gvr, object: &Value, options: &DeleteOptions) -> i64 {
+fn deletion_grace_seconds(gvr: &Gvr, object: &Value, options: &DeleteOptions) -> i64 {
     if gvr.resource != "pods" {
         return 0;
     }
@@ -240,7 +240,7 @@ pub(super) fn begin_deletion(
     options: &DeleteOptions,
     now: Timestamp,
 ) {
-    let grace = grace_seconds(gvr, object, options);
+    let grace = deletion_grace_seconds(gvr, object, options);
     let current = meta::at(object, &["metadata", "deletionGracePeriodSeconds"]);
     let current = current.and_then(Value::as_i64);
     let is_first_delete = !meta::is_deleting(object);
@@ -284,7 +284,12 @@ pub(super) fn begin_deletion(
 }
 
 /// Assigns a pod to the node named in a Binding.
-pub(super) fn bind(target: &Target, pod: &mut Value, body: &Value, now: Timestamp) -> Result<()> {
+pub(super) fn bind_pod_to_node(
+    target: &Target,
+    pod: &mut Value,
+    body: &Value,
+    now: Timestamp,
+) -> Result<()> {
     let node = meta::text(body, &["target", "name"]);
     let current = meta::text(pod, &["spec", "nodeName"]);
     let conflict = |message: String| Err(Status::conflict(&target.gvr, &target.name, &message));

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::stdx::clock::ManualClock;
 
-fn pods() -> Gvr {
+fn pods_gvr() -> Gvr {
     Gvr::new("", "v1", "pods")
 }
 
@@ -15,9 +15,9 @@ fn server() -> FakeServer {
     FakeServer::new(ManualClock::at(Timestamp::from_second(1_700_000_000).unwrap()))
 }
 
-async fn create(client: &SharedClient, name: &str, labels: Value) -> Value {
+async fn create_pod(client: &SharedClient, name: &str, labels: Value) -> Value {
     let body = json!({"metadata": {"name": name, "labels": labels}, "spec": {"nodeName": "n"}});
-    let target = Target::all(&pods(), "default");
+    let target = Target::all(&pods_gvr(), "default");
     client.create(&target, body, &WriteOptions::default()).await.unwrap()
 }
 
@@ -30,13 +30,13 @@ async fn a_watch_shows_selector_transitions_in_order_and_resumes() {
         send_initial_events: true,
         ..ListOptions::default()
     };
-    create(&client, "one", json!({"a": "b"})).await;
-    let target = Target::all(&pods(), "default");
+    create_pod(&client, "one", json!({"a": "b"})).await;
+    let target = Target::all(&pods_gvr(), "default");
     let mut watch = client.watch(&target, &options).await.unwrap();
     assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));
     let bookmark = watch.next().await.unwrap().unwrap();
     assert_eq!(bookmark, WatchEvent::Bookmark { resource_version: 1, initial_events_end: true });
-    let one = Target::object(&pods(), "default", "one");
+    let one = Target::object(&pods_gvr(), "default", "one");
     for (label, deleted) in [("c", true), ("b", false)] {
         let body = json!({"metadata": {"labels": {"a": label}}});
         client.patch(&one, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
@@ -56,8 +56,8 @@ async fn a_watch_shows_selector_transitions_in_order_and_resumes() {
 async fn deletion_waits_for_grace_and_finalizers() {
     let server = server();
     let client = server.client();
-    create(&client, "p", json!({})).await;
-    let target = Target::object(&pods(), "default", "p");
+    create_pod(&client, "p", json!({})).await;
+    let target = Target::object(&pods_gvr(), "default", "p");
     let body = json!({"metadata": {"finalizers": ["x/y"]}});
     client.patch(&target, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
     let terminating = client.delete(&target, &DeleteOptions::default()).await.unwrap();
@@ -74,8 +74,8 @@ async fn deletion_waits_for_grace_and_finalizers() {
 async fn stale_writes_conflict_and_status_is_split_from_spec() {
     let server = server();
     let client = server.client();
-    let first = create(&client, "p", json!({})).await;
-    let target = Target::object(&pods(), "default", "p");
+    let first = create_pod(&client, "p", json!({})).await;
+    let target = Target::object(&pods_gvr(), "default", "p");
     let mut body = first.clone();
     body["spec"]["priority"] = json!(3);
     body["status"]["phase"] = json!("Running");
@@ -107,7 +107,7 @@ async fn terminating_namespace_rejects_new_objects() {
     client.delete(&target, &DeleteOptions::default()).await.unwrap();
     let pod = json!({"metadata": {"generateName": "p-"}});
     let created =
-        client.create(&Target::all(&pods(), "default"), pod, &WriteOptions::default()).await;
+        client.create(&Target::all(&pods_gvr(), "default"), pod, &WriteOptions::default()).await;
     assert_eq!(created.unwrap_err().code, 403);
     let mut terminating = client.get(&target).await.unwrap();
     terminating["spec"]["finalizers"] = json!([]);

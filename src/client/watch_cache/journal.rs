@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::key_of;
+use super::parse_object_key;
 use crate::object::{Value, meta};
 
 /// A file is not compacted until its appended changes exceed this size.
@@ -41,7 +41,7 @@ pub struct Journal {
     flushed_revision: u64,
 }
 
-fn corrupt(reason: &str) -> std::io::Error {
+fn corrupt_file_error(reason: &str) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, reason.to_owned())
 }
 
@@ -58,11 +58,11 @@ fn discard_file(path: &Path, error: std::io::Error) -> std::io::Error {
 
 /// Atomically replaces a file with `content` and mode 0600.
 pub fn write_atomic(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    replace_with(path, |file| file.write_all(content)).map(drop)
+    replace_file_atomically(path, |file| file.write_all(content)).map(drop)
 }
 
 /// Writes a temporary file, syncs it and renames it to `path`. Returns it open for appending.
-fn replace_with(
+fn replace_file_atomically(
     path: &Path,
     write: impl FnOnce(&mut BufWriter<&File>) -> std::io::Result<()>,
 ) -> std::io::Result<File> {
@@ -97,18 +97,22 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
         if reader.read_until(b'\n', &mut line)? == 0 || line.pop() != Some(b'\n') {
             break;
         }
-        let (kind, rest) = line.split_first().ok_or_else(|| corrupt("empty journal line"))?;
+        let (kind, rest) =
+            line.split_first().ok_or_else(|| corrupt_file_error("empty journal line"))?;
         let space = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
         let key = String::from_utf8_lossy(&rest[..space]).into_owned();
         match kind {
             b'+' => {
-                let object =
-                    rest.get(space + 1..).ok_or_else(|| corrupt("journal line has no object"))?;
+                let object = rest
+                    .get(space + 1..)
+                    .ok_or_else(|| corrupt_file_error("journal line has no object"))?;
                 batch.push((key, Some(Bytes::copy_from_slice(object))));
             }
             b'-' => batch.push((key, None)),
             b'=' => {
-                revision = Some(key.parse().map_err(|_| corrupt("missing or invalid revision"))?);
+                revision = Some(
+                    key.parse().map_err(|_| corrupt_file_error("missing or invalid revision"))?,
+                );
                 for (key, object) in batch.drain(..) {
                     match object {
                         Some(object) => objects.insert(key, object),
@@ -116,23 +120,23 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
                     };
                 }
             }
-            _ => return Err(corrupt("unknown journal line type")),
+            _ => return Err(corrupt_file_error("unknown journal line type")),
         }
     }
-    let revision = revision.ok_or_else(|| corrupt("missing or invalid revision"))?;
+    let revision = revision.ok_or_else(|| corrupt_file_error("missing or invalid revision"))?;
     Ok((revision, objects))
 }
 
 impl Journal {
     /// Replaces the file with a snapshot of `items`.
     pub fn replace(path: &Path, revision: u64, items: &[Bytes]) -> std::io::Result<Self> {
-        let keyed = items.iter().filter_map(|item| Some((key_of(item)?, item.clone())));
+        let keyed = items.iter().filter_map(|item| Some((parse_object_key(item)?, item.clone())));
         Self::write_snapshot(path, revision, &keyed.collect())
             .map_err(|error| discard_file(path, error))
     }
 
     fn write_snapshot(path: &Path, revision: u64, objects: &Objects) -> std::io::Result<Self> {
-        let file = replace_with(path, |out| {
+        let file = replace_file_atomically(path, |out| {
             for (key, object) in objects {
                 write_object(out, key, object)?;
             }
@@ -155,7 +159,7 @@ impl Journal {
     pub fn resume(path: &Path, from: u64) -> std::io::Result<Self> {
         let resumed = load(path).and_then(|(revision, objects)| {
             if revision < from {
-                return Err(corrupt("journal ends before the resume revision"));
+                return Err(corrupt_file_error("journal ends before the resume revision"));
             }
             // Rewrite the file to discard any partial line at its end.
             Self::write_snapshot(path, revision, &objects)
@@ -170,15 +174,15 @@ impl Journal {
 
     /// Records an added or modified object.
     pub fn put(&mut self, object: &Bytes) {
-        self.record(object, Some(object.clone()));
+        self.buffer_change(object, Some(object.clone()));
     }
 
     /// Records a deleted object.
     pub fn remove(&mut self, object: &Bytes) {
-        self.record(object, None);
+        self.buffer_change(object, None);
     }
 
-    fn record(&mut self, object: &[u8], change: Option<Bytes>) {
+    fn buffer_change(&mut self, object: &[u8], change: Option<Bytes>) {
         let Ok(parsed) = serde_json::from_slice::<Value>(object) else { return };
         let key = format!("{}/{}", meta::namespace(&parsed), meta::name(&parsed));
         self.pending.insert(key, change);
@@ -195,7 +199,7 @@ impl Journal {
         if !self.is_dirty() {
             return Ok(());
         }
-        self.append().map_err(|error| {
+        self.append_pending_changes().map_err(|error| {
             // Do not retry: a later commit line would hide the missing changes.
             self.pending.clear();
             self.flushed_revision = self.revision;
@@ -203,7 +207,7 @@ impl Journal {
         })
     }
 
-    fn append(&mut self) -> std::io::Result<()> {
+    fn append_pending_changes(&mut self) -> std::io::Result<()> {
         let mut lines = Vec::new();
         for (key, object) in std::mem::take(&mut self.pending) {
             match object {

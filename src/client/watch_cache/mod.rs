@@ -130,7 +130,7 @@ impl CachingClient {
     fn token_file(&self, target: &Target, body: &Value) -> PathBuf {
         let spec = body.get("spec").unwrap_or(&Value::Null);
         let identity = format!("{target:?} {} {}", spec["audiences"], spec["boundObjectRef"]);
-        self.cache.dir.join(format!("{TOKEN_PREFIX}{}", digest(&identity)))
+        self.cache.dir.join(format!("{TOKEN_PREFIX}{}", short_sha256_hex(&identity)))
     }
 }
 
@@ -138,7 +138,7 @@ impl CachingClient {
 const TOKEN_PREFIX: &str = "token-";
 const WATCH_PREFIX: &str = "watch-";
 
-fn digest(text: &str) -> String {
+fn short_sha256_hex(text: &str) -> String {
     Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -296,7 +296,7 @@ impl Client for CachingClient {
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
         let identity = format!("{target:?} {} {}", options.label_selector, options.field_selector);
-        let name = format!("{WATCH_PREFIX}{}", digest(&identity));
+        let name = format!("{WATCH_PREFIX}{}", short_sha256_hex(&identity));
         let lock = self.cache.try_lock(&name);
         let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
@@ -310,7 +310,9 @@ impl Client for CachingClient {
         };
         let inner = match response {
             Ok(watch) => watch,
-            Err(status) if is_new && is_retryable(&status) => return replay(path, status).await,
+            Err(status) if is_new && is_retryable(&status) => {
+                return replay_cached_objects(path, status).await;
+            }
             Err(status) if is_retryable(&status) => {
                 self.wait_for_server(target, options, &status).await?
             }
@@ -318,7 +320,7 @@ impl Client for CachingClient {
         };
         let journal = match is_new || lock.is_none() {
             true => None,
-            false => resume(&path, &options.resource_version).await,
+            false => resume_journal(&path, &options.resource_version).await,
         };
         let recording = RecordingWatch {
             inner,
@@ -385,7 +387,7 @@ impl Client for CachingClient {
 
 /// Reopens the journal, if any, of a watch that resumes at `revision`. A journal whose last revision is
 /// older is removed, because the watch will never deliver the events in between.
-async fn resume(path: &Path, revision: &str) -> Option<Journal> {
+async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     if !path.exists() {
         return None;
     }
@@ -395,7 +397,7 @@ async fn resume(path: &Path, revision: &str) -> Option<Journal> {
 }
 
 /// Returns a finite watch of the cached objects, or `status` if there is no usable cache.
-async fn replay(path: PathBuf, status: Status) -> Result<Watch> {
+async fn replay_cached_objects(path: PathBuf, status: Status) -> Result<Watch> {
     let load = move || journal::load(&path);
     let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;
     let Ok((revision, objects)) = loaded else { return Err(status) };
@@ -406,7 +408,7 @@ async fn replay(path: PathBuf, status: Status) -> Result<Watch> {
 }
 
 /// Returns the "namespace/name" key of a serialized object.
-fn key_of(object: &[u8]) -> Option<String> {
+fn parse_object_key(object: &[u8]) -> Option<String> {
     let object: Value = serde_json::from_slice(object).ok()?;
     Some(format!("{}/{}", meta::namespace(&object), meta::name(&object)))
 }

@@ -8,24 +8,24 @@ use crate::stdx::clock::SystemClock;
 use bytes::Bytes;
 use serde_json::json;
 
-fn config_maps() -> Gvr {
+fn config_maps_gvr() -> Gvr {
     Gvr::new("", "v1", "configmaps")
 }
 
-async fn create(client: &SharedClient, name: &str) {
+async fn create_config_map(client: &SharedClient, name: &str) {
     let body = json!({"metadata": {"name": name}});
-    let target = Target::all(&config_maps(), "default");
+    let target = Target::all(&config_maps_gvr(), "default");
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
 }
 
 /// Starts a watch and returns the keys of its initial objects, their revision and the watch.
 async fn start_watch(client: &dyn Client) -> (Vec<String>, u64, Watch) {
     let options = ListOptions { send_initial_events: true, ..ListOptions::default() };
-    let mut watch = client.watch(&Target::all(&config_maps(), ""), &options).await.unwrap();
+    let mut watch = client.watch(&Target::all(&config_maps_gvr(), ""), &options).await.unwrap();
     let mut names = Vec::new();
     while let Some(event) = watch.next().await {
         match event.unwrap() {
-            WatchEvent::Added(bytes) => names.push(key_of(&bytes).unwrap()),
+            WatchEvent::Added(bytes) => names.push(parse_object_key(&bytes).unwrap()),
             WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
                 return (names, resource_version, watch);
             }
@@ -42,12 +42,12 @@ async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
     let network = FlakyClient::new(server.client());
     let tasks = Tasks::new();
     let open = || CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
-    create(&server.client(), "one").await;
+    create_config_map(&server.client(), "one").await;
     let client = open();
     let (names, _, mut watch) = start_watch(&client).await;
     assert_eq!(names, ["default/one"]);
-    create(&server.client(), "two").await;
-    let one = Target::object(&config_maps(), "default", "one");
+    create_config_map(&server.client(), "two").await;
+    let one = Target::object(&config_maps_gvr(), "default", "one");
     server.client().delete(&one, &DeleteOptions::default()).await.unwrap();
     for _ in 0..2 {
         watch.next().await.unwrap().unwrap();
@@ -60,12 +60,12 @@ async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
     assert_eq!(names, ["default/two"]);
     assert!(watch.next().await.is_none());
     network.set_offline(false);
-    create(&server.client(), "three").await;
+    create_config_map(&server.client(), "three").await;
     let options = ListOptions { resource_version: revision.to_string(), ..ListOptions::default() };
-    let mut watch = client.watch(&Target::all(&config_maps(), ""), &options).await.unwrap();
+    let mut watch = client.watch(&Target::all(&config_maps_gvr(), ""), &options).await.unwrap();
     let event = watch.next().await.unwrap().unwrap();
     assert!(
-        matches!(event, WatchEvent::Added(bytes) if key_of(&bytes).unwrap() == "default/three")
+        matches!(event, WatchEvent::Added(bytes) if parse_object_key(&bytes).unwrap() == "default/three")
     );
     tasks.shutdown().await;
 }

@@ -16,7 +16,8 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
 use super::{
-    KUBELET_CLIENT, NODE_PREFIX, has_condition, is_issued, kubelet_client_error, parse, usages,
+    KUBELET_CLIENT, NODE_PREFIX, has_condition, is_issued, kubelet_client_error, parse,
+    requested_key_usages,
 };
 use crate::client::{Target, WriteOptions};
 use crate::object::csr::SigningRequest;
@@ -44,7 +45,7 @@ impl Approver {
     }
 
     /// Returns the denial message if the requested node name belongs to another machine.
-    fn name_conflict(
+    fn node_name_conflict_message(
         &self,
         own: &CertificateSigningRequest,
         request: &SigningRequest,
@@ -126,7 +127,7 @@ async fn is_authorized(
 }
 
 /// Adds an Approved or Denied condition to a CSR.
-pub(super) async fn decide(
+pub(super) async fn add_approval_condition(
     csr: &CertificateSigningRequest,
     kind: &str,
     reason: &str,
@@ -190,21 +191,21 @@ impl Controller for Approver {
             return Ok(Action::Await);
         }
         let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
-        if kubelet_client_error(&request, usages(&csr)).is_some() {
+        if kubelet_client_error(&request, requested_key_usages(&csr)).is_some() {
             return Ok(Action::Await);
         }
         let is_renewal = csr.spec.username.as_deref() == Some(&request.common_name);
         if is_renewal && is_authorized(&csr, "selfnodeclient", pass).await? {
             let message =
                 "Auto approving self kubelet client certificate after SubjectAccessReview.";
-            decide(&csr, "Approved", "AutoApproved", message, pass).await?;
+            add_approval_condition(&csr, "Approved", "AutoApproved", message, pass).await?;
         } else if is_authorized(&csr, "nodeclient", pass).await? {
-            if let Some(message) = self.name_conflict(&csr, &request) {
-                decide(&csr, "Denied", "NodeNameTaken", &message, pass).await?;
+            if let Some(message) = self.node_name_conflict_message(&csr, &request) {
+                add_approval_condition(&csr, "Denied", "NodeNameTaken", &message, pass).await?;
                 return Ok(Action::Await);
             }
             let message = "Auto approving kubelet client certificate after SubjectAccessReview.";
-            decide(&csr, "Approved", "AutoApproved", message, pass).await?;
+            add_approval_condition(&csr, "Approved", "AutoApproved", message, pass).await?;
         }
         Ok(Action::Await)
     }
@@ -242,7 +243,7 @@ mod tests {
         let approver = Approver { requests: Informer::detached(), nodes: Informer::detached() };
         let name_conflict = |node: &str, key: &KeyPair| {
             let csr = csr("new", node, key, false);
-            approver.name_conflict(&csr, &parse(&csr).unwrap())
+            approver.node_name_conflict_message(&csr, &parse(&csr).unwrap())
         };
         assert_eq!(name_conflict("a", &theirs), None);
         // The name is reserved for a machine that has not registered its Node yet.

@@ -37,7 +37,7 @@ fn parse(request: &CertificateSigningRequest) -> Result<SigningRequest, String> 
     SigningRequest::parse(&request.spec.request.0)
 }
 
-fn usages(request: &CertificateSigningRequest) -> &[String] {
+fn requested_key_usages(request: &CertificateSigningRequest) -> &[String] {
     request.spec.usages.as_deref().unwrap_or_default()
 }
 

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{NODE_PREFIX, approve, has_condition, has_usages, parse, usages};
+use super::{NODE_PREFIX, approve, has_condition, has_usages, parse, requested_key_usages};
 use crate::controllers::{ACCOUNTS, ControllerContext};
 use crate::object::node_identity::SERVING_SIGNER as SIGNER;
 use crate::object::status::Result;
@@ -51,16 +51,16 @@ fn is_pending(csr: &CertificateSigningRequest) -> bool {
 }
 
 impl Approver {
-    fn allows(&self, csr: &CertificateSigningRequest) -> bool {
+    fn should_approve(&self, csr: &CertificateSigningRequest) -> bool {
         let Ok(request) = parse(csr) else { return false };
         let Some(name) = request.common_name.strip_prefix(NODE_PREFIX) else { return false };
-        let Some(ip) = request.sole_address() else { return false };
+        let Some(ip) = request.sole_ipv4_alt_name() else { return false };
         let nodes = self.nodes.list("");
         let owners = nodes.iter().filter(|node| internal_ip(node) == Some(ip));
         csr.spec.username.as_ref() == Some(&request.common_name)
             && csr.spec.groups.iter().flatten().any(|group| group == "system:nodes")
             && request.organizations == ["system:nodes"]
-            && has_usages(usages(csr), "server auth")
+            && has_usages(requested_key_usages(csr), "server auth")
             && !(ip.is_loopback() || ip.is_unspecified() || (self.reserved)(ip))
             && owners.map(|node| node.name()).eq([name])
     }
@@ -104,10 +104,11 @@ impl Controller for Approver {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         if let Some(csr) =
-            self.requests.get_by_key(key).filter(|csr| is_pending(csr) && self.allows(csr))
+            self.requests.get_by_key(key).filter(|csr| is_pending(csr) && self.should_approve(csr))
         {
             let message = "Auto approving kubelet serving certificate for the node's own address.";
-            approve::decide(&csr, "Approved", "AutoApproved", message, pass).await?;
+            approve::add_approval_condition(&csr, "Approved", "AutoApproved", message, pass)
+                .await?;
         }
         Ok(Action::Await)
     }
@@ -154,11 +155,11 @@ mod tests {
             approver.nodes.upsert(node.to_string().into());
         }
         for (name, ip) in nodes {
-            assert_eq!(approver.allows(&csr(name, name, &[ip])), name == "a", "{name}");
+            assert_eq!(approver.should_approve(&csr(name, name, &[ip])), name == "a", "{name}");
         }
-        assert!(!approver.allows(&csr("local", "a", &["192.0.2.1"])));
+        assert!(!approver.should_approve(&csr("local", "a", &["192.0.2.1"])));
         for names in [&["192.0.2.3"][..], &["192.0.2.1", "a"], &["192.0.2.1", "192.0.2.9"], &[]] {
-            assert!(!approver.allows(&csr("a", "a", names)), "{names:?}");
+            assert!(!approver.should_approve(&csr("a", "a", names)), "{names:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{
     KUBELET_CLIENT, NODE_PREFIX, has_condition, has_usages, is_issued, kubelet_client_error,
 };
-use super::{parse, usages};
+use super::{parse, requested_key_usages};
 use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::{Value, meta, time};
@@ -57,7 +57,7 @@ fn validate(
     let error = match signer {
         KUBELET_CLIENT => kubelet_client_error(request, usages).map(str::to_owned),
         "kubernetes.io/kubelet-serving" => kubelet_serving_error(request, usages),
-        "kubernetes.io/kube-apiserver-client" => client_error(usages),
+        "kubernetes.io/kube-apiserver-client" => client_usages_error(usages),
         _ => return None,
     };
     Some(error.map_or(Ok(()), Err))
@@ -82,7 +82,7 @@ fn kubelet_serving_error(request: &SigningRequest, usages: &[String]) -> Option<
     Some(error.to_owned())
 }
 
-fn client_error(usages: &[String]) -> Option<String> {
+fn client_usages_error(usages: &[String]) -> Option<String> {
     let known = ["digital signature", "key encipherment", "client auth"];
     if let Some(invalid) = usages.iter().find(|usage| !known.contains(&usage.as_str())) {
         return Some(format!("invalid usage for client certificate: {invalid}"));
@@ -91,7 +91,7 @@ fn client_error(usages: &[String]) -> Option<String> {
     (!has).then(|| "missing required usage for client certificate: client auth".to_owned())
 }
 
-fn lifetime(requested: Option<i32>) -> Duration {
+fn certificate_lifetime(requested: Option<i32>) -> Duration {
     let requested =
         requested.and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs);
     requested.map_or(LIFETIME_MAX, |requested| requested.clamp(LIFETIME_MIN, LIFETIME_MAX))
@@ -127,10 +127,11 @@ impl Controller for Signer {
             return Ok(Action::Await);
         }
         let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
-        let validation = validate(&csr.spec.signer_name, &request, usages(&csr));
+        let validation = validate(&csr.spec.signer_name, &request, requested_key_usages(&csr));
         let Some(validation) = validation else { return Ok(Action::Await) };
-        let lifetime = lifetime(csr.spec.expiration_seconds);
-        let signed = validation.and_then(|()| (self.sign)(&request, usages(&csr), lifetime));
+        let lifetime = certificate_lifetime(csr.spec.expiration_seconds);
+        let signed =
+            validation.and_then(|()| (self.sign)(&request, requested_key_usages(&csr), lifetime));
         let mut object = csr.to_value();
         match signed {
             Ok(pem) => {
@@ -185,8 +186,8 @@ mod tests {
             let validation = validate(signer, request, usages).map(|validation| validation.is_ok());
             assert_eq!(validation, valid, "{signer} {request:?} {usages:?}");
         }
-        assert_eq!(lifetime(Some(60)), LIFETIME_MIN);
-        assert_eq!(lifetime(Some(i32::MAX)), LIFETIME_MAX);
-        assert_eq!(lifetime(Some(3600)), Duration::from_secs(3600));
+        assert_eq!(certificate_lifetime(Some(60)), LIFETIME_MIN);
+        assert_eq!(certificate_lifetime(Some(i32::MAX)), LIFETIME_MAX);
+        assert_eq!(certificate_lifetime(Some(3600)), Duration::from_secs(3600));
     }
 }

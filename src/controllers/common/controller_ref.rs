@@ -17,29 +17,35 @@ use crate::reconcile::{Change, Object};
 
 /// The relation between a controller and one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Claim {
+enum OwnershipDecision {
     Owned,
     Ignore,
     Adopt,
     Release,
 }
 
-fn decide<C: Object, T: Object>(owner: &C, selector: &Selector, object: &T) -> Claim {
+fn decide_ownership<C: Object, T: Object>(
+    owner: &C,
+    selector: &Selector,
+    object: &T,
+) -> OwnershipDecision {
     let matches = selector.matches_labels(object.metadata().labels.as_ref());
     match object.controller() {
-        Some(controller) if controller.uid != owner.uid() => Claim::Ignore,
-        Some(_) if matches => Claim::Owned,
-        Some(_) if owner.is_deleting() => Claim::Ignore,
-        Some(_) => Claim::Release,
-        None if matches && !owner.is_deleting() && !object.is_deleting() => Claim::Adopt,
-        None => Claim::Ignore,
+        Some(controller) if controller.uid != owner.uid() => OwnershipDecision::Ignore,
+        Some(_) if matches => OwnershipDecision::Owned,
+        Some(_) if owner.is_deleting() => OwnershipDecision::Ignore,
+        Some(_) => OwnershipDecision::Release,
+        None if matches && !owner.is_deleting() && !object.is_deleting() => {
+            OwnershipDecision::Adopt
+        }
+        None => OwnershipDecision::Ignore,
     }
 }
 
 /// Adopts the orphans in `objects` that match the selector and releases the owned objects that do not.
 /// Returns the objects that `owner` then controls. `objects` must be in the owner's namespace.
 /// `finalizer` is added on adoption and removed on release.
-pub async fn claim<C: Object, T: Object>(
+pub async fn claim_objects<C: Object, T: Object>(
     pass: &Pass,
     owner: &C,
     selector: &Selector,
@@ -49,10 +55,10 @@ pub async fn claim<C: Object, T: Object>(
     let mut owned = Vec::new();
     let mut checked = false;
     for object in objects {
-        match decide(owner, selector, &*object) {
-            Claim::Owned => owned.push(object),
-            Claim::Ignore => {}
-            Claim::Adopt => {
+        match decide_ownership(owner, selector, &*object) {
+            OwnershipDecision::Owned => owned.push(object),
+            OwnershipDecision::Ignore => {}
+            OwnershipDecision::Adopt => {
                 if !checked {
                     check_can_adopt(pass, owner).await?;
                     checked = true;
@@ -61,7 +67,7 @@ pub async fn claim<C: Object, T: Object>(
                     owned.push(adopted);
                 }
             }
-            Claim::Release => release(pass, owner, &*object, finalizer).await?,
+            OwnershipDecision::Release => release(pass, owner, &*object, finalizer).await?,
         }
     }
     Ok(owned)
@@ -92,7 +98,7 @@ async fn adopt<C: Object, T: Object>(
     owners.push(owner.owner_reference());
     let mut metadata = json!({"ownerReferences": owners});
     if let Some(finalizer) = finalizer {
-        metadata["finalizers"] = with_finalizer(object, finalizer, true);
+        metadata["finalizers"] = finalizers_patch_value(object, finalizer, true);
     }
     match pass.apply(Change::merge_exact(object, json!({"metadata": metadata}))).await {
         Ok(adopted) => {
@@ -115,7 +121,7 @@ async fn release<C: Object, T: Object>(
     let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
     let mut metadata = json!({"ownerReferences": owners});
     if let Some(finalizer) = finalizer {
-        metadata["finalizers"] = with_finalizer(object, finalizer, false);
+        metadata["finalizers"] = finalizers_patch_value(object, finalizer, false);
     }
     match pass.apply(Change::merge_exact(object, json!({"metadata": metadata}))).await {
         Err(status) if !status.is_not_found() && status.code != 422 => Err(status),
@@ -124,7 +130,7 @@ async fn release<C: Object, T: Object>(
 }
 
 /// The object's finalizers with one added or removed, as a merge patch value.
-pub fn with_finalizer<T: Object>(object: &T, finalizer: &str, present: bool) -> Value {
+pub fn finalizers_patch_value<T: Object>(object: &T, finalizer: &str, present: bool) -> Value {
     let mut finalizers = object.metadata().finalizers.clone().unwrap_or_default();
     finalizers.retain(|name| name != finalizer);
     if present {
@@ -163,18 +169,28 @@ mod tests {
         set.metadata.uid = Some("me".to_owned());
         let selector = Selector::parse("a=b").unwrap();
         let cases = [
-            (json!({"a": "b"}), Some("me"), Claim::Owned),
-            (json!({"a": "c"}), Some("me"), Claim::Release),
-            (json!({"a": "b"}), Some("other"), Claim::Ignore),
-            (json!({"a": "b"}), None, Claim::Adopt),
-            (json!({}), None, Claim::Ignore),
+            (json!({"a": "b"}), Some("me"), OwnershipDecision::Owned),
+            (json!({"a": "c"}), Some("me"), OwnershipDecision::Release),
+            (json!({"a": "b"}), Some("other"), OwnershipDecision::Ignore),
+            (json!({"a": "b"}), None, OwnershipDecision::Adopt),
+            (json!({}), None, OwnershipDecision::Ignore),
         ];
         for (labels, owner, expected) in cases {
-            assert_eq!(decide(&set, &selector, &pod(labels.clone(), owner)), expected, "{labels}");
+            assert_eq!(
+                decide_ownership(&set, &selector, &pod(labels.clone(), owner)),
+                expected,
+                "{labels}"
+            );
         }
         set.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(jiff::Timestamp::UNIX_EPOCH));
-        assert_eq!(decide(&set, &selector, &pod(json!({"a": "b"}), None)), Claim::Ignore);
-        assert_eq!(decide(&set, &selector, &pod(json!({}), Some("me"))), Claim::Ignore);
+        assert_eq!(
+            decide_ownership(&set, &selector, &pod(json!({"a": "b"}), None)),
+            OwnershipDecision::Ignore
+        );
+        assert_eq!(
+            decide_ownership(&set, &selector, &pod(json!({}), Some("me"))),
+            OwnershipDecision::Ignore
+        );
     }
 }

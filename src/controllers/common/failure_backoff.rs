@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-use super::pods::{condition, is_terminal};
+use super::pods::{find_condition, is_terminal};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::{EventType, Object};
@@ -48,7 +48,7 @@ pub struct FailureBackoff {
 
 /// Returns the reason of the pod's DisruptionTarget condition if the pod is being evicted by a taint.
 pub fn eviction(pod: &Pod) -> Option<&str> {
-    let reason = condition(pod, "DisruptionTarget")?.reason.as_deref();
+    let reason = find_condition(pod, "DisruptionTarget")?.reason.as_deref();
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }
 
@@ -59,7 +59,7 @@ pub fn failure(pod: &Pod) -> Option<&str> {
 }
 
 /// Returns the terminated pods of the owner with this uid, except the newest [`FAILED_PODS_MAX`].
-pub fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
+pub fn excess_terminated_pods(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
     let mut failed = pods.owned_by(owner);
     failed.retain(|pod| {
         is_terminal(pod) && !pod.is_deleting() && pod.controller().is_some_and(|it| it.uid == owner)
@@ -91,12 +91,12 @@ impl FailureBackoff {
                 && let Some(created) = &pod.metadata.creation_timestamp
                 && this.clock.now().duration_since(created.0).as_secs() < EARLY_SECONDS
             {
-                this.record(&owner.uid, reason);
+                this.record_failure(&owner.uid, reason);
             }
         })
     }
 
-    fn record(&self, owner: &str, reason: &str) {
+    fn record_failure(&self, owner: &str, reason: &str) {
         let (now, mut by_owner) = (self.clock.monotonic(), self.by_owner.lock());
         by_owner.retain(|_, backoff| now < backoff.until + FORGET_AFTER);
         let backoff = by_owner.entry(owner.to_owned()).or_default();

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 /// Returns the integer, or the percentage of `total`. Invalid values, which validation rejects, count as
 /// 0.
-pub fn scaled(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
+pub fn resolve_against_total(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
     match value {
         Some(IntOrString::Int(number)) => *number,
         Some(IntOrString::String(text)) => {

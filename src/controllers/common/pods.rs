@@ -52,13 +52,13 @@ pub fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
 }
 
 /// A strategic merge patch that sets these conditions and keeps the others.
-pub fn set_conditions(pod: &Pod, conditions: &[Value]) -> Change {
+pub fn set_conditions_patch(pod: &Pod, conditions: &[Value]) -> Change {
     let body = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": conditions}});
     Change::Patch { target: pod.target().sub("status"), kind: PatchKind::Strategic, body }
 }
 
 /// Builds a DisruptionTarget condition.
-pub fn disruption(reason: &str, message: &str, now: Timestamp) -> Value {
+pub fn disruption_target_condition(reason: &str, message: &str, now: Timestamp) -> Value {
     json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
         "lastTransitionTime": time::seconds(now)})
 }
@@ -74,14 +74,14 @@ pub fn is_active(pod: &Pod) -> bool {
 }
 
 /// Returns the pod's condition of this type.
-pub fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
+pub fn find_condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
 /// When the pod became ready; `None` if it is not ready.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
-    let ready = condition(pod, "Ready").filter(|ready| ready.status == "True")?;
+    let ready = find_condition(pod, "Ready").filter(|ready| ready.status == "True")?;
     Some(ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
 }
 
@@ -90,7 +90,7 @@ pub fn is_ready(pod: &Pod) -> bool {
 }
 
 /// The time until the pod is available: zero if it is, `None` if it is not ready.
-pub fn until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
+pub fn time_until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
     let since = ready_since(pod)?;
     if min_ready_seconds <= 0 {
         // Without `minReadySeconds`, a ready pod is available even if its node's clock is ahead of the
@@ -106,7 +106,7 @@ fn deletion_cost(pod: &Pod) -> i32 {
 }
 
 /// The highest restart counts among the containers and among the init containers.
-fn restarts(pod: &Pod) -> (i32, i32) {
+fn max_restart_counts(pod: &Pod) -> (i32, i32) {
     let Some(status) = &pod.status else { return (0, 0) };
     let highest = |list: &Option<Vec<ContainerStatus>>| {
         list.iter().flatten().map(|status| status.restart_count).max().unwrap_or(0)
@@ -148,7 +148,7 @@ pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Times
                 (true, true) => log2_age(ready_since(a), now).cmp(&log2_age(ready_since(b), now)),
                 _ => Ordering::Equal,
             })
-            .then_with(|| Reverse(restarts(a)).cmp(&Reverse(restarts(b))))
+            .then_with(|| Reverse(max_restart_counts(a)).cmp(&Reverse(max_restart_counts(b))))
             .then_with(|| log2_age(created(a), now).cmp(&log2_age(created(b), now)))
             .then_with(|| a.uid().cmp(b.uid()))
     });
@@ -268,12 +268,12 @@ mod tests {
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
         let pod = pod("p", "n", status, None);
         let now = "2026-01-01T00:00:04Z".parse().unwrap();
-        assert_eq!(until_available(&pod, 10, now), Some(Duration::from_secs(6)));
-        assert_eq!(until_available(&pod, 4, now), Some(Duration::ZERO));
-        assert_eq!(until_available(&Pod::default(), 0, now), None);
+        assert_eq!(time_until_available(&pod, 10, now), Some(Duration::from_secs(6)));
+        assert_eq!(time_until_available(&pod, 4, now), Some(Duration::ZERO));
+        assert_eq!(time_until_available(&Pod::default(), 0, now), None);
         let early = "2025-12-31T23:00:00Z".parse().unwrap();
         assert_eq!(
-            until_available(&pod, 0, early),
+            time_until_available(&pod, 0, early),
             Some(Duration::ZERO),
             "a node's clock is ahead"
         );

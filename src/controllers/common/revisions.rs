@@ -41,7 +41,7 @@ pub fn hash(revision: &ControllerRevision) -> &str {
 }
 
 /// FNV-1a of the data and the collision count, encoded for use in a name.
-fn hash_of(data: &Value, collisions: Option<i32>) -> String {
+fn revision_hash(data: &Value, collisions: Option<i32>) -> String {
     let json = serde_json::to_vec(data).unwrap_or_default();
     let collisions = collisions.filter(|count| *count > 0).map(|count| count.to_string());
     let bytes = json.iter().copied().chain(collisions.unwrap_or_default().into_bytes());
@@ -51,7 +51,7 @@ fn hash_of(data: &Value, collisions: Option<i32>) -> String {
 }
 
 /// Extracts the pod template from a revision.
-pub fn template(revision: &ControllerRevision) -> PodTemplateSpec {
+pub fn extract_pod_template(revision: &ControllerRevision) -> PodTemplateSpec {
     let data = revision.data.as_ref().map(|data| &data.0);
     let template = data.and_then(|data| data.get("spec")?.get("template")).cloned();
     serde_json::from_value(template.unwrap_or_default()).unwrap_or_default()
@@ -66,7 +66,7 @@ pub fn new_revision<C: Object>(
     label: &str,
 ) -> ControllerRevision {
     let data = data(template);
-    let hash = hash_of(&data, collisions);
+    let hash = revision_hash(&data, collisions);
     let prefix: String = owner.name().chars().take(PREFIX_BYTES_MAX).collect();
     let given = template.metadata.as_ref().and_then(|metadata| metadata.labels.clone());
     let mut labels = given.unwrap_or_default();
@@ -109,13 +109,13 @@ pub async fn renumber(pass: &Pass, revision: &ControllerRevision, number: i64) -
 }
 
 /// The highest revision number, or 0.
-pub fn highest_number(revisions: &[Arc<ControllerRevision>]) -> i64 {
+pub fn highest_revision_number(revisions: &[Arc<ControllerRevision>]) -> i64 {
     revisions.iter().map(|revision| revision.revision).max().unwrap_or(0)
 }
 
 /// Deletes the oldest revisions beyond `limit`, except those that are live. `revisions` must not include
 /// the current one.
-pub async fn truncate(
+pub async fn truncate_history(
     pass: &Pass,
     revisions: &[Arc<ControllerRevision>],
     limit: i32,

@@ -133,12 +133,12 @@ fn find_port(pod: &Pod, wanted: &ServicePort) -> Option<i32> {
 
 /// The latest of the Service's creation time and its pods' readiness transitions. Upstream tracks each
 /// pod's time instead; the value is only used for a latency metric.
-pub fn trigger_time<'a>(
+pub fn last_change_trigger_time<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,
 ) -> Option<Timestamp> {
     let transitions = pods.filter_map(|pod| {
-        let ready = pods::condition(pod, "Ready");
+        let ready = pods::find_condition(pod, "Ready");
         let since = ready.and_then(|ready| ready.last_transition_time.as_ref());
         since.or(pod.metadata.creation_timestamp.as_ref()).map(|time| time.0)
     });

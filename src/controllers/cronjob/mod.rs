@@ -32,7 +32,7 @@ use schedule::CronSchedule;
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// The CronJob controller.
-pub struct CronJobs {
+pub struct CronJobController {
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
     clock: SharedClock,
@@ -60,7 +60,7 @@ fn parse_schedule(cron: &CronJob) -> std::result::Result<CronSchedule<'_>, (&'st
 }
 
 /// Builds the Job for a scheduled time.
-fn job_for(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -> Job {
+fn build_scheduled_job(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -> Job {
     let template = spec.job_template.clone();
     let given = template.metadata.unwrap_or_default();
     let local = at.to_zoned(zone.clone());
@@ -96,7 +96,7 @@ impl CronJobSync<'_> {
         self.pass.event(self.cron, kind, reason, message);
     }
 
-    fn active(&mut self) -> &mut Vec<ObjectReference> {
+    fn active_job_refs(&mut self) -> &mut Vec<ObjectReference> {
         self.status.active.get_or_insert_default()
     }
 
@@ -104,11 +104,11 @@ impl CronJobSync<'_> {
         self.status.active.iter().flatten().any(|job| job.uid.as_deref() == Some(uid))
     }
 
-    fn remove_active(&mut self, uid: &str) {
-        self.active().retain(|job| job.uid.as_deref() != Some(uid));
+    fn remove_active_job(&mut self, uid: &str) {
+        self.active_job_refs().retain(|job| job.uid.as_deref() != Some(uid));
     }
 
-    async fn delete(&mut self, job: &Job) -> Result<()> {
+    async fn delete_job(&mut self, job: &Job) -> Result<()> {
         let options = DeleteOptions {
             propagation: Some(Propagation::Background),
             uid: Some(job.uid().to_owned()),
@@ -116,7 +116,7 @@ impl CronJobSync<'_> {
         };
         match self.pass.apply(Change::Delete { target: job.target(), options }).await {
             Ok(_) => {
-                self.remove_active(job.uid());
+                self.remove_active_job(job.uid());
                 let text = format!("Deleted job {}", job.name());
                 self.record_event(EventType::Normal, "SuccessfulDelete", text);
                 Ok(())
@@ -150,14 +150,14 @@ impl CronJobSync<'_> {
                 Reverse((start.map_or(Timestamp::MAX, |time| time.0), job.name().to_owned()))
             });
             for job in finished.into_iter().skip(usize::try_from(limit).unwrap_or(0)) {
-                self.delete(job).await?;
+                self.delete_job(job).await?;
             }
         }
         Ok(())
     }
 
     /// Removes finished and missing Jobs from `status.active`.
-    async fn update_active(&mut self, jobs: &[Arc<Job>]) -> Result<()> {
+    async fn prune_active_jobs(&mut self, jobs: &[Arc<Job>]) -> Result<()> {
         for job in jobs {
             let known = self.is_active(job.uid());
             let Some(condition) = finished_condition(job) else {
@@ -169,7 +169,7 @@ impl CronJobSync<'_> {
                 continue;
             };
             if known {
-                self.remove_active(job.uid());
+                self.remove_active_job(job.uid());
                 let name = job.name();
                 let text = format!("Saw completed job: {name}, condition: {condition}");
                 self.record_event(EventType::Normal, "SawCompletedJob", text);
@@ -192,7 +192,7 @@ impl CronJobSync<'_> {
                 Err(status) if status.is_not_found() => {
                     let text = format!("Active job went missing: {name}");
                     self.record_event(EventType::Normal, "MissingJob", text);
-                    self.remove_active(uid);
+                    self.remove_active_job(uid);
                 }
                 other => drop(other?),
             }
@@ -218,7 +218,7 @@ impl CronJobSync<'_> {
             self.record_event(EventType::Warning, "MissSchedule", text);
             return Ok(());
         }
-        let job = job_for(self.cron, spec, at, zone);
+        let job = build_scheduled_job(self.cron, spec, at, zone);
         let named = |it: &ObjectReference| it.name.as_deref() == Some(job.name());
         let last = self.status.last_schedule_time.as_ref().map(|time| time.0);
         if self.status.active.iter().flatten().any(named) || last == Some(at) {
@@ -236,17 +236,17 @@ impl CronJobSync<'_> {
                 for old in running {
                     let uid = old.uid.unwrap_or_default();
                     match jobs.iter().find(|job| job.uid() == uid) {
-                        Some(job) => self.delete(job).await?,
-                        None => self.remove_active(&uid),
+                        Some(job) => self.delete_job(job).await?,
+                        None => self.remove_active_job(&uid),
                     }
                 }
             }
             _ => {}
         }
-        self.create(&job, at).await
+        self.create_job(&job, at).await
     }
 
-    async fn create(&mut self, job: &Job, at: Timestamp) -> Result<()> {
+    async fn create_job(&mut self, job: &Job, at: Timestamp) -> Result<()> {
         let created = match self.pass.apply(Change::create(job)).await {
             Ok(created) => {
                 let text = format!("Created job {}", meta::name(&created));
@@ -269,7 +269,7 @@ impl CronJobSync<'_> {
         let ours = created.controller().is_some_and(|owner| owner.uid == self.cron.uid());
         if ours && !self.is_active(created.uid()) {
             if finished_condition(&created).is_none() {
-                self.active().push(reference_to(&created));
+                self.active_job_refs().push(reference_to(&created));
             }
             self.status.last_schedule_time = Some(Time(at));
         }
@@ -277,7 +277,7 @@ impl CronJobSync<'_> {
     }
 }
 
-impl CronJobs {
+impl CronJobController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { crons: informers.of(), jobs: informers.of(), clock }
     }
@@ -289,7 +289,7 @@ impl CronJobs {
         jobs: &[Arc<Job>],
     ) -> Result<Action> {
         sync.enforce_history_limits(spec, jobs).await?;
-        sync.update_active(jobs).await?;
+        sync.prune_active_jobs(jobs).await?;
         if sync.cron.is_deleting() || spec.suspend == Some(true) {
             return Ok(Action::Await);
         }
@@ -310,7 +310,7 @@ impl CronJobs {
             }
         };
         let now = self.clock.now();
-        match schedule.due(now) {
+        match schedule.latest_due_time(now) {
             Ok(None) => {}
             Ok(Some((at, too_many_missed))) => {
                 if too_many_missed {
@@ -331,7 +331,7 @@ impl CronJobs {
 }
 
 #[async_trait]
-impl Controller for CronJobs {
+impl Controller for CronJobController {
     fn name(&self) -> &'static str {
         "cronjob"
     }

@@ -27,7 +27,7 @@ pub struct CronSchedule<'a> {
 
 /// The scheduled times that have passed since the last run.
 #[derive(Debug, PartialEq)]
-struct Missed {
+struct MissedRuns {
     /// The start of the period that was searched.
     since: Timestamp,
     /// The most recent scheduled time.
@@ -36,11 +36,11 @@ struct Missed {
 }
 
 impl CronSchedule<'_> {
-    fn next(&self, after: Timestamp) -> Option<Timestamp> {
+    fn next_run_after(&self, after: Timestamp) -> Option<Timestamp> {
         self.schedule.next(after, &self.zone)
     }
 
-    fn missed(&self, now: Timestamp, within_deadline: bool) -> Result<Missed, String> {
+    fn missed_runs(&self, now: Timestamp, within_deadline: bool) -> Result<MissedRuns, String> {
         let status = self.cron.status.as_ref();
         let created = self.cron.metadata.creation_timestamp.as_ref();
         let last = status.and_then(|status| status.last_schedule_time.as_ref()).or(created);
@@ -49,10 +49,12 @@ impl CronSchedule<'_> {
         if let Some(seconds) = deadline.filter(|_| within_deadline) {
             since = since.max(now - duration::from_seconds(seconds));
         }
-        let none = Missed { since, latest: None, count: 0 };
-        let Some(first) = self.next(since).filter(|first| *first <= now) else { return Ok(none) };
-        let Some(second) = self.next(first).filter(|second| *second <= now) else {
-            return Ok(Missed { since, latest: Some(first), count: 1 });
+        let none = MissedRuns { since, latest: None, count: 0 };
+        let Some(first) = self.next_run_after(since).filter(|first| *first <= now) else {
+            return Ok(none);
+        };
+        let Some(second) = self.next_run_after(first).filter(|second| *second <= now) else {
+            return Ok(MissedRuns { since, latest: Some(first), count: 1 });
         };
         // Many times may have been missed, so skip close to `now` and iterate from there.
         let between = second.duration_since(first).as_secs();
@@ -63,26 +65,26 @@ impl CronSchedule<'_> {
         let near = first + SignedDuration::from_secs((count - 2) * between);
         let mut latest = None;
         let mut at = near;
-        while let Some(next) = self.next(at).filter(|next| *next <= now) {
+        while let Some(next) = self.next_run_after(at).filter(|next| *next <= now) {
             (latest, at) = (Some(next), next);
         }
-        Ok(Missed { since, latest, count })
+        Ok(MissedRuns { since, latest, count })
     }
 
     /// Returns the most recent due time, and whether too many were missed before it.
-    pub fn due(&self, now: Timestamp) -> Result<Option<(Timestamp, bool)>, String> {
-        let missed = self.missed(now, true)?;
+    pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<(Timestamp, bool)>, String> {
+        let missed = self.missed_runs(now, true)?;
         Ok(missed.latest.map(|latest| (latest, missed.count > MISSED_MAX)))
     }
 
     /// The delay until the next scheduled time, or `None` if there is none.
     pub fn wait(&self, now: Timestamp) -> Option<Duration> {
-        let from = match self.missed(now, false) {
-            Ok(Missed { latest: Some(latest), .. }) => latest,
-            Ok(Missed { since, count: 0, .. }) => since,
+        let from = match self.missed_runs(now, false) {
+            Ok(MissedRuns { latest: Some(latest), .. }) => latest,
+            Ok(MissedRuns { since, count: 0, .. }) => since,
             _ => now,
         };
-        let next = self.next(from)?;
+        let next = self.next_run_after(from)?;
         Some(Duration::try_from(next.duration_since(now)).unwrap_or_default() + DELTA)
     }
 }
@@ -92,26 +94,31 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn due(schedule: &str, deadline: Option<i64>, last: Option<&str>) -> Option<(String, bool)> {
+    fn due_time_for_schedule(
+        schedule: &str,
+        deadline: Option<i64>,
+        last: Option<&str>,
+    ) -> Option<(String, bool)> {
         let cron = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:30Z"},
             "spec": {"schedule": schedule, "startingDeadlineSeconds": deadline,
                 "jobTemplate": {}}, "status": {"lastScheduleTime": last}});
         let cron = serde_json::from_value(cron).unwrap();
         let schedule = Schedule::parse(schedule).unwrap();
         let cron_schedule = CronSchedule { cron: &cron, schedule, zone: TimeZone::UTC };
-        let due = cron_schedule.due("2026-01-01T03:00:10Z".parse().unwrap()).unwrap()?;
+        let due =
+            cron_schedule.latest_due_time("2026-01-01T03:00:10Z".parse().unwrap()).unwrap()?;
         Some((due.0.to_string(), due.1))
     }
 
     #[test]
     fn only_the_latest_start_is_due() {
         let some = |at: &str, many| Some((format!("2026-01-01T{at}Z"), many));
-        assert_eq!(due("* * * * *", None, None), some("03:00:00", true));
-        assert_eq!(due("0 * * * *", None, None), some("03:00:00", false));
-        assert_eq!(due("30 2 * * *", None, None), some("02:30:00", false));
-        assert_eq!(due("30 2 * * *", Some(60), None), None);
-        assert_eq!(due("0 * * * *", None, Some("2026-01-01T03:00:00Z")), None);
-        assert_eq!(due("0 4 * * *", None, None), None);
+        assert_eq!(due_time_for_schedule("* * * * *", None, None), some("03:00:00", true));
+        assert_eq!(due_time_for_schedule("0 * * * *", None, None), some("03:00:00", false));
+        assert_eq!(due_time_for_schedule("30 2 * * *", None, None), some("02:30:00", false));
+        assert_eq!(due_time_for_schedule("30 2 * * *", Some(60), None), None);
+        assert_eq!(due_time_for_schedule("0 * * * *", None, Some("2026-01-01T03:00:00Z")), None);
+        assert_eq!(due_time_for_schedule("0 4 * * *", None, None), None);
     }
 
     #[test]

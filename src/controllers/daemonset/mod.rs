@@ -21,7 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::common::controller_ref::{claim, selector_of};
+use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
 use super::common::{pods, revisions};
 use crate::object::Status;
@@ -34,14 +34,14 @@ use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use placement::{Fit, Placement};
-use plan::{ByNode, FailedPodBackoff, Planner, Steps};
+use placement::{NodeEligibility, Placement};
+use plan::{ByNode, FailedPodBackoff, PlannedPodChanges, Planner};
 
 /// Maximum number of pods created or deleted in one reconcile (upstream's `BurstReplicas`).
 const BURST_PODS: usize = 250;
 
 /// The DaemonSet controller.
-pub struct DaemonSets {
+pub struct DaemonSetController {
     sets: Informer<DaemonSet>,
     revisions: Informer<ControllerRevision>,
     pods: Informer<Pod>,
@@ -51,12 +51,12 @@ pub struct DaemonSets {
 }
 
 /// The ControllerRevisions of the current template and of earlier ones.
-struct History {
+struct RevisionHistory {
     current: Arc<ControllerRevision>,
     old: Vec<Arc<ControllerRevision>>,
 }
 
-impl DaemonSets {
+impl DaemonSetController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -69,23 +69,23 @@ impl DaemonSets {
     }
 
     /// Returns the revision history, after making the current template its newest revision.
-    async fn history(
+    async fn sync_revision_history(
         &self,
         pass: &Pass,
         set: &DaemonSet,
         spec: &DaemonSetSpec,
         own: &[Arc<Pod>],
-    ) -> Result<History> {
+    ) -> Result<RevisionHistory> {
         let candidates = self.revisions.list(set.namespace());
-        let all = claim(pass, set, &selector_of(&spec.selector), candidates, None).await?;
+        let all = claim_objects(pass, set, &selector_of(&spec.selector), candidates, None).await?;
         let data = revisions::data(&spec.template);
         let (mut same, old): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|revision| revisions::has_data(revision, &data));
-        let next = revisions::highest_number(&old) + 1;
+        let next = revisions::highest_revision_number(&old) + 1;
         same.sort_by_key(|revision| revision.revision);
         let Some(current) = same.pop() else {
             let current = self.create_revision(pass, set, spec, next).await?;
-            return Ok(History { current, old });
+            return Ok(RevisionHistory { current, old });
         };
         // Merge duplicate revisions of the current template: relabel their pods and delete them.
         for duplicate in same {
@@ -101,7 +101,7 @@ impl DaemonSets {
         if current.revision < next {
             revisions::renumber(pass, &current, next).await?;
         }
-        Ok(History { current, old })
+        Ok(RevisionHistory { current, old })
     }
 
     async fn create_revision(
@@ -129,14 +129,15 @@ impl DaemonSets {
         pass: &Pass,
         set: &DaemonSet,
         placement: &Placement,
-        steps: Steps,
+        steps: PlannedPodChanges,
     ) -> Result<()> {
         for (kind, reason, message) in steps.events {
             pass.event(set, kind, reason, message);
         }
         let nodes = steps.create.iter().take(BURST_PODS);
         let results =
-            pods::create(pass, set, nodes.map(|node| placement.pod_for(node)).collect()).await;
+            pods::create(pass, set, nodes.map(|node| placement.build_pod_for_node(node)).collect())
+                .await;
         let create_error = results.into_iter().find_map(Result::err);
         let create_error = create_error.filter(|status| !is_namespace_terminating(status));
         let surplus = &steps.delete[..steps.delete.len().min(BURST_PODS)];
@@ -144,7 +145,7 @@ impl DaemonSets {
     }
 
     /// Creates and deletes pods. Returns the requeue delay, if a failed pod is in backoff.
-    async fn manage(
+    async fn create_and_delete_pods(
         &self,
         pass: &Pass,
         set: &DaemonSet,
@@ -175,7 +176,7 @@ impl DaemonSets {
             [0; 6];
         for node in self.nodes.list("") {
             let oldest = by_node.get(node.name()).and_then(|pods| pods.first());
-            if planner.placement.fit(&node) != Fit::Run {
+            if planner.placement.node_eligibility(&node) != NodeEligibility::Run {
                 misscheduled += i32::from(oldest.is_some());
                 continue;
             }
@@ -212,7 +213,7 @@ impl DaemonSets {
         let live: BTreeSet<&str> =
             own.iter().filter_map(|pod| pod.label(revisions::HASH)).collect();
         let limit = spec.revision_history_limit.unwrap_or(10);
-        revisions::truncate(pass, old, limit, |it| live.contains(revisions::hash(it))).await
+        revisions::truncate_history(pass, old, limit, |it| live.contains(revisions::hash(it))).await
     }
 }
 
@@ -221,12 +222,12 @@ fn selector(set: &DaemonSet) -> Selector {
 }
 
 /// The node fields that decide whether it runs a daemon pod.
-fn placement_inputs(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
+fn node_labels_and_taints(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
     (node.metadata.labels.clone(), node.spec.as_ref().and_then(|spec| spec.taints.clone()))
 }
 
 #[async_trait]
-impl Controller for DaemonSets {
+impl Controller for DaemonSetController {
     fn name(&self) -> &'static str {
         "daemonset"
     }
@@ -261,8 +262,8 @@ impl Controller for DaemonSets {
         });
         let (all, queue) = (self.sets.clone(), queue.clone());
         let nodes = self.nodes.subscribe(move |event| {
-            if event.old.map(|node| placement_inputs(node))
-                != event.new.map(|node| placement_inputs(node))
+            if event.old.map(|node| node_labels_and_taints(node))
+                != event.new.map(|node| node_labels_and_taints(node))
             {
                 all.keys().into_iter().for_each(|key| queue.add(key));
             }
@@ -281,19 +282,20 @@ impl Controller for DaemonSets {
             return Ok(Action::Await);
         }
         let candidates = self.pods.list(&key.namespace);
-        let own = claim(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
-        let history = self.history(pass, &set, spec, &own).await?;
+        let own =
+            claim_objects(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
+        let history = self.sync_revision_history(pass, &set, spec, &own).await?;
         let placement = Placement::new(&set, revisions::hash(&history.current));
         let planner = Planner {
             uid: set.uid(),
             generation: set.metadata.generation.unwrap_or(0),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
-            surges: update::update_limits(&set, 1).0 > 0,
+            surges: update::max_surge_and_unavailable(&set, 1).0 > 0,
             placement: &placement,
             now: self.clock.now(),
         };
-        let by_node = placement::by_node(&own);
-        let managed = self.manage(pass, &set, &planner, &by_node).await;
+        let by_node = placement::group_pods_by_node(&own);
+        let managed = self.create_and_delete_pods(pass, &set, &planner, &by_node).await;
         let truncated = self.truncate_history(pass, spec, &history.old, &own).await;
         let status = self.compute_status(&set, &planner, &by_node);
         if set.status.as_ref() != Some(&status) {
@@ -306,8 +308,9 @@ impl Controller for DaemonSets {
         }
         let requeue_after = managed?;
         truncated?;
-        let until =
-            |pod: &Arc<Pod>| pods::until_available(pod, planner.min_ready_seconds, planner.now);
+        let until = |pod: &Arc<Pod>| {
+            pods::time_until_available(pod, planner.min_ready_seconds, planner.now)
+        };
         let waits = own.iter().filter_map(until).filter(|wait| !wait.is_zero());
         Ok(waits.chain(requeue_after).min().map_or(Action::Await, Action::After))
     }

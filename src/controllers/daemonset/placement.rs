@@ -38,7 +38,7 @@ const TOLERATED_ON_HOST_NETWORK: (&str, &str) =
 
 /// Whether a node should run a pod of the DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fit {
+pub enum NodeEligibility {
     /// The node should run a daemon pod.
     Run,
     /// The node gets no new daemon pod, but an existing one keeps running.
@@ -47,7 +47,7 @@ pub enum Fit {
     None,
 }
 
-fn tolerate(spec: &mut PodSpec, (key, effect): (&str, &str)) {
+fn add_toleration(spec: &mut PodSpec, (key, effect): (&str, &str)) {
     let wanted = Toleration {
         key: Some(key.to_owned()),
         operator: Some("Exists".to_owned()),
@@ -79,9 +79,9 @@ impl Placement {
         let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
         let mut pod = pods::from_template(&template, set);
         let spec = pod.spec.get_or_insert_default();
-        TOLERATED.iter().for_each(|taint| tolerate(spec, *taint));
+        TOLERATED.iter().for_each(|taint| add_toleration(spec, *taint));
         if spec.host_network == Some(true) {
-            tolerate(spec, TOLERATED_ON_HOST_NETWORK);
+            add_toleration(spec, TOLERATED_ON_HOST_NETWORK);
         }
         let pinned_node = spec.node_name.clone().unwrap_or_default();
         let generation = set.annotation(GENERATION).map(str::to_owned);
@@ -94,10 +94,10 @@ impl Placement {
     }
 
     /// Checks the node's name, labels and taints against the pod.
-    pub fn fit(&self, node: &Node) -> Fit {
+    pub fn node_eligibility(&self, node: &Node) -> NodeEligibility {
         let elsewhere = !self.pinned_node.is_empty() && self.pinned_node != node.name();
         if elsewhere || !node_affinity_matches(&self.pod, node) {
-            return Fit::None;
+            return NodeEligibility::None;
         }
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref());
         let tolerations = self.pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
@@ -106,14 +106,14 @@ impl Placement {
             untolerated(taints, tolerations.unwrap_or_default(), effects).is_some()
         };
         match (has_untolerated(&[NO_EXECUTE]), has_untolerated(&[NO_SCHEDULE])) {
-            (true, _) => Fit::None,
-            (false, true) => Fit::Keep,
-            (false, false) => Fit::Run,
+            (true, _) => NodeEligibility::None,
+            (false, true) => NodeEligibility::Keep,
+            (false, false) => NodeEligibility::Run,
         }
     }
 
     /// Builds the pod that is pinned to `node`.
-    pub fn pod_for(&self, node: &str) -> Pod {
+    pub fn build_pod_for_node(&self, node: &str) -> Pod {
         let mut pod = self.pod.clone();
         let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
         let by_name = NodeSelectorRequirement {
@@ -156,7 +156,7 @@ fn target_node(pod: &Pod) -> Option<&str> {
 }
 
 /// Groups pods by node. Within a node, scheduled pods come first, then older ones.
-pub fn by_node(pods: &[Arc<Pod>]) -> BTreeMap<String, Vec<Arc<Pod>>> {
+pub fn group_pods_by_node(pods: &[Arc<Pod>]) -> BTreeMap<String, Vec<Arc<Pod>>> {
     let mut nodes: BTreeMap<String, Vec<Arc<Pod>>> = BTreeMap::new();
     for pod in pods {
         if pods::is_terminal(pod) && pod.is_deleting() {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::placement::{Fit, Placement};
-use crate::controllers::common::pods::{is_ready, node_name, phase, until_available};
+use super::placement::{NodeEligibility, Placement};
+use crate::controllers::common::pods::{is_ready, node_name, phase, time_until_available};
 use crate::reconcile::{EventType, Object};
 
 /// The initial backoff for replacing a failed pod on one node. It doubles with each failure.
@@ -50,7 +50,7 @@ impl FailedPodBackoff {
 
 /// The pod creations, pod deletions and events planned by one DaemonSet reconcile.
 #[derive(Debug, Default)]
-pub struct Steps {
+pub struct PlannedPodChanges {
     /// The nodes to create a pod on.
     pub create: Vec<String>,
     /// The pods to delete.
@@ -61,7 +61,7 @@ pub struct Steps {
     pub requeue_after: Option<Duration>,
 }
 
-impl Steps {
+impl PlannedPodChanges {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.create.is_empty() && self.delete.is_empty()
@@ -83,7 +83,7 @@ pub struct Planner<'a> {
 impl Planner<'_> {
     /// Whether a pod has been ready for `minReadySeconds`.
     pub fn is_available(&self, pod: &Pod) -> bool {
-        until_available(pod, self.min_ready_seconds, self.now) == Some(Duration::ZERO)
+        time_until_available(pod, self.min_ready_seconds, self.now) == Some(Duration::ZERO)
     }
 
     /// Plans the creations and deletions for all nodes. `clock` is monotonic.
@@ -93,13 +93,15 @@ impl Planner<'_> {
         pods: &ByNode,
         failures: &mut FailedPodBackoff,
         clock: Duration,
-    ) -> Steps {
-        let mut steps = Steps::default();
+    ) -> PlannedPodChanges {
+        let mut steps = PlannedPodChanges::default();
         for node in nodes {
             let node_pods = pods.get(node.name());
-            match self.placement.fit(node) {
-                Fit::Run if node_pods.is_none() => steps.create.push(node.name().to_owned()),
-                Fit::None => {
+            match self.placement.node_eligibility(node) {
+                NodeEligibility::Run if node_pods.is_none() => {
+                    steps.create.push(node.name().to_owned())
+                }
+                NodeEligibility::None => {
                     let live = node_pods.into_iter().flatten().filter(|pod| !pod.is_deleting());
                     steps.delete.extend(live.cloned());
                 }
@@ -107,7 +109,7 @@ impl Planner<'_> {
                     let node_pods = node_pods.map(Vec::as_slice).unwrap_or_default();
                     let running =
                         self.delete_finished(node, node_pods, failures, clock, &mut steps);
-                    if self.surges && running.is_empty() && fit == Fit::Run {
+                    if self.surges && running.is_empty() && fit == NodeEligibility::Run {
                         steps.create.push(node.name().to_owned());
                     }
                     self.delete_duplicates(&running, &mut steps);
@@ -130,7 +132,7 @@ impl Planner<'_> {
         node_pods: &[Arc<Pod>],
         failures: &mut FailedPodBackoff,
         clock: Duration,
-        steps: &mut Steps,
+        steps: &mut PlannedPodChanges,
     ) -> Vec<Arc<Pod>> {
         let mut running = Vec::new();
         for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
@@ -167,7 +169,7 @@ impl Planner<'_> {
 
     /// Keeps one pod per node. With surge it keeps one old and one new pod until the new one is
     /// available.
-    fn delete_duplicates(&self, running: &[Arc<Pod>], steps: &mut Steps) {
+    fn delete_duplicates(&self, running: &[Arc<Pod>], steps: &mut PlannedPodChanges) {
         if !self.surges {
             steps.delete.extend(running.iter().skip(1).cloned());
             return;

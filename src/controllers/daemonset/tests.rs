@@ -15,7 +15,7 @@ fn node(name: &str, taint: &str, effect: &str) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-fn set(rolling: Value) -> DaemonSet {
+fn test_daemon_set(rolling: Value) -> DaemonSet {
     let set = json!({"metadata": {"name": "agent", "namespace": "ns", "uid": "u"}, "spec": {
         "selector": {"matchLabels": {"app": "agent"}},
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling},
@@ -34,15 +34,15 @@ fn pod(node: &str, name: &str, hash: &str, phase: &str) -> Arc<Pod> {
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-struct Case {
+struct PlannerFixture {
     set: DaemonSet,
     placement: Placement,
     failures: FailedPodBackoff,
 }
 
-impl Case {
+impl PlannerFixture {
     fn new(rolling: Value) -> Self {
-        let set = set(rolling);
+        let set = test_daemon_set(rolling);
         let placement = Placement::new(&set, "new");
         Self { set, placement, failures: FailedPodBackoff::default() }
     }
@@ -52,36 +52,41 @@ impl Case {
             uid: "u",
             generation: 1,
             min_ready_seconds: 0,
-            surges: update::update_limits(&self.set, 1).0 > 0,
+            surges: update::max_surge_and_unavailable(&self.set, 1).0 > 0,
             placement: &self.placement,
             now: NOW.parse().unwrap(),
         }
     }
 
-    fn plan(&mut self, nodes: &[Arc<Node>], pods: &[Arc<Pod>], second: u64) -> Steps {
+    fn plan(&mut self, nodes: &[Arc<Node>], pods: &[Arc<Pod>], second: u64) -> PlannedPodChanges {
         let mut failures = std::mem::take(&mut self.failures);
         let clock = Duration::from_secs(second);
-        let steps = self.planner().plan(nodes, &placement::by_node(pods), &mut failures, clock);
+        let steps =
+            self.planner().plan(nodes, &placement::group_pods_by_node(pods), &mut failures, clock);
         self.failures = failures;
         steps
     }
 
     fn rolling_update(&self, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
-        names(&self.planner().rolling_update(&self.set, nodes, &placement::by_node(pods)))
+        created_and_deleted_names(&self.planner().rolling_update(
+            &self.set,
+            nodes,
+            &placement::group_pods_by_node(pods),
+        ))
     }
 }
 
-fn names(steps: &Steps) -> (Vec<String>, Vec<String>) {
+fn created_and_deleted_names(steps: &PlannedPodChanges) -> (Vec<String>, Vec<String>) {
     (steps.create.clone(), steps.delete.iter().map(|pod| pod.name().to_owned()).collect())
 }
 
-fn strings(list: &[&str]) -> Vec<String> {
+fn to_owned_strings(list: &[&str]) -> Vec<String> {
     list.iter().map(|it| (*it).to_owned()).collect()
 }
 
 #[test]
 fn each_eligible_node_runs_one_pod() {
-    let mut case = Case::new(json!({"maxUnavailable": 1, "maxSurge": 0}));
+    let mut case = PlannerFixture::new(json!({"maxUnavailable": 1, "maxSurge": 0}));
     let nodes = [
         node("free", "", ""),
         node("cordoned", "node.kubernetes.io/unschedulable", "NoSchedule"),
@@ -96,16 +101,19 @@ fn each_eligible_node_runs_one_pod() {
         pod("twice", "second", "new", "Ready"),
     ];
     let steps = case.plan(&nodes, &pods, 0);
-    assert_eq!(names(&steps), (strings(&["free", "cordoned"]), strings(&["cleared", "second"])));
-    let pod_for_node = case.placement.pod_for("free");
+    assert_eq!(
+        created_and_deleted_names(&steps),
+        (to_owned_strings(&["free", "cordoned"]), to_owned_strings(&["cleared", "second"]))
+    );
+    let pod_for_node = case.placement.build_pod_for_node("free");
     assert!(case.placement.is_updated(&pod_for_node));
-    let target = placement::by_node(&[Arc::new(pod_for_node)]);
+    let target = placement::group_pods_by_node(&[Arc::new(pod_for_node)]);
     assert_eq!(target.keys().collect::<Vec<_>>(), ["free"]);
 }
 
 #[test]
 fn failed_pods_are_replaced_with_backoff() {
-    let mut case = Case::new(json!({"maxUnavailable": 1}));
+    let mut case = PlannerFixture::new(json!({"maxUnavailable": 1}));
     let (nodes, pods) = ([node("n", "", "")], [pod("n", "p", "new", "Failed")]);
     let mut replaced = Vec::new();
     for second in 0..40 {
@@ -123,29 +131,32 @@ fn failed_pods_are_replaced_with_backoff() {
 
 #[test]
 fn an_update_respects_max_unavailable() {
-    let case = Case::new(json!({"maxUnavailable": "50%", "maxSurge": 0}));
+    let case = PlannerFixture::new(json!({"maxUnavailable": "50%", "maxSurge": 0}));
     let nodes: Vec<_> = ["a", "b", "c", "d"].map(|name| node(name, "", "")).into();
     let mut pods: Vec<_> = ["a", "b", "c", "d"].map(|name| pod(name, name, "old", "Ready")).into();
-    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], strings(&["a", "b"])));
+    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], to_owned_strings(&["a", "b"])));
     pods[2] = pod("c", "c", "old", "Running");
     assert_eq!(
         case.rolling_update(&nodes, &pods),
-        (vec![], strings(&["c", "a"])),
+        (vec![], to_owned_strings(&["c", "a"])),
         "an unavailable pod is always replaced"
     );
     pods[0] = pod("a", "a", "new", "Running");
-    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], strings(&["c"])));
+    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], to_owned_strings(&["c"])));
 }
 
 #[test]
 fn surge_creates_the_new_pod_first() {
-    let mut case = Case::new(json!({"maxUnavailable": 0, "maxSurge": 1}));
+    let mut case = PlannerFixture::new(json!({"maxUnavailable": 0, "maxSurge": 1}));
     let nodes = [node("a", "", ""), node("b", "", "")];
     let mut pods = vec![pod("a", "a", "old", "Ready"), pod("b", "b", "old", "Ready")];
-    assert_eq!(case.rolling_update(&nodes, &pods), (strings(&["a"]), vec![]));
+    assert_eq!(case.rolling_update(&nodes, &pods), (to_owned_strings(&["a"]), vec![]));
     pods.push(pod("a", "a2", "new", "Running"));
     assert_eq!(case.rolling_update(&nodes, &pods), (vec![], vec![]));
     assert!(case.plan(&nodes, &pods, 0).is_empty());
     pods[2] = pod("a", "a2", "new", "Ready");
-    assert_eq!(names(&case.plan(&nodes, &pods, 0)), (vec![], strings(&["a"])));
+    assert_eq!(
+        created_and_deleted_names(&case.plan(&nodes, &pods, 0)),
+        (vec![], to_owned_strings(&["a"]))
+    );
 }

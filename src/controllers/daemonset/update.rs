@@ -8,9 +8,9 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::placement::Fit;
-use super::plan::{ByNode, Planner, Steps};
-use crate::controllers::common::int_or_percent::scaled;
+use super::placement::NodeEligibility;
+use super::plan::{ByNode, PlannedPodChanges, Planner};
+use crate::controllers::common::int_or_percent::resolve_against_total;
 use crate::reconcile::Object;
 
 /// Whether the update strategy is RollingUpdate.
@@ -21,11 +21,11 @@ pub fn is_rolling(set: &DaemonSet) -> bool {
 }
 
 /// Resolves `maxSurge` and `maxUnavailable` for `wanted` nodes.
-pub fn update_limits(set: &DaemonSet, wanted: i32) -> (usize, usize) {
+pub fn max_surge_and_unavailable(set: &DaemonSet, wanted: i32) -> (usize, usize) {
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let Some(rolling) = rolling.filter(|_| is_rolling(set)) else { return (0, 0) };
-    let count = |value| usize::try_from(scaled(value, wanted, true)).unwrap_or(0);
+    let count = |value| usize::try_from(resolve_against_total(value, wanted, true)).unwrap_or(0);
     (count(rolling.max_surge.as_ref()), count(rolling.max_unavailable.as_ref()))
 }
 
@@ -46,25 +46,32 @@ fn new_and_old<'a>(
 
 impl Planner<'_> {
     /// Plans the next step of a rolling update.
-    pub fn rolling_update(&self, set: &DaemonSet, nodes: &[Arc<Node>], pods: &ByNode) -> Steps {
+    pub fn rolling_update(
+        &self,
+        set: &DaemonSet,
+        nodes: &[Arc<Node>],
+        pods: &ByNode,
+    ) -> PlannedPodChanges {
         let mut pods = pods.clone();
-        let wanted = nodes.iter().filter(|node| self.placement.fit(node) == Fit::Run);
+        let wanted = nodes
+            .iter()
+            .filter(|node| self.placement.node_eligibility(node) == NodeEligibility::Run);
         let wanted: Vec<&str> = wanted.map(|node| node.name()).collect();
         for name in &wanted {
             pods.entry((*name).to_owned()).or_default();
         }
         let count = i32::try_from(wanted.len()).unwrap_or(i32::MAX);
-        match update_limits(set, count) {
+        match max_surge_and_unavailable(set, count) {
             // With both limits at 0 the update could never progress, so allow one unavailable pod.
-            (0, 0) => self.replace(&pods, 1),
-            (0, unavailable) => self.replace(&pods, unavailable),
-            (surge, _) => self.surge(&pods, &wanted, surge),
+            (0, 0) => self.plan_update_without_surge(&pods, 1),
+            (0, unavailable) => self.plan_update_without_surge(&pods, unavailable),
+            (surge, _) => self.plan_update_with_surge(&pods, &wanted, surge),
         }
     }
 
     /// Updates without surge: deletes old pods, and the next reconcile creates the new ones.
-    fn replace(&self, pods: &ByNode, limit: usize) -> Steps {
-        let (mut unavailable, mut steps) = (0, Steps::default());
+    fn plan_update_without_surge(&self, pods: &ByNode, limit: usize) -> PlannedPodChanges {
+        let (mut unavailable, mut steps) = (0, PlannedPodChanges::default());
         let mut candidates = Vec::new();
         for node_pods in pods.values() {
             match new_and_old(self, node_pods) {
@@ -85,8 +92,13 @@ impl Planner<'_> {
 
     /// Updates with surge: creates the new pod first and deletes the old one when the new one is
     /// available.
-    fn surge(&self, pods: &ByNode, wanted: &[&str], limit: usize) -> Steps {
-        let (mut surging, mut available, mut steps) = (0, 0, Steps::default());
+    fn plan_update_with_surge(
+        &self,
+        pods: &ByNode,
+        wanted: &[&str],
+        limit: usize,
+    ) -> PlannedPodChanges {
+        let (mut surging, mut available, mut steps) = (0, 0, PlannedPodChanges::default());
         let (mut candidates, mut misscheduled) = (Vec::new(), Vec::new());
         for (node, node_pods) in pods {
             let Some((new, old)) = new_and_old(self, node_pods) else {

@@ -18,7 +18,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::common::controller_ref::{claim, selector_of};
+use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
 use super::common::pods;
 use crate::object::Status;
@@ -34,14 +34,14 @@ use crate::stdx::clock::SharedClock;
 use plan::{Plan, Step};
 
 /// The Deployment controller.
-pub struct Deployments {
+pub struct DeploymentController {
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
     pods: Informer<Pod>,
     clock: SharedClock,
 }
 
-impl Deployments {
+impl DeploymentController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (deployments, sets, pods) = (informers.of(), informers.of(), informers.of());
         Self { deployments, sets, pods, clock }
@@ -63,7 +63,7 @@ impl Deployments {
             match (pass.apply(change).await, creates) {
                 (Ok(_), _) => {}
                 (Err(status), Some(set)) => {
-                    return self.create_failed(pass, deployment, &set, status).await;
+                    return self.handle_create_failure(pass, deployment, &set, status).await;
                 }
                 (Err(status), None) => return Err(status),
             }
@@ -87,7 +87,7 @@ impl Deployments {
 
     /// Handles a failure to create a ReplicaSet. A hash collision increments `collisionCount`, which
     /// changes the next name; other errors are reported in a condition.
-    async fn create_failed(
+    async fn handle_create_failure(
         &self,
         pass: &Pass,
         deployment: &Deployment,
@@ -116,7 +116,7 @@ impl Deployments {
         if progress::deadline(deployment).is_some() {
             let inner = changed.status.get_or_insert_default();
             let reason = "ReplicaSetCreateError";
-            let condition = progress::condition("Progressing", "False", reason, &message, now);
+            let condition = progress::new_condition("Progressing", "False", reason, &message, now);
             progress::set_condition(&mut inner.conditions, condition);
             pass.apply(Change::update_status(&changed)).await?;
         }
@@ -135,7 +135,7 @@ fn is_recreate(deployment: &Deployment) -> bool {
 }
 
 #[async_trait]
-impl Controller for Deployments {
+impl Controller for DeploymentController {
     fn name(&self) -> &'static str {
         "deployment"
     }
@@ -184,7 +184,7 @@ impl Controller for Deployments {
         }
         let candidates = self.sets.list(&key.namespace);
         let selector = selector_of(&spec.selector);
-        let owned = claim(pass, &*deployment, &selector, candidates, None).await?;
+        let owned = claim_objects(pass, &*deployment, &selector, candidates, None).await?;
         let newest = sets::newest(&deployment, &owned).map(|set| set.uid().to_owned());
         let old_pods_run = is_recreate(&deployment) && self.old_pods_run(&owned, newest.as_deref());
         let plan = plan::plan(&deployment, &owned, old_pods_run, self.clock.now());

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 
 use super::is_recreate;
-use super::progress::{self, condition, find, set_condition};
+use super::progress::{self, find, new_condition, set_condition};
 use super::scale::{self, replicas};
 use super::sets::{self, DESIRED_REPLICAS, REVISION, available, size};
 use crate::reconcile::{Change, Object};
@@ -48,15 +48,15 @@ pub fn plan(
     let mut planner = Planner::new(deployment, owned, now);
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
     let is_rolling_out = if deployment.is_deleting() {
-        planner.sync_newest();
+        planner.sync_new_replica_set();
         false
     } else {
         progress::sync_paused_condition(deployment, &mut planner.status, now);
-        planner.sync_newest();
+        planner.sync_new_replica_set();
         if paused || planner.is_scaling_event() {
             planner.scale_proportionally();
             if paused {
-                planner.clean_up();
+                planner.prune_old_replica_sets();
             }
             false
         } else {
@@ -68,10 +68,10 @@ pub fn plan(
             true
         }
     };
-    planner.finish(is_rolling_out)
+    planner.into_plan(is_rolling_out)
 }
 
-struct PlannedSet {
+struct PlannedReplicaSet {
     /// The stored object; `None` if it is to be created.
     before: Option<Arc<ReplicaSet>>,
     set: ReplicaSet,
@@ -83,7 +83,7 @@ struct Planner<'a> {
     deployment: &'a Deployment,
     now: Timestamp,
     /// The Deployment's ReplicaSets, oldest first.
-    sets: Vec<PlannedSet>,
+    sets: Vec<PlannedReplicaSet>,
     newest: Option<usize>,
     /// The current status, with the conditions that this reconcile has set.
     status: DeploymentStatus,
@@ -92,48 +92,51 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(deployment: &'a Deployment, owned: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
-        let mut sets: Vec<PlannedSet> = owned
+        let mut sets: Vec<PlannedReplicaSet> = owned
             .iter()
-            .map(|set| PlannedSet {
+            .map(|set| PlannedReplicaSet {
                 before: Some(set.clone()),
                 set: (**set).clone(),
                 event: None,
                 delete: false,
             })
             .collect();
-        sets.sort_by(|a, b| sets::by_age(&a.set, &b.set));
+        sets.sort_by(|a, b| sets::compare_by_creation_time(&a.set, &b.set));
         let newest = sets.iter().position(|planned| sets::has_template(&planned.set, deployment));
         let status = deployment.status.clone().unwrap_or_default();
         Self { deployment, now, sets, newest, status, revision: None }
     }
 
-    fn old(&self) -> Vec<usize> {
+    fn old_replica_set_indexes(&self) -> Vec<usize> {
         (0..self.sets.len()).filter(|index| Some(*index) != self.newest).collect()
     }
 
-    fn active_old(&self) -> Vec<usize> {
-        self.old().into_iter().filter(|index| self.size(*index) > 0).collect()
+    fn active_old_set_indexes(&self) -> Vec<usize> {
+        self.old_replica_set_indexes().into_iter().filter(|index| self.size(*index) > 0).collect()
     }
 
     fn size(&self, index: usize) -> i32 {
         size(&self.sets[index].set)
     }
 
-    fn total(&self) -> i32 {
+    fn total_replicas(&self) -> i32 {
         self.sets.iter().map(|planned| size(&planned.set)).sum()
     }
 
     fn next_revision(&self) -> i64 {
-        let old = self.old().into_iter().map(|index| sets::revision(&self.sets[index].set));
+        let old = self
+            .old_replica_set_indexes()
+            .into_iter()
+            .map(|index| sets::revision(&self.sets[index].set));
         old.max().unwrap_or(0) + 1
     }
 
     /// Syncs the annotations of the new ReplicaSet and the revision of the Deployment.
-    fn sync_newest(&mut self) {
+    fn sync_new_replica_set(&mut self) {
         let Some(index) = self.newest else { return };
         let revision = self.next_revision();
         let set = &mut self.sets[index].set;
-        sets::annotate_newest(self.deployment, set, revision, false);
+        sets::annotate_new_replica_set(self.deployment, set, revision, false);
         if let (Some(set), Some(spec)) = (&mut set.spec, &self.deployment.spec) {
             set.min_ready_seconds = spec.min_ready_seconds;
         }
@@ -151,26 +154,26 @@ impl<'a> Planner<'a> {
     }
 
     fn set_progressing(&mut self, reason: &str, message: &str) {
-        let new = condition("Progressing", "True", reason, message, self.now);
+        let new = new_condition("Progressing", "True", reason, message, self.now);
         set_condition(&mut self.status.conditions, new);
     }
 
-    fn create_newest(&mut self) {
+    fn create_new_replica_set(&mut self) {
         let Some(spec) = &self.deployment.spec else { return };
         if self.newest.is_some() {
             return;
         }
         let revision = self.next_revision();
         let mut set = sets::new_replica_set(self.deployment, spec);
-        let number = scale::newest_size(self.deployment, self.total(), 0);
+        let number = scale::new_replica_set_size(self.deployment, self.total_replicas(), 0);
         if let Some(spec) = &mut set.spec {
             spec.replicas = Some(number);
         }
-        sets::annotate_newest(self.deployment, &mut set, revision, true);
+        sets::annotate_new_replica_set(self.deployment, &mut set, revision, true);
         let name = set.name().to_owned();
         let event =
             (number > 0).then(|| format!("Scaled up replica set {name} from 0 to {number}"));
-        self.sets.push(PlannedSet { before: None, set, event, delete: false });
+        self.sets.push(PlannedReplicaSet { before: None, set, event, delete: false });
         self.newest = Some(self.sets.len() - 1);
         self.set_revision(Some(revision.to_string()));
         if progress::deadline(self.deployment).is_some() {
@@ -189,7 +192,7 @@ impl<'a> Planner<'a> {
         if let Some(spec) = &mut planned.set.spec {
             spec.replicas = Some(number);
         }
-        sets::annotate_scale(self.deployment, &mut planned.set);
+        sets::set_replicas_annotations(self.deployment, &mut planned.set);
         // A ReplicaSet that is scaled twice is written once, so the event reports the total change.
         let from = planned.before.as_ref().map_or(0, |before| size(before));
         let direction = if from < number { "up" } else { "down" };
@@ -202,7 +205,8 @@ impl<'a> Planner<'a> {
     /// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
     fn is_scaling_event(&self) -> bool {
         let active = self.sets.iter().filter(|planned| size(&planned.set) > 0);
-        let desired = active.filter_map(|it| sets::annotated_number(&it.set, DESIRED_REPLICAS));
+        let desired =
+            active.filter_map(|it| sets::parse_integer_annotation(&it.set, DESIRED_REPLICAS));
         desired.into_iter().any(|desired| desired != replicas(self.deployment))
     }
 
@@ -213,8 +217,8 @@ impl<'a> Planner<'a> {
             self.scale(index, wanted);
             return;
         }
-        if self.is_saturated() {
-            for index in self.active_old() {
+        if self.is_new_set_fully_available() {
+            for index in self.active_old_set_indexes() {
                 self.scale(index, 0);
             }
             return;
@@ -223,7 +227,7 @@ impl<'a> Planner<'a> {
             return;
         }
         let allowed = if wanted > 0 { wanted + scale::max_surge(self.deployment) } else { 0 };
-        let to_add = allowed - self.total();
+        let to_add = allowed - self.total_replicas();
         let mut active: Vec<usize> =
             (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();
         // Largest first; ties go to the newer when scaling up and to the older when scaling down.
@@ -232,7 +236,12 @@ impl<'a> Planner<'a> {
         let mut added = 0;
         let mut sizes = Vec::with_capacity(active.len());
         for index in &active {
-            let share = scale::proportion(self.deployment, &self.sets[*index].set, to_add, added);
+            let share = scale::proportional_replica_delta(
+                self.deployment,
+                &self.sets[*index].set,
+                to_add,
+                added,
+            );
             added += share;
             sizes.push(self.size(*index) + share);
         }
@@ -241,7 +250,7 @@ impl<'a> Planner<'a> {
         }
         for (index, number) in active.into_iter().zip(sizes) {
             self.scale(index, number);
-            sets::annotate_scale(self.deployment, &mut self.sets[index].set);
+            sets::set_replicas_annotations(self.deployment, &mut self.sets[index].set);
         }
     }
 
@@ -257,18 +266,18 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn is_saturated(&self) -> bool {
+    fn is_new_set_fully_available(&self) -> bool {
         let wanted = replicas(self.deployment);
         self.newest.is_some_and(|index| {
             let set = &self.sets[index].set;
             size(set) == wanted
-                && sets::annotated_number(set, DESIRED_REPLICAS) == Some(wanted)
+                && sets::parse_integer_annotation(set, DESIRED_REPLICAS) == Some(wanted)
                 && available(set) == wanted
         })
     }
 
     fn rolling_update(&mut self) {
-        self.create_newest();
+        self.create_new_replica_set();
         let Some(newest) = self.newest else { return };
         if !self.scale_up_newest(newest) && !self.scale_down_old(newest) {
             self.clean_up_if_complete();
@@ -280,13 +289,13 @@ impl<'a> Planner<'a> {
         if present >= wanted {
             return self.scale(newest, wanted);
         }
-        let number = scale::newest_size(self.deployment, self.total(), present);
+        let number = scale::new_replica_set_size(self.deployment, self.total_replicas(), present);
         self.scale(newest, number)
     }
 
     /// Scales down old ReplicaSets: unavailable replicas first, then as many as `maxUnavailable` allows.
     fn scale_down_old(&mut self, newest: usize) -> bool {
-        let old = self.active_old();
+        let old = self.active_old_set_indexes();
         // A ReplicaSet that was just scaled down still counts terminating pods as available, so wait for
         // its status to catch up.
         let status_is_current =
@@ -296,7 +305,7 @@ impl<'a> Planner<'a> {
         }
         let min_available = replicas(self.deployment) - scale::max_unavailable(self.deployment);
         let unavailable_new = self.size(newest) - available(&self.sets[newest].set);
-        let allowance = self.total() - min_available - unavailable_new;
+        let allowance = self.total_replicas() - min_available - unavailable_new;
         if allowance <= 0 {
             return false;
         }
@@ -320,20 +329,20 @@ impl<'a> Planner<'a> {
     }
 
     fn recreate(&mut self, old_pods_run: bool) {
-        let active = self.active_old();
+        let active = self.active_old_set_indexes();
         if !active.is_empty() {
             for index in active {
                 self.scale(index, 0);
             }
             return;
         }
-        let counted = self.old().into_iter().any(|index| {
+        let counted = self.old_replica_set_indexes().into_iter().any(|index| {
             self.sets[index].set.status.as_ref().is_some_and(|status| status.replicas > 0)
         });
         if counted || old_pods_run {
             return;
         }
-        self.create_newest();
+        self.create_new_replica_set();
         if let Some(newest) = self.newest {
             self.scale(newest, replicas(self.deployment));
         }
@@ -343,15 +352,15 @@ impl<'a> Planner<'a> {
     fn clean_up_if_complete(&mut self) {
         let status = self.deployment.status.clone().unwrap_or_default();
         if progress::is_complete(self.deployment, &status) {
-            self.clean_up();
+            self.prune_old_replica_sets();
         }
     }
 
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
-    fn clean_up(&mut self) {
+    fn prune_old_replica_sets(&mut self) {
         let limit = self.deployment.spec.as_ref().and_then(|it| it.revision_history_limit);
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
-        let mut old = self.old();
+        let mut old = self.old_replica_set_indexes();
         old.retain(|index| !self.sets[*index].set.is_deleting());
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
         old.sort_by_key(|index| sets::revision(&self.sets[*index].set));
@@ -365,7 +374,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn finish(self, is_rolling_out: bool) -> Plan {
+    fn into_plan(self, is_rolling_out: bool) -> Plan {
         let all: Vec<&ReplicaSet> = self.sets.iter().map(|planned| &planned.set).collect();
         let newest = self.newest.map(|index| all[index]);
         let status = match is_rolling_out {
@@ -374,17 +383,17 @@ impl<'a> Planner<'a> {
                 progress::compute_status(self.deployment, &self.status, &all, newest, self.now)
             }
         };
-        let requeue_after = progress::next_check(self.deployment, &status, self.now);
+        let requeue_after = progress::deadline_check_delay(self.deployment, &status, self.now);
         let changed = self.deployment.status.as_ref() != Some(&status);
         let mut steps: Vec<Step> =
-            self.sets.into_iter().filter_map(PlannedSet::into_step).collect();
+            self.sets.into_iter().filter_map(PlannedReplicaSet::into_step).collect();
         // Create the new ReplicaSet first: if that fails, for example on quota, the old pods stay.
         steps.sort_by_key(|step| !matches!(step.change, Change::Create { .. }));
         Plan { steps, revision: self.revision, status: changed.then_some(status), requeue_after }
     }
 }
 
-impl PlannedSet {
+impl PlannedReplicaSet {
     fn into_step(self) -> Option<Step> {
         let change = match &self.before {
             None => Change::create(&self.set),

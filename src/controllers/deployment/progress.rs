@@ -18,7 +18,7 @@ use crate::reconcile::Object;
 const NO_DEADLINE: i32 = i32::MAX;
 
 /// Builds a condition with both times set to `now`.
-pub fn condition(
+pub fn new_condition(
     kind: &str,
     status: &str,
     reason: &str,
@@ -73,7 +73,7 @@ pub fn deadline(deployment: &Deployment) -> Option<i32> {
     (seconds != NO_DEADLINE).then_some(seconds)
 }
 
-fn reason(condition: Option<&DeploymentCondition>) -> &str {
+fn condition_reason(condition: Option<&DeploymentCondition>) -> &str {
     condition.and_then(|condition| condition.reason.as_deref()).unwrap_or("")
 }
 
@@ -87,7 +87,7 @@ pub fn sync_paused_condition(
     if deadline(deployment).is_none() {
         return;
     }
-    let present = reason(find(status, "Progressing"));
+    let present = condition_reason(find(status, "Progressing"));
     if present == "ProgressDeadlineExceeded" {
         return;
     }
@@ -98,7 +98,7 @@ pub fn sync_paused_condition(
         (false, true) => ("DeploymentResumed", "Deployment is resumed"),
         _ => return,
     };
-    let new = condition("Progressing", "Unknown", reason, message, now);
+    let new = new_condition("Progressing", "Unknown", reason, message, now);
     set_condition(&mut status.conditions, new);
 }
 
@@ -135,7 +135,7 @@ pub fn compute_status(
             "Deployment does not have minimum availability.",
         ),
     };
-    let new = condition("Available", condition_status, reason, message, now);
+    let new = new_condition("Available", condition_status, reason, message, now);
     set_condition(&mut status.conditions, new);
     status
 }
@@ -163,7 +163,7 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
     else {
         return false;
     };
-    match reason(Some(condition)) {
+    match condition_reason(Some(condition)) {
         "NewReplicaSetAvailable" => false,
         "ProgressDeadlineExceeded" => true,
         _ => {
@@ -188,14 +188,20 @@ pub fn rollout_status(
     }
     let present = find(base, "Progressing").cloned();
     let is_rolled_out = status.replicas == status.updated_replicas
-        && reason(present.as_ref()) == "NewReplicaSetAvailable";
+        && condition_reason(present.as_ref()) == "NewReplicaSetAvailable";
     if deadline(deployment).is_some() && !is_rolled_out {
         let subject = match newest {
             Some(set) => format!("ReplicaSet {:?}", set.name()),
             None => format!("Deployment {:?}", deployment.name()),
         };
         let new = |condition_status: &str, reason: &str, tail: &str| {
-            condition("Progressing", condition_status, reason, &format!("{subject} {tail}"), now)
+            new_condition(
+                "Progressing",
+                condition_status,
+                reason,
+                &format!("{subject} {tail}"),
+                now,
+            )
         };
         if is_complete(deployment, &status) {
             let new = new("True", "NewReplicaSetAvailable", "has successfully progressed.");
@@ -213,14 +219,14 @@ pub fn rollout_status(
             set_condition(&mut status.conditions, new);
         }
     }
-    match replica_failure(sets, newest) {
+    match replica_failure_condition(sets, newest) {
         Some(failure) => set_condition(&mut status.conditions, failure),
         None => remove_condition(&mut status, "ReplicaFailure"),
     }
     status
 }
 
-fn replica_failure(
+fn replica_failure_condition(
     sets: &[&ReplicaSet],
     newest: Option<&ReplicaSet>,
 ) -> Option<DeploymentCondition> {
@@ -240,7 +246,7 @@ fn replica_failure(
 }
 
 /// The delay until the progress deadline must be checked, if it can still be exceeded.
-pub fn next_check(
+pub fn deadline_check_delay(
     deployment: &Deployment,
     status: &DeploymentStatus,
     now: Timestamp,
@@ -248,7 +254,7 @@ pub fn next_check(
     let seconds = deadline(deployment)?;
     let condition = find(status, "Progressing")?;
     let is_final = matches!(
-        reason(Some(condition)),
+        condition_reason(Some(condition)),
         "ProgressDeadlineExceeded" | "DeploymentPaused" | "NewReplicaSetAvailable"
     );
     if is_final || is_complete(deployment, status) {

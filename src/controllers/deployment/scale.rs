@@ -5,14 +5,14 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::sets::{self, MAX_REPLICAS, size};
-use crate::controllers::common::int_or_percent::scaled;
+use crate::controllers::common::int_or_percent::resolve_against_total;
 
 /// `spec.replicas`.
 pub fn replicas(deployment: &Deployment) -> i32 {
     deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-fn rolling(deployment: &Deployment) -> Option<RollingUpdateDeployment> {
+fn rolling_update_params(deployment: &Deployment) -> Option<RollingUpdateDeployment> {
     let quarter = || Some(IntOrString::String("25%".to_owned()));
     let strategy = deployment.spec.as_ref()?.strategy.clone().unwrap_or_default();
     if strategy.type_.as_deref().unwrap_or("RollingUpdate") != "RollingUpdate" {
@@ -27,23 +27,26 @@ fn rolling(deployment: &Deployment) -> Option<RollingUpdateDeployment> {
 
 /// Whether the strategy is RollingUpdate.
 pub fn is_rolling(deployment: &Deployment) -> bool {
-    rolling(deployment).is_some()
+    rolling_update_params(deployment).is_some()
 }
 
 /// `maxSurge` as a number of pods.
 pub fn max_surge(deployment: &Deployment) -> i32 {
-    let Some(rolling) = rolling(deployment) else { return 0 };
-    scaled(rolling.max_surge.as_ref(), replicas(deployment), true)
+    let Some(rolling) = rolling_update_params(deployment) else { return 0 };
+    resolve_against_total(rolling.max_surge.as_ref(), replicas(deployment), true)
 }
 
 /// `maxUnavailable` as a number of pods.
 pub fn max_unavailable(deployment: &Deployment) -> i32 {
-    let (Some(rolling), replicas) = (rolling(deployment), replicas(deployment)) else { return 0 };
+    let (Some(rolling), replicas) = (rolling_update_params(deployment), replicas(deployment))
+    else {
+        return 0;
+    };
     if replicas == 0 {
         return 0;
     }
-    let surge = scaled(rolling.max_surge.as_ref(), replicas, true);
-    let unavailable = scaled(rolling.max_unavailable.as_ref(), replicas, false);
+    let surge = resolve_against_total(rolling.max_surge.as_ref(), replicas, true);
+    let unavailable = resolve_against_total(rolling.max_unavailable.as_ref(), replicas, false);
     // Both may round to 0, in which case the rollout could never progress.
     let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
     unavailable.min(replicas)
@@ -51,7 +54,7 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
 
 /// The size that the new ReplicaSet may be scaled up to. `total` is the size of all ReplicaSets,
 /// including it.
-pub fn newest_size(deployment: &Deployment, total: i32, present: i32) -> i32 {
+pub fn new_replica_set_size(deployment: &Deployment, total: i32, present: i32) -> i32 {
     let wanted = replicas(deployment);
     if !is_rolling(deployment) {
         return wanted;
@@ -64,21 +67,26 @@ pub fn newest_size(deployment: &Deployment, total: i32, present: i32) -> i32 {
 }
 
 /// One ReplicaSet's share of `to_add` replicas, of which `added` are already distributed.
-pub fn proportion(deployment: &Deployment, set: &ReplicaSet, to_add: i32, added: i32) -> i32 {
+pub fn proportional_replica_delta(
+    deployment: &Deployment,
+    set: &ReplicaSet,
+    to_add: i32,
+    added: i32,
+) -> i32 {
     if size(set) == 0 || to_add == 0 || to_add == added {
         return 0;
     }
-    let (share, allowed) = (share(deployment, set), to_add - added);
+    let (share, allowed) = (uncapped_replica_delta(deployment, set), to_add - added);
     if to_add > 0 { share.min(allowed) } else { share.max(allowed) }
 }
 
-fn share(deployment: &Deployment, set: &ReplicaSet) -> i32 {
+fn uncapped_replica_delta(deployment: &Deployment, set: &ReplicaSet) -> i32 {
     let wanted = replicas(deployment);
     if wanted == 0 {
         return -size(set);
     }
     let now = f64::from(wanted + max_surge(deployment));
-    let annotated = sets::annotated_number(set, MAX_REPLICAS).filter(|number| *number != 0);
+    let annotated = sets::parse_integer_annotation(set, MAX_REPLICAS).filter(|number| *number != 0);
     let status = deployment.status.as_ref().and_then(|status| status.replicas);
     let Some(before) = annotated.or(status).filter(|number| *number != 0) else { return 0 };
     let size = size(set);
@@ -95,9 +103,9 @@ mod tests {
     #[test]
     fn surge_rounds_up_and_unavailable_rounds_down() {
         let quarter = IntOrString::String("25%".to_owned());
-        assert_eq!(scaled(Some(&quarter), 10, true), 3);
-        assert_eq!(scaled(Some(&quarter), 10, false), 2);
-        assert_eq!(scaled(Some(&IntOrString::Int(4)), 10, true), 4);
+        assert_eq!(resolve_against_total(Some(&quarter), 10, true), 3);
+        assert_eq!(resolve_against_total(Some(&quarter), 10, false), 2);
+        assert_eq!(resolve_against_total(Some(&IntOrString::Int(4)), 10, true), 4);
     }
 
     #[test]
@@ -111,8 +119,8 @@ mod tests {
         assert_eq!(max_unavailable(&deployment("0%", "10%", 3)), 1);
         assert_eq!(max_unavailable(&deployment("0%", "500%", 3)), 3);
         let ten = deployment("25%", "25%", 10);
-        assert_eq!(newest_size(&ten, 10, 0), 3);
-        assert_eq!(newest_size(&ten, 13, 3), 3);
-        assert_eq!(newest_size(&ten, 11, 9), 10);
+        assert_eq!(new_replica_set_size(&ten, 10, 0), 3);
+        assert_eq!(new_replica_set_size(&ten, 13, 3), 3);
+        assert_eq!(new_replica_set_size(&ten, 11, 9), 10);
     }
 }

@@ -46,7 +46,7 @@ pub fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
 
-fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
+fn template_without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     let metadata = template.metadata.get_or_insert_default();
     if let Some(labels) = &mut metadata.labels {
@@ -62,7 +62,9 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 pub fn has_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
     let theirs = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let ours = deployment.spec.as_ref().map(|spec| &spec.template);
-    theirs.zip(ours).is_some_and(|(a, b)| is_same_template(&without_hash(a), &without_hash(b)))
+    theirs.zip(ours).is_some_and(|(a, b)| {
+        is_same_template(&template_without_hash_label(a), &template_without_hash_label(b))
+    })
 }
 
 /// Compares pod templates, ignoring zero values such as `hostPID: false`. A template stored by an earlier
@@ -85,12 +87,12 @@ fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
 pub fn newest<'a>(deployment: &Deployment, sets: &'a [Arc<ReplicaSet>]) -> Option<&'a ReplicaSet> {
     let mut matching: Vec<&ReplicaSet> =
         sets.iter().map(|set| &**set).filter(|set| has_template(set, deployment)).collect();
-    matching.sort_by(|a, b| by_age(a, b));
+    matching.sort_by(|a, b| compare_by_creation_time(a, b));
     matching.first().copied()
 }
 
 /// Orders ReplicaSets by creation time, oldest first, then by name.
-pub fn by_age(a: &ReplicaSet, b: &ReplicaSet) -> std::cmp::Ordering {
+pub fn compare_by_creation_time(a: &ReplicaSet, b: &ReplicaSet) -> std::cmp::Ordering {
     let key = |set: &ReplicaSet| {
         (set.metadata.creation_timestamp.as_ref().map(|time| time.0), set.name().to_owned())
     };
@@ -143,7 +145,12 @@ pub fn new_replica_set(deployment: &Deployment, spec: &DeploymentSpec) -> Replic
 }
 
 /// Sets the copied annotations, the revision and the revision history of the new ReplicaSet.
-pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: i64, is_new: bool) {
+pub fn annotate_new_replica_set(
+    deployment: &Deployment,
+    set: &mut ReplicaSet,
+    revision: i64,
+    is_new: bool,
+) {
     let annotations = set.metadata.annotations.get_or_insert_default();
     for (key, value) in deployment.metadata.annotations.iter().flatten() {
         if !NOT_COPIED.contains(&key.as_str()) {
@@ -160,16 +167,16 @@ pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: 
         annotations.insert(REVISION.to_owned(), revision.to_string());
         if let Some(old) = old {
             let history = annotations.get(REVISION_HISTORY).cloned().unwrap_or_default();
-            let history = append_history(&history, &old);
+            let history = append_revision_history(&history, &old);
             annotations.insert(REVISION_HISTORY.to_owned(), history);
         }
     }
     if is_new {
-        annotate_scale(deployment, set);
+        set_replicas_annotations(deployment, set);
     }
 }
 
-fn append_history(history: &str, revision: &str) -> String {
+fn append_revision_history(history: &str, revision: &str) -> String {
     let mut all: Vec<&str> = history.split(',').filter(|it| !it.is_empty()).collect();
     all.push(revision);
     let mut joined = all.join(",");
@@ -181,7 +188,7 @@ fn append_history(history: &str, revision: &str) -> String {
 }
 
 /// Sets the desired and max replicas annotations. Returns whether they changed.
-pub fn annotate_scale(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
+pub fn set_replicas_annotations(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
     let replicas = super::scale::replicas(deployment);
     let annotations = set.metadata.annotations.get_or_insert_default();
     let mut changed = false;
@@ -195,7 +202,7 @@ pub fn annotate_scale(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
 }
 
 /// Parses a non-negative integer annotation.
-pub fn annotated_number(set: &ReplicaSet, key: &str) -> Option<i32> {
+pub fn parse_integer_annotation(set: &ReplicaSet, key: &str) -> Option<i32> {
     set.annotation(key)?.parse().ok().filter(|number| *number >= 0)
 }
 

@@ -23,9 +23,9 @@ fn deployment(replicas: i32, image: &str, more: Value) -> Deployment {
 }
 
 /// Builds an existing ReplicaSet with the pod template of the Deployment `of`.
-fn set(of: &Deployment, size: i32, available: i32, revision: i64) -> Arc<ReplicaSet> {
+fn test_replica_set(of: &Deployment, size: i32, available: i32, revision: i64) -> Arc<ReplicaSet> {
     let mut set = sets::new_replica_set(of, of.spec.as_ref().unwrap());
-    sets::annotate_newest(of, &mut set, revision, true);
+    sets::annotate_new_replica_set(of, &mut set, revision, true);
     set.metadata.uid = Some(format!("rs{revision}"));
     set.metadata.creation_timestamp =
         Some(format!("2026-01-01T00:00:{revision:02}Z").parse::<jiff::Timestamp>().unwrap().into());
@@ -40,7 +40,7 @@ fn events(plan: &Plan) -> Vec<&str> {
     plan.steps.iter().filter_map(|step| step.event.as_deref()).collect()
 }
 
-fn summary(plan: &Plan) -> Vec<(&'static str, i64)> {
+fn summarize_plan_steps(plan: &Plan) -> Vec<(&'static str, i64)> {
     let of = |step: &Step| match &step.change {
         Change::Create { object, .. } => ("create", object["spec"]["replicas"].as_i64().unwrap()),
         Change::Update { object, .. } => ("update", object["spec"]["replicas"].as_i64().unwrap()),
@@ -54,7 +54,7 @@ fn summary(plan: &Plan) -> Vec<(&'static str, i64)> {
 fn a_new_deployment_gets_one_set_of_full_size() {
     let new = deployment(3, "one", json!({}));
     let plan = plan::plan(&new, &[], false, now());
-    assert_eq!(summary(&plan), [("create", 3)]);
+    assert_eq!(summarize_plan_steps(&plan), [("create", 3)]);
     let expected = sets::new_replica_set(&new, new.spec.as_ref().unwrap());
     let name = expected.name();
     assert_eq!(events(&plan), [format!("Scaled up replica set {name} from 0 to 3")]);
@@ -71,15 +71,25 @@ fn a_new_deployment_gets_one_set_of_full_size() {
 fn a_rollout_surges_then_shrinks_and_a_bad_image_stops_it() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
-    let first = set(&old, 10, 10, 1);
+    let first = test_replica_set(&old, 10, 10, 1);
     let start = plan::plan(&new, std::slice::from_ref(&first), false, now());
     // maxSurge is 3 and maxUnavailable 2, so the old ReplicaSet is scaled down in the same reconcile.
-    assert_eq!(summary(&start), [("create", 3), ("update", 8)]);
+    assert_eq!(summarize_plan_steps(&start), [("create", 3), ("update", 8)]);
     assert_eq!(start.revision.as_deref(), Some("2"));
-    let stuck = plan::plan(&new, &[set(&old, 8, 8, 1), set(&new, 5, 0, 2)], false, now());
-    assert_eq!(summary(&stuck), []);
-    let moving = plan::plan(&new, &[set(&old, 8, 8, 1), set(&new, 5, 3, 2)], false, now());
-    assert_eq!(summary(&moving), [("update", 5)]);
+    let stuck = plan::plan(
+        &new,
+        &[test_replica_set(&old, 8, 8, 1), test_replica_set(&new, 5, 0, 2)],
+        false,
+        now(),
+    );
+    assert_eq!(summarize_plan_steps(&stuck), []);
+    let moving = plan::plan(
+        &new,
+        &[test_replica_set(&old, 8, 8, 1), test_replica_set(&new, 5, 3, 2)],
+        false,
+        now(),
+    );
+    assert_eq!(summarize_plan_steps(&moving), [("update", 5)]);
 }
 
 #[test]
@@ -87,8 +97,13 @@ fn unhealthy_old_pods_are_deleted_first() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
     // Half of the old pods are unavailable, which already uses up maxUnavailable.
-    let plan = plan::plan(&new, &[set(&old, 10, 5, 1), set(&new, 3, 3, 2)], false, now());
-    assert_eq!(summary(&plan), [("update", 5)]);
+    let plan = plan::plan(
+        &new,
+        &[test_replica_set(&old, 10, 5, 1), test_replica_set(&new, 3, 3, 2)],
+        false,
+        now(),
+    );
+    assert_eq!(summarize_plan_steps(&plan), [("update", 5)]);
 }
 
 #[test]
@@ -96,20 +111,29 @@ fn terminating_pods_do_not_count_as_available() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
     // The old ReplicaSet was scaled from 10 to 8, and its status is stale.
-    let late = plan::plan(&new, &[set(&old, 8, 10, 1), set(&new, 5, 1, 2)], false, now());
-    assert_eq!(summary(&late), []);
+    let late = plan::plan(
+        &new,
+        &[test_replica_set(&old, 8, 10, 1), test_replica_set(&new, 5, 1, 2)],
+        false,
+        now(),
+    );
+    assert_eq!(summarize_plan_steps(&late), []);
     // The stale status of a ReplicaSet with zero replicas is ignored.
     let oldest = deployment(10, "zero", json!({}));
-    let sets = [set(&oldest, 0, 4, 1), set(&old, 8, 8, 2), set(&new, 5, 3, 3)];
+    let sets = [
+        test_replica_set(&oldest, 0, 4, 1),
+        test_replica_set(&old, 8, 8, 2),
+        test_replica_set(&new, 5, 3, 3),
+    ];
     let moving = plan::plan(&new, &sets, false, now());
-    assert_eq!(summary(&moving), [("update", 5)]);
+    assert_eq!(summarize_plan_steps(&moving), [("update", 5)]);
 }
 
 #[test]
 fn a_rollback_takes_the_old_set_with_a_new_revision() {
     let one = deployment(2, "one", json!({}));
     let two = deployment(2, "two", json!({}));
-    let sets = [set(&one, 0, 0, 1), set(&two, 2, 2, 2)];
+    let sets = [test_replica_set(&one, 0, 0, 1), test_replica_set(&two, 2, 2, 2)];
     let plan = plan::plan(&one, &sets, false, now());
     assert_eq!(plan.revision.as_deref(), Some("3"));
     let Change::Update { object, .. } = &plan.steps[0].change else { panic!("{:?}", plan.steps) };
@@ -122,13 +146,13 @@ fn a_rollback_takes_the_old_set_with_a_new_revision() {
 fn scaling_during_a_rollout_is_proportional() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
-    let sets = [set(&old, 8, 8, 1), set(&new, 5, 0, 2)];
+    let sets = [test_replica_set(&old, 8, 8, 1), test_replica_set(&new, 5, 0, 2)];
     let mut larger = deployment(20, "two", json!({}));
     larger.status = None;
     let plan = plan::plan(&larger, &sets, false, now());
     // The total, including surge, grows from 13 to 25 replicas and keeps the ReplicaSets' ratio of 8 to
     // 5.
-    assert_eq!(summary(&plan), [("update", 15), ("update", 10)]);
+    assert_eq!(summarize_plan_steps(&plan), [("update", 15), ("update", 10)]);
 }
 
 #[test]
@@ -136,20 +160,20 @@ fn recreate_waits_for_the_last_old_pod() {
     let more = json!({"strategy": {"type": "Recreate"}});
     let old = deployment(3, "one", more.clone());
     let new = deployment(3, "two", more);
-    let first = plan::plan(&new, &[set(&old, 3, 3, 1)], true, now());
-    assert_eq!(summary(&first), [("update", 0)]);
-    let waiting = plan::plan(&new, &[set(&old, 0, 0, 1)], true, now());
-    assert_eq!(summary(&waiting), []);
-    let then = plan::plan(&new, &[set(&old, 0, 0, 1)], false, now());
-    assert_eq!(summary(&then), [("create", 3)]);
+    let first = plan::plan(&new, &[test_replica_set(&old, 3, 3, 1)], true, now());
+    assert_eq!(summarize_plan_steps(&first), [("update", 0)]);
+    let waiting = plan::plan(&new, &[test_replica_set(&old, 0, 0, 1)], true, now());
+    assert_eq!(summarize_plan_steps(&waiting), []);
+    let then = plan::plan(&new, &[test_replica_set(&old, 0, 0, 1)], false, now());
+    assert_eq!(summarize_plan_steps(&then), [("create", 3)]);
 }
 
 #[test]
 fn a_paused_deployment_scales_but_does_not_roll() {
     let old = deployment(3, "one", json!({}));
     let paused = deployment(5, "two", json!({"paused": true}));
-    let plan = plan::plan(&paused, &[set(&old, 3, 3, 1)], false, now());
-    assert_eq!(summary(&plan), [("update", 5)]);
+    let plan = plan::plan(&paused, &[test_replica_set(&old, 3, 3, 1)], false, now());
+    assert_eq!(summarize_plan_steps(&plan), [("update", 5)]);
     let status = plan.status.unwrap();
     let progressing = progress::find(&status, "Progressing").unwrap();
     assert_eq!(progressing.reason.as_deref(), Some("DeploymentPaused"));
@@ -160,8 +184,10 @@ fn a_paused_deployment_scales_but_does_not_roll() {
 fn the_deadline_passes_and_completion_cleans_the_history() {
     let mut new = deployment(1, "five", json!({}));
     let sets: Vec<_> = (1..=4)
-        .map(|number| set(&deployment(1, &format!("v{number}"), json!({})), 0, 0, number))
-        .chain([set(&new, 1, 0, 5)])
+        .map(|number| {
+            test_replica_set(&deployment(1, &format!("v{number}"), json!({})), 0, 0, number)
+        })
+        .chain([test_replica_set(&new, 1, 0, 5)])
         .collect();
     let before = plan::plan(&new, &sets, false, now());
     new.status = before.status;
@@ -174,14 +200,14 @@ fn the_deadline_passes_and_completion_cleans_the_history() {
     assert_eq!(progressing.status, "False");
     new.status = Some(status);
     let mut sets = sets;
-    sets[4] = set(&new, 1, 1, 5);
+    sets[4] = test_replica_set(&new, 1, 1, 5);
     let done = plan::plan(&new, &sets, false, now() + wait);
     let status = done.status.unwrap();
     let progressing = progress::find(&status, "Progressing").unwrap();
     assert_eq!(progressing.reason.as_deref(), Some("NewReplicaSetAvailable"));
     new.status = Some(status);
     let settled = plan::plan(&new, &sets, false, now() + wait);
-    assert_eq!(summary(&settled), [("delete", 0), ("delete", 0)]);
+    assert_eq!(summarize_plan_steps(&settled), [("delete", 0), ("delete", 0)]);
     assert_eq!(settled.status, None);
     assert_eq!(settled.requeue_after, None);
 }

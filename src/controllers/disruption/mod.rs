@@ -25,7 +25,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::Kinds;
 use super::common::controller_ref::selector_of;
 use super::common::handlers;
-use super::common::int_or_percent::scaled;
+use super::common::int_or_percent::resolve_against_total;
 use super::common::pods;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -36,7 +36,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use scale::ScaleFinder;
-pub use stale::StaleDisruptions;
+pub use stale::StaleDisruptionController;
 
 /// How long an evicted pod may take to get its deletion timestamp.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(2 * 60);
@@ -56,7 +56,10 @@ fn selector(budget: &PodDisruptionBudget) -> Selector {
 }
 
 /// The budgets that select a pod.
-fn budgets_of(budgets: &Informer<PodDisruptionBudget>, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
+fn budgets_selecting_pod(
+    budgets: &Informer<PodDisruptionBudget>,
+    pod: &Pod,
+) -> Vec<Arc<PodDisruptionBudget>> {
     let mut matching = budgets.list(pod.namespace());
     matching.retain(|budget| selector(budget).matches_labels(pod.metadata.labels.as_ref()));
     matching
@@ -82,12 +85,12 @@ fn format_selector(selector: Option<&LabelSelector>) -> String {
 }
 
 /// The number of healthy pods that a budget requires out of `expected`.
-fn desired(spec: &PodDisruptionBudgetSpec, expected: i32) -> i32 {
+fn desired_healthy_count(spec: &PodDisruptionBudgetSpec, expected: i32) -> i32 {
     match (&spec.max_unavailable, &spec.min_available) {
         (Some(max_unavailable), _) => {
-            (expected - scaled(Some(max_unavailable), expected, true)).max(0)
+            (expected - resolve_against_total(Some(max_unavailable), expected, true)).max(0)
         }
-        (None, min_available) => scaled(min_available.as_ref(), expected, true),
+        (None, min_available) => resolve_against_total(min_available.as_ref(), expected, true),
     }
 }
 
@@ -104,7 +107,7 @@ fn counts_without_scale(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(
 }
 
 /// Splits `disruptedPods` into the entries that are still pending and the pods whose deletion timed out.
-fn disrupted(
+fn partition_disrupted_pods(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
     now: Timestamp,
@@ -136,7 +139,7 @@ fn set_condition(status: &mut PodDisruptionBudgetStatus, mut condition: Conditio
     }
 }
 
-fn condition(
+fn new_condition(
     status: &str,
     reason: &str,
     message: &str,
@@ -154,7 +157,7 @@ fn condition(
 }
 
 /// Computes the budget's status from the expected and desired healthy counts.
-fn status(
+fn compute_budget_status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
     (expected, desired): (i32, i32),
@@ -178,7 +181,7 @@ fn status(
     };
     let (condition_status, reason) =
         if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    set_condition(&mut status, condition(condition_status, reason, "", generation, now));
+    set_condition(&mut status, new_condition(condition_status, reason, "", generation, now));
     status
 }
 
@@ -201,7 +204,7 @@ impl DisruptionController {
             return;
         }
         for pod in pods {
-            let budgets = budgets_of(&self.budgets, pod);
+            let budgets = budgets_selecting_pod(&self.budgets, pod);
             if budgets.len() > 1 && budgets[0].name() == budget.name() {
                 let text = format!(
                     "Pod {:?}/{:?} matches multiple PodDisruptionBudgets.  Chose {:?} arbitrarily.",
@@ -244,10 +247,10 @@ impl DisruptionController {
             );
             pass.event(budget, EventType::Warning, "UnmanagedPods", text);
         }
-        Ok((expected, desired(&spec, expected)))
+        Ok((expected, desired_healthy_count(&spec, expected)))
     }
 
-    async fn write(
+    async fn write_budget_status(
         &self,
         pass: &Pass,
         budget: &PodDisruptionBudget,
@@ -285,7 +288,7 @@ impl Controller for DisruptionController {
         let budgets = handlers::enqueue_self(&self.budgets, queue);
         let (all, queue) = (self.budgets.clone(), queue.clone());
         let pods = self.pods.subscribe(move |event| {
-            for budget in event.old_and_new().flat_map(|pod| budgets_of(&all, pod)) {
+            for budget in event.old_and_new().flat_map(|pod| budgets_selecting_pod(&all, pod)) {
                 queue.add(budget.key());
             }
         });
@@ -311,18 +314,26 @@ impl Controller for DisruptionController {
                 let generation = safe.observed_generation.unwrap_or(0);
                 safe.disruptions_allowed = Some(0);
                 let text = failure.to_string();
-                set_condition(&mut safe, condition("False", "SyncFailed", &text, generation, now));
-                self.write(pass, &budget, safe).await?;
+                set_condition(
+                    &mut safe,
+                    new_condition("False", "SyncFailed", &text, generation, now),
+                );
+                self.write_budget_status(pass, &budget, safe).await?;
                 return Ok(Action::Await);
             }
         };
-        let (waiting, timed_out) = disrupted(&budget, &pods, now);
+        let (waiting, timed_out) = partition_disrupted_pods(&budget, &pods, now);
         for pod in timed_out {
             let text = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             pass.event(&*pod, EventType::Warning, "NotDeleted", text);
         }
         let next = waiting.values().map(|since| since.0 + DELETION_TIMEOUT).min();
-        self.write(pass, &budget, status(&budget, &pods, expected_counts, waiting, now)).await?;
+        self.write_budget_status(
+            pass,
+            &budget,
+            compute_budget_status(&budget, &pods, expected_counts, waiting, now),
+        )
+        .await?;
         let wait = next.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
         // Add a second so that the timeout has certainly passed.
         Ok(wait.map_or(Action::Await, |wait| Action::After(wait + Duration::from_secs(1))))

@@ -25,12 +25,12 @@ use crate::stdx::clock::SharedClock;
 const TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The controller for stale DisruptionTarget conditions.
-pub struct StaleDisruptions {
+pub struct StaleDisruptionController {
     pods: Informer<Pod>,
     clock: SharedClock,
 }
 
-impl StaleDisruptions {
+impl StaleDisruptionController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { pods: informers.of(), clock }
     }
@@ -38,7 +38,8 @@ impl StaleDisruptions {
 
 /// The time at which an active pod got the DisruptionTarget condition, unless the kubelet set it.
 fn disruption_time(pod: &Pod) -> Option<Timestamp> {
-    let condition = pods::condition(pod, "DisruptionTarget").filter(|it| it.status == "True")?;
+    let condition =
+        pods::find_condition(pod, "DisruptionTarget").filter(|it| it.status == "True")?;
     let by_kubelet = condition.reason.as_deref() == Some("TerminationByKubelet");
     let is_active = !pod.is_deleting() && !pods::is_terminal(pod);
     let since = condition.last_transition_time.as_ref().map(|time| time.0);
@@ -46,7 +47,7 @@ fn disruption_time(pod: &Pod) -> Option<Timestamp> {
 }
 
 #[async_trait]
-impl Controller for StaleDisruptions {
+impl Controller for StaleDisruptionController {
     fn name(&self) -> &'static str {
         "stale-disruption"
     }
@@ -83,7 +84,7 @@ impl Controller for StaleDisruptions {
         }
         let condition = json!({"type": "DisruptionTarget", "status": "False", "reason": null,
             "message": null, "lastTransitionTime": time::seconds(now)});
-        match pass.apply(pods::set_conditions(&pod, &[condition])).await {
+        match pass.apply(pods::set_conditions_patch(&pod, &[condition])).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(Action::Await),
         }

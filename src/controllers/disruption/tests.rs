@@ -23,7 +23,9 @@ fn pods(ready: usize, not: usize) -> Vec<Arc<Pod>> {
 
 #[test]
 fn percentages_apply_to_the_expected_pods() {
-    let wanted = |spec: Value, expected| desired(&serde_json::from_value(spec).unwrap(), expected);
+    let wanted = |spec: Value, expected| {
+        desired_healthy_count(&serde_json::from_value(spec).unwrap(), expected)
+    };
     assert_eq!(wanted(json!({"minAvailable": 2}), 9), 2);
     assert_eq!(wanted(json!({"minAvailable": "50%"}), 5), 3);
     assert_eq!(wanted(json!({"maxUnavailable": "50%"}), 5), 2);
@@ -38,7 +40,7 @@ fn a_budget_without_a_limit_allows_nothing() {
     assert_eq!(counted(json!({"maxUnavailable": 1})), None);
     let wanted = counted(json!({})).unwrap();
     let (budget, now) = (budget(json!({}), Value::Null), NOW.parse().unwrap());
-    let status = status(&budget, &pods(3, 0), wanted, BTreeMap::new(), now);
+    let status = compute_budget_status(&budget, &pods(3, 0), wanted, BTreeMap::new(), now);
     assert_eq!((status.expected_pods, status.desired_healthy), (Some(0), Some(0)));
     assert_eq!((status.current_healthy, status.disruptions_allowed), (Some(3), Some(0)));
 }
@@ -53,9 +55,9 @@ fn an_evicted_pod_is_unhealthy_until_the_deletion_timeout() {
         "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0}),
     );
     let (pods, now) = (pods(4, 1), NOW.parse().unwrap());
-    let (waiting, timed_out) = disrupted(&budget, &pods, now);
+    let (waiting, timed_out) = partition_disrupted_pods(&budget, &pods, now);
     assert_eq!(timed_out[0].name(), "p1");
-    let status = status(&budget, &pods, (5, 2), waiting, now);
+    let status = compute_budget_status(&budget, &pods, (5, 2), waiting, now);
     assert_eq!((status.current_healthy, status.disruptions_allowed), (Some(3), Some(1)));
     assert_eq!(status.disrupted_pods.as_ref().unwrap().len(), 1);
     let condition = &status.conditions.unwrap()[0];

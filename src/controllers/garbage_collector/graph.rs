@@ -60,7 +60,7 @@ pub enum Identity {
 
 /// An edge to an owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Edge {
+struct OwnerEdge {
     owner: Uid,
     blocks: bool,
 }
@@ -69,7 +69,7 @@ struct Edge {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub identity: Identity,
-    owners: Vec<Edge>,
+    owners: Vec<OwnerEdge>,
     dependents: BTreeSet<Uid>,
     /// Whether the object has a deletion timestamp.
     pub deleting: bool,
@@ -97,7 +97,7 @@ impl Graph {
     }
 
     /// The dependents with `blockOwnerDeletion`, which foreground deletion waits for.
-    pub fn blocking(&self, uid: &str) -> Vec<(Uid, Node)> {
+    pub fn blocking_dependents(&self, uid: &str) -> Vec<(Uid, Node)> {
         let mut dependents = self.dependents(uid);
         dependents.retain(|(_, node)| node.owners.iter().any(|it| &*it.owner == uid && it.blocks));
         dependents
@@ -107,10 +107,10 @@ impl Graph {
     pub fn upsert(&mut self, gvr: &Arc<Gvr>, metadata: &PartialMeta) -> Vec<Uid> {
         let uid: Uid = metadata.uid.as_str().into();
         let mut to_enqueue = Vec::new();
-        let owners: Vec<Edge> = metadata
+        let owners: Vec<OwnerEdge> = metadata
             .owner_references
             .iter()
-            .map(|it| Edge {
+            .map(|it| OwnerEdge {
                 owner: it.uid.as_str().into(),
                 blocks: it.block_owner_deletion == Some(true),
             })
@@ -152,23 +152,23 @@ impl Graph {
             to_enqueue.extend(node.dependents.iter().filter(elsewhere).cloned());
         }
         self.nodes.insert(uid.clone(), node);
-        self.relink(&uid, metadata, &before, &owners, &mut to_enqueue);
+        self.update_owner_edges(&uid, metadata, &before, &owners, &mut to_enqueue);
         to_enqueue
     }
 
     /// Moves an object's edges from its old owners to its new ones.
-    fn relink(
+    fn update_owner_edges(
         &mut self,
         uid: &Uid,
         metadata: &PartialMeta,
-        before: &[Edge],
-        now: &[Edge],
+        before: &[OwnerEdge],
+        now: &[OwnerEdge],
         to_enqueue: &mut Vec<Uid>,
     ) {
         for edge in before {
             let retained = now.iter().find(|it| it.owner == edge.owner);
             if retained.is_none() {
-                self.unlink(uid, &edge.owner);
+                self.remove_owner_edge(uid, &edge.owner);
             }
             // An owner in foreground deletion has one blocking dependent less.
             let unblocked = edge.blocks && retained.is_none_or(|it| !it.blocks);
@@ -216,7 +216,7 @@ impl Graph {
         }
     }
 
-    fn unlink(&mut self, uid: &Uid, owner: &Uid) {
+    fn remove_owner_edge(&mut self, uid: &Uid, owner: &Uid) {
         let Some(node) = self.nodes.get_mut(owner) else { return };
         node.dependents.remove(uid);
         // Drop a virtual owner that has no dependents left.
@@ -230,7 +230,7 @@ impl Graph {
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return Vec::new() };
         let mut to_enqueue: Vec<Uid> = node.dependents.into_iter().collect();
         for edge in &node.owners {
-            self.unlink(&uid, &edge.owner);
+            self.remove_owner_edge(&uid, &edge.owner);
             if self.nodes.get(&edge.owner).is_some_and(|owner| owner.foreground) {
                 to_enqueue.push(edge.owner.clone());
             }
@@ -241,7 +241,7 @@ impl Graph {
     /// The uids to enqueue at startup: objects in foreground or orphan deletion, virtual owners, and
     /// dependents of owners that were deleted before the queue existed. The last two are rare, because
     /// the queue is created after all monitors have synced.
-    pub fn pending(&self) -> Vec<Uid> {
+    pub fn uids_to_enqueue_at_start(&self) -> Vec<Uid> {
         let mut pending = Vec::new();
         let real = self
             .nodes
@@ -264,7 +264,7 @@ impl Graph {
     }
 
     /// The uids of all objects of a resource.
-    pub fn of_resource(&self, wanted: &Gvr) -> BTreeSet<Uid> {
+    pub fn uids_of_resource(&self, wanted: &Gvr) -> BTreeSet<Uid> {
         let is_of_resource = |node: &Node| match &node.identity {
             Identity::Observed { gvr, .. } => **gvr == *wanted,
             Identity::Virtual { .. } => false,
@@ -298,7 +298,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    fn strings(uids: Vec<Uid>) -> Vec<String> {
+    fn uids_to_strings(uids: Vec<Uid>) -> Vec<String> {
         uids.iter().map(ToString::to_string).collect()
     }
 
@@ -306,12 +306,12 @@ mod tests {
     fn a_virtual_owner_is_enqueued_once() {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
         assert_eq!(
-            strings(graph.upsert(&gvr, &metadata("a", &[("gone", true)], json!({})))),
+            uids_to_strings(graph.upsert(&gvr, &metadata("a", &[("gone", true)], json!({})))),
             ["gone"]
         );
         assert!(graph.upsert(&gvr, &metadata("b", &[("gone", true)], json!({}))).is_empty());
         assert!(matches!(graph.get("gone").unwrap().identity, Identity::Virtual { .. }));
-        assert_eq!(strings(graph.remove("gone")), ["a", "b"]);
+        assert_eq!(uids_to_strings(graph.remove("gone")), ["a", "b"]);
     }
 
     #[test]
@@ -319,11 +319,11 @@ mod tests {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
         graph.upsert(&gvr, &metadata("owner", &[], json!({})));
         graph.upsert(&gvr, &metadata("a", &[("owner", true)], json!({})));
-        assert!(graph.pending().is_empty());
+        assert!(graph.uids_to_enqueue_at_start().is_empty());
         graph.remove("owner");
-        assert_eq!(strings(graph.pending()), ["a"]);
+        assert_eq!(uids_to_strings(graph.uids_to_enqueue_at_start()), ["a"]);
         graph.upsert(&gvr, &metadata("b", &[("unseen", true)], json!({})));
-        assert_eq!(strings(graph.pending()), ["a", "unseen"]);
+        assert_eq!(uids_to_strings(graph.uids_to_enqueue_at_start()), ["a", "unseen"]);
     }
 
     #[test]
@@ -335,13 +335,13 @@ mod tests {
         let terminating = json!({"deletionTimestamp": "2026-01-01T00:00:00Z",
             "finalizers": [FOREGROUND]});
         let enqueued = graph.upsert(&gvr, &metadata("owner", &[], terminating.clone()));
-        assert_eq!(strings(enqueued), ["a", "b", "owner"]);
+        assert_eq!(uids_to_strings(enqueued), ["a", "b", "owner"]);
         assert!(graph.upsert(&gvr, &metadata("owner", &[], terminating)).is_empty());
-        assert_eq!(graph.blocking("owner").len(), 1);
-        assert_eq!(strings(graph.remove("a")), ["owner"]);
-        assert!(graph.blocking("owner").is_empty());
+        assert_eq!(graph.blocking_dependents("owner").len(), 1);
+        assert_eq!(uids_to_strings(graph.remove("a")), ["owner"]);
+        assert!(graph.blocking_dependents("owner").is_empty());
         assert_eq!(graph.dependents("owner").len(), 1);
-        assert_eq!(strings(graph.remove("owner")), ["b"]);
+        assert_eq!(uids_to_strings(graph.remove("owner")), ["b"]);
     }
 
     #[test]

@@ -31,7 +31,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, ObjectKey};
 use crate::stdx::tasks::Tasks;
 use graph::{FOREGROUND, Graph, Identity, Node, ORPHAN, Uid};
-use monitors::{Monitors, is_extension, unversioned};
+use monitors::{Monitors, gvr_without_version, is_custom_or_aggregated};
 
 /// How often discovery is resynced (upstream's value).
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
@@ -66,15 +66,15 @@ impl DeletedOwners {
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedCollectorState {
     graph: Mutex<Graph>,
     deleted: Mutex<DeletedOwners>,
     /// The controller's work queue; `None` while the controller is not running.
     queue: Mutex<Option<Queue<ObjectKey>>>,
 }
 
-impl Shared {
-    fn kinds_changed(&self) {
+impl SharedCollectorState {
+    fn enqueue_monitor_resync(&self) {
         if let Some(queue) = &*self.queue.lock() {
             queue.add(ObjectKey::new(KINDS_KEY, KINDS_KEY));
         }
@@ -99,7 +99,7 @@ fn no_match_error(text: String) -> Status {
 
 /// The garbage collector controller.
 pub struct GarbageCollector {
-    shared: Arc<Shared>,
+    shared: Arc<SharedCollectorState>,
     kinds: Kinds,
     /// The last result of `kinds`, cached because every owner reference is resolved against it.
     served: ArcSwap<Served>,
@@ -111,7 +111,7 @@ pub struct GarbageCollector {
 
 /// An object's owner uids, classified as in upstream's `classifyReferences`.
 #[derive(Debug, Default)]
-struct Owners {
+struct ClassifiedOwners {
     /// Owners that exist and are not in foreground deletion.
     solid: Vec<String>,
     /// Owners that do not exist.
@@ -124,7 +124,7 @@ impl GarbageCollector {
     /// Creates the garbage collector and starts a watch for each resource in `kinds`. The watches use
     /// `client` and run in `tasks`.
     pub fn new(client: SharedClient, kinds: Kinds, tasks: &Tasks) -> Self {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedCollectorState::default());
         let monitors = Mutex::new(Monitors::new(shared.clone(), client, tasks.child()));
         let (served, unresponsive) = (ArcSwap::default(), Mutex::default());
         let collector = Self { shared, kinds, served, monitors, unresponsive };
@@ -136,7 +136,7 @@ impl GarbageCollector {
     fn resync_monitors(&self) -> Duration {
         let mut monitors = self.monitors.lock();
         let kinds = (self.kinds)();
-        let served = kinds.iter().map(|kind| (unversioned(&kind.gvr), kind.clone()));
+        let served = kinds.iter().map(|kind| (gvr_without_version(&kind.gvr), kind.clone()));
         self.served.store(Arc::new(served.collect()));
         if monitors.sync(kinds.iter()) { monitors::DRAIN_PERIOD } else { DISCOVERY_PERIOD }
     }
@@ -144,7 +144,12 @@ impl GarbageCollector {
     /// Reads an object. A 404 means that the object is gone, never that its resource is not served.
     async fn get(&self, pass: &Pass, target: &Target) -> Result<Value> {
         let gvr = &target.gvr;
-        if self.served.load().get(&unversioned(gvr)).is_some_and(|kind| !is_extension(kind)) {
+        if self
+            .served
+            .load()
+            .get(&gvr_without_version(gvr))
+            .is_some_and(|kind| !is_custom_or_aggregated(kind))
+        {
             return pass.client().get(target).await;
         }
         self.unresponsive.lock().retain(|_, since| since.elapsed() < DISCOVERY_PERIOD);
@@ -166,7 +171,7 @@ impl GarbageCollector {
 
     /// Resolves an owner reference to an API target. Returns `None` for a namespaced owner of a
     /// cluster-scoped object, which is invalid.
-    fn resolve(
+    fn resolve_owner_reference(
         &self,
         api_version: &str,
         kind: &str,
@@ -188,33 +193,37 @@ impl GarbageCollector {
         })
     }
 
-    fn target_of(&self, node: &Node) -> Result<Option<Target>> {
+    fn api_target_of_node(&self, node: &Node) -> Result<Option<Target>> {
         match &node.identity {
             Identity::Observed { gvr, namespace, name } => match self.served.load().get(&**gvr) {
                 Some(kind) => Ok(Some(Target::object(&kind.gvr, namespace, name))),
                 None => Err(no_match_error(format!("{} is not served", gvr.group_resource()))),
             },
             Identity::Virtual { api_version, kind, name, namespace } => {
-                self.resolve(api_version, kind, name, namespace)
+                self.resolve_owner_reference(api_version, kind, name, namespace)
             }
         }
     }
 
-    async fn classify(&self, pass: &Pass, object: &Value) -> Result<Owners> {
-        let mut owners = Owners::default();
+    async fn classify_owners(&self, pass: &Pass, object: &Value) -> Result<ClassifiedOwners> {
+        let mut owners = ClassifiedOwners::default();
         for reference in meta::owners(object) {
             let text = |field: &str| meta::text(reference, &[field]);
             let uid = text("uid").to_owned();
             let namespace = meta::namespace(object);
             let is_deleted = self.shared.deleted.lock().contains(&uid);
-            let target =
-                match self.resolve(text("apiVersion"), text("kind"), text("name"), namespace) {
-                    Ok(Some(_)) | Err(_) if is_deleted => {
-                        owners.dangling.push(uid);
-                        continue;
-                    }
-                    target => target?,
-                };
+            let target = match self.resolve_owner_reference(
+                text("apiVersion"),
+                text("kind"),
+                text("name"),
+                namespace,
+            ) {
+                Ok(Some(_)) | Err(_) if is_deleted => {
+                    owners.dangling.push(uid);
+                    continue;
+                }
+                target => target?,
+            };
             let Some(target) = target else {
                 // An invalid reference must not cause the dependent to be deleted.
                 owners.solid.push(uid);
@@ -243,15 +252,15 @@ impl GarbageCollector {
         Ok(())
     }
 
-    async fn collect(&self, pass: &Pass, uid: &str) -> Result<()> {
+    async fn delete_if_garbage(&self, pass: &Pass, uid: &str) -> Result<()> {
         let Some(node) = self.shared.graph.lock().get(uid) else { return Ok(()) };
         if node.orphans {
-            return self.orphan(pass, uid, &node).await;
+            return self.orphan_dependents(pass, uid, &node).await;
         }
         if node.deleting && !node.foreground {
             return Ok(());
         }
-        let Some(target) = self.target_of(&node)? else { return Ok(()) };
+        let Some(target) = self.api_target_of_node(&node)? else { return Ok(()) };
         let object = match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => object,
             Ok(_) => return self.remove_node(uid),
@@ -263,15 +272,15 @@ impl GarbageCollector {
             return Ok(());
         }
         if node.foreground {
-            return self.finish_foreground(pass, uid, &target, &object).await;
+            return self.finish_foreground_deletion(pass, uid, &target, &object).await;
         }
         if meta::owners(&object).is_empty() {
             return Ok(());
         }
-        let owners = self.classify(pass, &object).await?;
+        let owners = self.classify_owners(pass, &object).await?;
         if !owners.solid.is_empty() {
             let removed: Vec<String> = owners.dangling.into_iter().chain(owners.waiting).collect();
-            return remove_owners(pass, &target, &object, &removed).await;
+            return remove_owner_references(pass, &target, &object, &removed).await;
         }
         let dependents = self.shared.graph.lock().dependents(uid);
         let waits = !owners.waiting.is_empty() && !dependents.is_empty();
@@ -292,14 +301,14 @@ impl GarbageCollector {
         delete(pass, &target, &object, propagation).await
     }
 
-    async fn finish_foreground(
+    async fn finish_foreground_deletion(
         &self,
         pass: &Pass,
         uid: &str,
         target: &Target,
         object: &Value,
     ) -> Result<()> {
-        let blocking = self.shared.graph.lock().blocking(uid);
+        let blocking = self.shared.graph.lock().blocking_dependents(uid);
         if blocking.is_empty() {
             return remove_finalizer(pass, target, object, FOREGROUND).await;
         }
@@ -309,19 +318,19 @@ impl GarbageCollector {
     }
 
     /// Removes the owner reference from all dependents, then the orphan finalizer from the owner.
-    async fn orphan(&self, pass: &Pass, uid: &str, node: &Node) -> Result<()> {
+    async fn orphan_dependents(&self, pass: &Pass, uid: &str, node: &Node) -> Result<()> {
         let dependents = self.shared.graph.lock().dependents(uid);
         for (dependent_uid, dependent) in dependents {
-            let Some(target) = self.target_of(&dependent)? else { continue };
+            let Some(target) = self.api_target_of_node(&dependent)? else { continue };
             let object = match self.get(pass, &target).await {
                 Err(status) if status.is_not_found() => continue,
                 other => other?,
             };
             if meta::uid(&object) == &*dependent_uid {
-                remove_owners(pass, &target, &object, &[uid.to_owned()]).await?;
+                remove_owner_references(pass, &target, &object, &[uid.to_owned()]).await?;
             }
         }
-        let Some(target) = self.target_of(node)? else { return Ok(()) };
+        let Some(target) = self.api_target_of_node(node)? else { return Ok(()) };
         match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => {
                 remove_finalizer(pass, &target, &object, ORPHAN).await
@@ -334,7 +343,12 @@ impl GarbageCollector {
 }
 
 /// Patches metadata, with the uid and resourceVersion of `object` as preconditions.
-async fn patch(pass: &Pass, target: &Target, object: &Value, metadata: Value) -> Result<()> {
+async fn patch_metadata(
+    pass: &Pass,
+    target: &Target,
+    object: &Value,
+    metadata: Value,
+) -> Result<()> {
     let mut body = json!({ "metadata": metadata });
     meta::set(&mut body, &["metadata", "uid"], meta::uid(object));
     meta::set(&mut body, &["metadata", "resourceVersion"], meta::resource_version(object));
@@ -356,10 +370,10 @@ async fn remove_finalizer(
         return Ok(());
     }
     finalizers.retain(|name| *name != finalizer);
-    patch(pass, target, object, json!({ "finalizers": finalizers })).await
+    patch_metadata(pass, target, object, json!({ "finalizers": finalizers })).await
 }
 
-async fn remove_owners(
+async fn remove_owner_references(
     pass: &Pass,
     target: &Target,
     object: &Value,
@@ -372,7 +386,7 @@ async fn remove_owners(
     }
     let remaining: Vec<&Value> = owners.iter().filter(|owner| !is_removed(owner)).collect();
     let remaining = if remaining.is_empty() { Value::Null } else { json!(remaining) };
-    patch(pass, target, object, json!({ "ownerReferences": remaining })).await
+    patch_metadata(pass, target, object, json!({ "ownerReferences": remaining })).await
 }
 
 async fn unblock_owner_references(pass: &Pass, target: &Target, object: &Value) -> Result<()> {
@@ -380,7 +394,7 @@ async fn unblock_owner_references(pass: &Pass, target: &Target, object: &Value) 
     for owner in &mut owners {
         owner["blockOwnerDeletion"] = json!(false);
     }
-    patch(pass, target, object, json!({ "ownerReferences": owners })).await
+    patch_metadata(pass, target, object, json!({ "ownerReferences": owners })).await
 }
 
 async fn delete(
@@ -409,7 +423,7 @@ impl Controller for GarbageCollector {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        self.monitors.lock().all()
+        self.monitors.lock().cache_sync_handles()
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -419,7 +433,7 @@ impl Controller for GarbageCollector {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         *self.shared.queue.lock() = Some(queue.clone());
         // Enqueue the work that the monitors found before the queue existed.
-        let uids = self.shared.graph.lock().pending();
+        let uids = self.shared.graph.lock().uids_to_enqueue_at_start();
         self.shared.enqueue(uids);
         Vec::new()
     }
@@ -428,7 +442,7 @@ impl Controller for GarbageCollector {
         if key.namespace == KINDS_KEY {
             return Ok(Action::After(self.resync_monitors()));
         }
-        match self.collect(pass, &key.name).await {
+        match self.delete_if_garbage(pass, &key.name).await {
             // The owner's kind is not served, at least for now, so retry after the next discovery.
             Err(status) if status.reason == "NoMatch" => {
                 tracing::debug!(uid = %key.name, error = %status, "failed to look up owner");

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Shared;
+use super::SharedCollectorState;
 use super::graph::PartialObject;
 use crate::client::{SharedClient, Target};
 use crate::controllers::ServedKind;
@@ -26,7 +26,7 @@ const EXTENSION_SYNC_MAX: Duration = Duration::from_secs(5);
 pub(super) const DRAIN_PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether a kind is custom or aggregated, and so may depend on a server that is down.
-pub(super) fn is_extension(kind: &ServedKind) -> bool {
+pub(super) fn is_custom_or_aggregated(kind: &ServedKind) -> bool {
     schema::builtin().root(&Gvk::new(&kind.gvr.group, &kind.gvr.version, &kind.kind)).is_none()
 }
 
@@ -34,7 +34,7 @@ pub(super) fn is_extension(kind: &ServedKind) -> bool {
 struct Monitor {
     /// The group and resource, without a version.
     gvr: Arc<Gvr>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedCollectorState>,
     progress: watch::Sender<Progress>,
     /// For a custom or aggregated resource: when the garbage collector stops waiting for the initial
     /// list.
@@ -52,14 +52,14 @@ impl Monitor {
         }
     }
 
-    fn advance(&self, revision: u64) {
+    fn advance_revision(&self, revision: u64) {
         self.progress.send_modify(|it| it.revision = it.revision.max(revision));
     }
 
-    fn changed(&self, partial: &PartialObject) {
-        self.advance(partial.metadata.resource_version.parse().unwrap_or(0));
+    fn on_object_changed(&self, partial: &PartialObject) {
+        self.advance_revision(partial.metadata.resource_version.parse().unwrap_or(0));
         if matches!(self.gvr.resource.as_str(), "customresourcedefinitions" | "apiservices") {
-            self.shared.kinds_changed();
+            self.shared.enqueue_monitor_resync();
         }
     }
 }
@@ -69,7 +69,7 @@ impl Sink for Monitor {
         // `is_late` marks an initial list that arrives after the collector has started. An earlier
         // initial list cannot reveal deleted objects, so it skips the scan of the whole graph.
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
-        let known = || self.shared.graph.lock().of_resource(&self.gvr);
+        let known = || self.shared.graph.lock().uids_of_resource(&self.gvr);
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
         for bytes in items {
             if let Some(partial) = self.decode(&bytes) {
@@ -84,7 +84,7 @@ impl Sink for Monitor {
         }
         if is_late {
             // An owner of this kind may have been created and deleted before its watch started.
-            let pending = self.shared.graph.lock().pending();
+            let pending = self.shared.graph.lock().uids_to_enqueue_at_start();
             self.shared.enqueue(pending);
         }
         self.progress.send_replace(Progress { synced: true, revision });
@@ -94,7 +94,7 @@ impl Sink for Monitor {
         if let Some(partial) = self.decode(&object) {
             let uids = self.shared.graph.lock().upsert(&self.gvr, &partial.metadata);
             self.shared.enqueue(uids);
-            self.changed(&partial);
+            self.on_object_changed(&partial);
         }
     }
 
@@ -105,12 +105,12 @@ impl Sink for Monitor {
                 self.shared.deleted.lock().insert(&partial.metadata.uid);
             }
             self.shared.enqueue(uids);
-            self.changed(&partial);
+            self.on_object_changed(&partial);
         }
     }
 
     fn progress(&self, revision: u64) {
-        self.advance(revision);
+        self.advance_revision(revision);
     }
 
     fn revision(&self) -> u64 {
@@ -148,7 +148,7 @@ impl CacheSync for Monitor {
     }
 }
 
-struct Running {
+struct RunningMonitor {
     monitor: Arc<Monitor>,
     /// The API version that is watched.
     version: String,
@@ -158,23 +158,27 @@ struct Running {
 
 /// The running monitors.
 pub(super) struct Monitors {
-    shared: Arc<Shared>,
+    shared: Arc<SharedCollectorState>,
     client: SharedClient,
     tasks: Tasks,
-    running: HashMap<Gvr, Running>,
+    running: HashMap<Gvr, RunningMonitor>,
 }
 
 /// Strips the version from a resource.
-pub(super) fn unversioned(gvr: &Gvr) -> Gvr {
+pub(super) fn gvr_without_version(gvr: &Gvr) -> Gvr {
     Gvr::new(&gvr.group, "", &gvr.resource)
 }
 
 impl Monitors {
-    pub(super) fn new(shared: Arc<Shared>, client: SharedClient, tasks: Tasks) -> Self {
+    pub(super) fn new(
+        shared: Arc<SharedCollectorState>,
+        client: SharedClient,
+        tasks: Tasks,
+    ) -> Self {
         Self { shared, client, tasks, running: HashMap::new() }
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<dyn CacheSync>> {
+    pub(super) fn cache_sync_handles(&self) -> Vec<Arc<dyn CacheSync>> {
         self.running.values().map(|it| it.monitor.clone() as Arc<dyn CacheSync>).collect()
     }
 
@@ -183,9 +187,10 @@ impl Monitors {
     pub(super) fn sync<'a>(&mut self, served: impl Iterator<Item = &'a ServedKind>) -> bool {
         let mut wanted = HashSet::new();
         // Events have no owners or dependents, so they are not watched.
-        let is_event = |kind: &ServedKind| kind.gvr.resource == "events" && !is_extension(kind);
+        let is_event =
+            |kind: &ServedKind| kind.gvr.resource == "events" && !is_custom_or_aggregated(kind);
         for kind in served.filter(|kind| kind.deletable && !is_event(kind)) {
-            let gvr = unversioned(&kind.gvr);
+            let gvr = gvr_without_version(&kind.gvr);
             match self.running.get_mut(&gvr) {
                 Some(known) if known.version == kind.gvr.version => known.unserved_since = None,
                 _ => self.start(kind),
@@ -201,7 +206,7 @@ impl Monitors {
                 return true;
             }
             running.tasks.stop_token().cancel();
-            let known = shared.graph.lock().of_resource(gvr);
+            let known = shared.graph.lock().uids_of_resource(gvr);
             for uid in known {
                 // Keep objects with dependents in the graph: they may still exist, and their resource may
                 // be served again.
@@ -218,7 +223,7 @@ impl Monitors {
     /// Starts watching a resource. If another API version of it is being watched, that watch is stopped
     /// and the new one resumes from its revision.
     fn start(&mut self, kind: &ServedKind) {
-        let gvr = unversioned(&kind.gvr);
+        let gvr = gvr_without_version(&kind.gvr);
         let monitor = match self.running.remove(&gvr) {
             Some(before) => {
                 before.tasks.stop_token().cancel();
@@ -228,12 +233,13 @@ impl Monitors {
                 gvr: Arc::new(gvr.clone()),
                 shared: self.shared.clone(),
                 progress: watch::channel(Progress::default()).0,
-                deadline: is_extension(kind).then(|| Instant::now() + EXTENSION_SYNC_MAX),
+                deadline: is_custom_or_aggregated(kind)
+                    .then(|| Instant::now() + EXTENSION_SYNC_MAX),
             }),
         };
         let (tasks, version) = (self.tasks.child(), kind.gvr.version.clone());
         let scope = Scope::all(Target::all(&kind.gvr, ""));
         reflector::start(&tasks, self.client.clone(), scope, monitor.clone());
-        self.running.insert(gvr, Running { monitor, version, tasks, unserved_since: None });
+        self.running.insert(gvr, RunningMonitor { monitor, version, tasks, unserved_since: None });
     }
 }

@@ -43,7 +43,7 @@ impl Fixture {
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 
-    async fn map(&self, name: &str, owners: &[(&str, &str, bool)]) -> String {
+    async fn create_config_map(&self, name: &str, owners: &[(&str, &str, bool)]) -> String {
         let owners: Vec<Value> = owners
             .iter()
             .map(|(name, uid, blocks)| {
@@ -64,7 +64,7 @@ impl Fixture {
         self.server.client().delete(&target, &options).await.unwrap();
     }
 
-    fn names(&self) -> Vec<String> {
+    fn config_map_names(&self) -> Vec<String> {
         let all = self.server.all(&ConfigMap::gvr());
         all.iter().map(|map| meta::name(map).to_owned()).collect()
     }
@@ -73,15 +73,16 @@ impl Fixture {
 #[tokio::test(start_paused = true)]
 async fn background_deletes_dependents_after_their_last_owner() {
     let fixture = Fixture::new();
-    let (a, b) = (fixture.map("a", &[]).await, fixture.map("b", &[]).await);
-    let child = fixture.map("child", &[("a", &a, true)]).await;
-    fixture.map("grandchild", &[("child", &child, true)]).await;
-    fixture.map("shared", &[("a", &a, true), ("b", &b, true)]).await;
+    let (a, b) =
+        (fixture.create_config_map("a", &[]).await, fixture.create_config_map("b", &[]).await);
+    let child = fixture.create_config_map("child", &[("a", &a, true)]).await;
+    fixture.create_config_map("grandchild", &[("child", &child, true)]).await;
+    fixture.create_config_map("shared", &[("a", &a, true), ("b", &b, true)]).await;
     fixture.start();
     fixture.run_until_idle().await;
     fixture.delete("a", Propagation::Background).await;
     fixture.run_until_idle().await;
-    assert_eq!(fixture.names(), ["b", "shared"]);
+    assert_eq!(fixture.config_map_names(), ["b", "shared"]);
     let shared = fixture.server.all(&ConfigMap::gvr()).pop().unwrap();
     assert_eq!(meta::owners(&shared).len(), 1, "the dangling owner reference is removed");
     fixture.tasks.shutdown().await;
@@ -90,9 +91,9 @@ async fn background_deletes_dependents_after_their_last_owner() {
 #[tokio::test(start_paused = true)]
 async fn foreground_deletes_dependents_first() {
     let fixture = Fixture::new();
-    let a = fixture.map("a", &[]).await;
-    let child = fixture.map("child", &[("a", &a, true)]).await;
-    fixture.map("grandchild", &[("child", &child, true)]).await;
+    let a = fixture.create_config_map("a", &[]).await;
+    let child = fixture.create_config_map("child", &[("a", &a, true)]).await;
+    fixture.create_config_map("grandchild", &[("child", &child, true)]).await;
     fixture.start();
     fixture.run_until_idle().await;
     let gate = |request: &crate::client::fake::Request, _: &Value| {
@@ -102,23 +103,23 @@ async fn foreground_deletes_dependents_first() {
     fixture.server.set_gate(gate);
     fixture.delete("a", Propagation::Foreground).await;
     fixture.run_until_idle().await;
-    assert_eq!(fixture.names(), ["a", "child", "grandchild"]);
+    assert_eq!(fixture.config_map_names(), ["a", "child", "grandchild"]);
     fixture.server.clear_gate();
     tokio::time::sleep(Duration::from_secs(120)).await;
-    assert_eq!(fixture.names(), [""; 0]);
+    assert_eq!(fixture.config_map_names(), [""; 0]);
     fixture.tasks.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn orphan_deletion_removes_owner_references() {
     let fixture = Fixture::new();
-    let a = fixture.map("a", &[]).await;
-    fixture.map("child", &[("a", &a, true)]).await;
+    let a = fixture.create_config_map("a", &[]).await;
+    fixture.create_config_map("child", &[("a", &a, true)]).await;
     fixture.start();
     fixture.run_until_idle().await;
     fixture.delete("a", Propagation::Orphan).await;
     fixture.run_until_idle().await;
-    assert_eq!(fixture.names(), ["child"]);
+    assert_eq!(fixture.config_map_names(), ["child"]);
     assert!(meta::owners(&fixture.server.all(&ConfigMap::gvr())[0]).is_empty());
     fixture.tasks.shutdown().await;
 }
@@ -126,15 +127,15 @@ async fn orphan_deletion_removes_owner_references() {
 #[tokio::test(start_paused = true)]
 async fn a_wrong_uid_is_dangling_and_an_unknown_kind_is_ignored() {
     let fixture = Fixture::new();
-    let a = fixture.map("a", &[]).await;
-    fixture.map("imposter", &[("a", "another-uid", true)]).await;
-    fixture.map("mine", &[("a", &a, true)]).await;
+    let a = fixture.create_config_map("a", &[]).await;
+    fixture.create_config_map("imposter", &[("a", "another-uid", true)]).await;
+    fixture.create_config_map("mine", &[("a", &a, true)]).await;
     let target = Target::all(&ConfigMap::gvr(), "ns");
     let body = json!({"metadata": {"name": "strange", "ownerReferences": [
         {"apiVersion": "x.io/v1", "kind": "Unknown", "name": "u", "uid": "u"}]}});
     fixture.server.client().create(&target, body, &WriteOptions::default()).await.unwrap();
     fixture.start();
     fixture.run_until_idle().await;
-    assert_eq!(fixture.names(), ["a", "mine", "strange"]);
+    assert_eq!(fixture.config_map_names(), ["a", "mine", "strange"]);
     fixture.tasks.shutdown().await;
 }

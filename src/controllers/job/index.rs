@@ -12,18 +12,18 @@ use crate::reconcile::Object;
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 /// The index of a pod, if it has one.
-pub fn index_of(pod: &Pod) -> Option<i32> {
+pub fn pod_completion_index(pod: &Pod) -> Option<i32> {
     pod.annotation(INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
 
 /// A set of indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Indexes {
+pub struct CompletionIndexSet {
     /// Inclusive bounds, sorted, neither overlapping nor adjacent.
     intervals: Vec<(i32, i32)>,
 }
 
-impl Indexes {
+impl CompletionIndexSet {
     /// Parses the status format. Invalid parts and indexes of `completions` or more are ignored.
     pub fn parse(text: &str, completions: i32) -> Self {
         let mut all = Self::default();
@@ -97,7 +97,7 @@ impl Indexes {
     }
 }
 
-impl fmt::Display for Indexes {
+impl fmt::Display for CompletionIndexSet {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (first, last)) in self.intervals.iter().enumerate() {
             let comma = if at > 0 { "," } else { "" };
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn adjacent_intervals_are_merged() {
-        let mut set = Indexes::default();
+        let mut set = CompletionIndexSet::default();
         for index in [7, 3, 5, 4, 0, 3] {
             set.insert(index);
         }
@@ -127,10 +127,10 @@ mod tests {
         assert_eq!(set.to_string(), "0,1,3-7");
         assert_eq!(set.len(), 7);
         assert!(set.contains(4) && !set.contains(2) && !set.contains(8));
-        assert_eq!(Indexes::parse("0,1,3-7,oops,9-12", 11).to_string(), "0,1,3-7,9,10");
+        assert_eq!(CompletionIndexSet::parse("0,1,3-7,oops,9-12", 11).to_string(), "0,1,3-7,9,10");
         assert_eq!(set.first_missing(3, 20), [2, 8, 9]);
         assert_eq!(set.first_missing(9, 9), [2, 8]);
-        assert_eq!(set.intersection_len(&Indexes::parse("1-4,7-9", 20)), 4);
-        assert_eq!(Indexes::parse("", 5), Indexes::default());
+        assert_eq!(set.intersection_len(&CompletionIndexSet::parse("1-4,7-9", 20)), 4);
+        assert_eq!(CompletionIndexSet::parse("", 5), CompletionIndexSet::default());
     }
 }

@@ -43,7 +43,7 @@ pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&Pod>
     if spec.backoff_limit_per_index.is_some() {
         let (mut counted, mut ignored) = replaced.map(failures).unwrap_or_default();
         if let Some(replaced) = replaced {
-            match policy::match_policy(job, replaced).counts() {
+            match policy::match_policy(job, replaced).counts_as_failure() {
                 true => counted += 1,
                 false => ignored += 1,
             }
@@ -84,7 +84,7 @@ fn add_index_variable(container: &mut Container) {
 /// A pod's finish time: from its containers, or else its Ready condition, deletion time or creation time.
 pub fn finished_at(pod: &Pod) -> Timestamp {
     let not_ready = || {
-        let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
+        let ready = pods::find_condition(pod, "Ready").filter(|ready| ready.status == "False")?;
         ready.last_transition_time.as_ref().map(|time| time.0)
     };
     let deleted = || {

@@ -19,7 +19,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::common::controller_ref::{claim, selector_of, with_finalizer};
+use super::common::controller_ref::{claim_objects, finalizers_patch_value, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
 use super::common::pods;
@@ -32,7 +32,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use job_pods::FINALIZER;
-use plan::{Plan, is_finished, is_tracked, non_zero, saturating_i32};
+use plan::{Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
 
 /// The label with the Job's name on its pods.
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
@@ -40,7 +40,7 @@ const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 
 /// The Job controller.
-pub struct Jobs {
+pub struct JobController {
     jobs: Informer<Job>,
     pods: Informer<Pod>,
     /// The backoff for replacing evicted pods. They are deleted, so the Job's regular backoff, which
@@ -49,7 +49,7 @@ pub struct Jobs {
     clock: SharedClock,
 }
 
-impl Jobs {
+impl JobController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             jobs: informers.of(),
@@ -73,7 +73,7 @@ impl Jobs {
             let counted = owner.is_some_and(|owner| Some(owner.uid.as_str()) == live);
             // An orphan that matches a running Job will be adopted.
             let adopted = owner.is_none() && live.is_some();
-            ours && is_tracked(pod) && !counted && !adopted
+            ours && has_tracking_finalizer(pod) && !counted && !adopted
         });
         pods
     }
@@ -108,9 +108,9 @@ impl Jobs {
 
 /// Removes the tracking finalizer from pods.
 async fn remove_finalizers(pass: &Pass, pods: &[Arc<Pod>]) -> Result<()> {
-    let tracked = pods.iter().filter(|pod| is_tracked(pod));
+    let tracked = pods.iter().filter(|pod| has_tracking_finalizer(pod));
     let changes = tracked.map(|pod| {
-        let finalizers = with_finalizer(&**pod, FINALIZER, false);
+        let finalizers = finalizers_patch_value(&**pod, FINALIZER, false);
         Change::merge_exact(&**pod, json!({"metadata": {"finalizers": finalizers}}))
     });
     let mut failure = Ok(());
@@ -124,7 +124,7 @@ async fn remove_finalizers(pass: &Pass, pods: &[Arc<Pod>]) -> Result<()> {
 }
 
 #[async_trait]
-impl Controller for Jobs {
+impl Controller for JobController {
     fn name(&self) -> &'static str {
         "job"
     }
@@ -134,8 +134,8 @@ impl Controller for Jobs {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let tracked = self.pods.list("").into_iter().filter(|pod| is_tracked(pod));
-        let of_pods = tracked.filter_map(|pod| job_of(&pod));
+        let tracked = self.pods.list("").into_iter().filter(|pod| has_tracking_finalizer(pod));
+        let of_pods = tracked.filter_map(|pod| owning_job_key(&pod));
         self.jobs.keys().into_iter().chain(of_pods).collect()
     }
 
@@ -145,7 +145,7 @@ impl Controller for Jobs {
         let (all, queue) = (self.jobs.clone(), queue.clone());
         let pods = self.pods.subscribe(move |event| {
             for pod in event.old_and_new() {
-                if let Some(key) = job_of(pod) {
+                if let Some(key) = owning_job_key(pod) {
                     queue.add(key);
                 } else if pod.controller().is_none() {
                     for job in all.list(pod.namespace()) {
@@ -179,7 +179,7 @@ impl Controller for Jobs {
         let Some(selector) = &spec.selector else { return Ok(Action::Await) };
         let candidates = self.pods.list(&key.namespace);
         let selector = selector_of(selector);
-        let pods = claim(pass, &*job, &selector, candidates, Some(FINALIZER)).await?;
+        let pods = claim_objects(pass, &*job, &selector, candidates, Some(FINALIZER)).await?;
         let mut plan = plan::plan(&job, spec, &pods, self.clock.now());
         let delay = self.evictions.wait(pass, &*job);
         if delay.is_some() {
@@ -195,11 +195,11 @@ impl Controller for Jobs {
 
 /// The key of the Job that owns a pod. For an orphan with the tracking finalizer, the Job named in its
 /// job-name label.
-fn job_of(pod: &Pod) -> Option<ObjectKey> {
+fn owning_job_key(pod: &Pod) -> Option<ObjectKey> {
     let name = match pod.controller() {
         Some(owner) if owner.kind == "Job" => owner.name.as_str(),
         Some(_) => return None,
-        None => pod.label(JOB_NAME).filter(|_| is_tracked(pod))?,
+        None => pod.label(JOB_NAME).filter(|_| has_tracking_finalizer(pod))?,
     };
     Some(ObjectKey::new(pod.namespace(), name))
 }

@@ -12,7 +12,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::index::{Indexes, index_of};
+use super::index::{CompletionIndexSet, pod_completion_index};
 use super::job_pods::{self, FINALIZER};
 use super::policy::{self, PolicyAction};
 use crate::controllers::common::duration;
@@ -47,7 +47,7 @@ pub struct Plan {
 }
 
 /// Builds a condition with both times set to `now`.
-pub fn condition(
+pub fn new_job_condition(
     kind: &str,
     status: &str,
     reason: &str,
@@ -78,28 +78,28 @@ pub fn is_finished(job: &Job) -> bool {
 }
 
 /// Whether a pod still has the tracking finalizer.
-pub fn is_tracked(pod: &Pod) -> bool {
+pub fn has_tracking_finalizer(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|name| name == FINALIZER)
 }
 
 /// Plans the next step. `pods` are all pods of the Job.
 pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut planner = Planner::new(job, spec, pods, now);
-    planner.count();
+    planner.count_finished_pods();
     planner.decide_outcome();
-    planner.read_indexes();
+    planner.compute_finished_indexes();
     if planner.outcome.is_some() {
         planner.delete_active();
     } else {
-        planner.sync_running();
+        planner.sync_running_job();
     }
-    planner.track();
+    planner.track_finished_pods();
     planner.plan
 }
 
 /// How a Job finishes. It first gets SuccessCriteriaMet or FailureTarget, and later Complete or Failed.
 #[derive(Clone, Debug)]
-pub(super) struct Outcome {
+pub(super) struct JobOutcome {
     pub(super) success: bool,
     pub(super) reason: String,
     pub(super) message: String,
@@ -116,12 +116,12 @@ pub(super) struct Planner<'a> {
     pub(super) succeeded: i32,
     pub(super) failed: i32,
     /// The completed indexes in the status. `succeeded_indexes` also has those of uncounted pods.
-    pub(super) counted_indexes: Indexes,
-    pub(super) succeeded_indexes: Indexes,
-    pub(super) failed_indexes: Option<Indexes>,
+    pub(super) counted_indexes: CompletionIndexSet,
+    pub(super) succeeded_indexes: CompletionIndexSet,
+    pub(super) failed_indexes: Option<CompletionIndexSet>,
     /// For each index that will be retried, the failed pod to replace.
     pub(super) replaced: BTreeMap<i32, Arc<Pod>>,
-    pub(super) outcome: Option<Outcome>,
+    pub(super) outcome: Option<JobOutcome>,
 }
 
 impl<'a> Planner<'a> {
@@ -145,8 +145,8 @@ impl<'a> Planner<'a> {
             terminating,
             succeeded: 0,
             failed: 0,
-            counted_indexes: Indexes::default(),
-            succeeded_indexes: Indexes::default(),
+            counted_indexes: CompletionIndexSet::default(),
+            succeeded_indexes: CompletionIndexSet::default(),
             failed_indexes: None,
             replaced: BTreeMap::new(),
             outcome: None,
@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The succeeded and failed uids in `status.uncountedTerminatedPods`.
-    pub(super) fn uncounted(&self) -> (BTreeSet<String>, BTreeSet<String>) {
+    pub(super) fn uncounted_pod_uids(&self) -> (BTreeSet<String>, BTreeSet<String>) {
         let uncounted = self.plan.status.uncounted_terminated_pods.clone().unwrap_or_default();
         let set = |list: Option<Vec<String>>| list.unwrap_or_default().into_iter().collect();
         (set(uncounted.succeeded), set(uncounted.failed))
@@ -170,7 +170,8 @@ impl<'a> Planner<'a> {
 
     /// Whether the pod's index is in range. Always true for a non-indexed Job.
     pub(super) fn has_valid_index(&self, pod: &Pod) -> bool {
-        !self.is_indexed() || index_of(pod).is_some_and(|index| index < self.completions())
+        !self.is_indexed()
+            || pod_completion_index(pod).is_some_and(|index| index < self.completions())
     }
 
     pub(super) fn is_failed(&self, pod: &Pod) -> bool {
@@ -184,18 +185,20 @@ impl<'a> Planner<'a> {
             || self.spec.pod_failure_policy.is_some()
     }
 
-    fn count(&mut self) {
-        let (succeeded, failed) = self.uncounted();
+    fn count_finished_pods(&mut self) {
+        let (succeeded, failed) = self.uncounted_pod_uids();
         let status = &self.plan.status;
         let counts = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
-        let tracked = self.pods.iter().filter(|pod| is_tracked(pod) && self.has_valid_index(pod));
+        let tracked =
+            self.pods.iter().filter(|pod| has_tracking_finalizer(pod) && self.has_valid_index(pod));
         let (mut more_succeeded, mut more_failed) = (succeeded.len(), failed.len());
         for pod in tracked {
             let done = phase(pod) == "Succeeded";
             more_succeeded += usize::from(done && !succeeded.contains(pod.uid()));
             let newly_failed = self.is_failed(pod) && !failed.contains(pod.uid());
-            more_failed +=
-                usize::from(newly_failed && policy::match_policy(self.job, pod).counts());
+            more_failed += usize::from(
+                newly_failed && policy::match_policy(self.job, pod).counts_as_failure(),
+            );
         }
         self.succeeded = counts.0.saturating_add(saturating_i32(more_succeeded));
         self.failed = counts.1.saturating_add(saturating_i32(more_failed));
@@ -214,11 +217,11 @@ impl<'a> Planner<'a> {
         };
         if let Some((reason, message)) = find(status, "SuccessCriteriaMet").map(reason_and_message)
         {
-            self.outcome = Some(Outcome { success: true, reason, message });
+            self.outcome = Some(JobOutcome { success: true, reason, message });
             return;
         }
         if let Some((reason, message)) = find(status, "FailureTarget").map(reason_and_message) {
-            self.outcome = Some(Outcome { success: false, reason, message });
+            self.outcome = Some(JobOutcome { success: false, reason, message });
             return;
         }
         let failed = self.pods.iter().filter(|pod| self.is_failed(pod));
@@ -232,7 +235,7 @@ impl<'a> Planner<'a> {
             self.fail("PodFailurePolicy", &message);
         } else if self.failed > self.backoff_limit() || self.restarts_exceed_limit() {
             self.fail("BackoffLimitExceeded", "Job has reached the specified backoff limit");
-        } else if let Some(left) = self.deadline_left() {
+        } else if let Some(left) = self.time_until_deadline() {
             if left.is_zero() {
                 self.fail("DeadlineExceeded", "Job was active longer than specified deadline");
             } else {
@@ -243,7 +246,7 @@ impl<'a> Planner<'a> {
 
     fn fail(&mut self, reason: &str, message: &str) {
         let (reason, message) = (reason.to_owned(), message.to_owned());
-        self.outcome = Some(Outcome { success: false, reason, message });
+        self.outcome = Some(JobOutcome { success: false, reason, message });
     }
 
     fn requeue_within(&mut self, after: Duration) {
@@ -251,7 +254,7 @@ impl<'a> Planner<'a> {
             Some(self.plan.requeue_after.map_or(after, |present| present.min(after)));
     }
 
-    fn deadline_left(&self) -> Option<Duration> {
+    fn time_until_deadline(&self) -> Option<Duration> {
         let seconds = self.spec.active_deadline_seconds.filter(|_| !suspended(self.spec))?;
         let start = self.plan.status.start_time.as_ref()?.0;
         let deadline = start + duration::from_seconds(seconds);
@@ -274,20 +277,20 @@ impl<'a> Planner<'a> {
         if limit == 0 { restarts > 0 } else { restarts >= limit }
     }
 
-    fn read_indexes(&mut self) {
+    fn compute_finished_indexes(&mut self) {
         if !self.is_indexed() {
             return;
         }
         let completions = self.completions();
         let status = &self.plan.status;
         let text = status.completed_indexes.as_deref().unwrap_or("");
-        self.counted_indexes = Indexes::parse(text, completions);
+        self.counted_indexes = CompletionIndexSet::parse(text, completions);
         self.succeeded_indexes = self.counted_indexes.clone();
         let tracked: Vec<(i32, Arc<Pod>)> = self
             .pods
             .iter()
-            .filter(|pod| is_tracked(pod) && self.has_valid_index(pod))
-            .filter_map(|pod| Some((index_of(pod)?, pod.clone())))
+            .filter(|pod| has_tracking_finalizer(pod) && self.has_valid_index(pod))
+            .filter_map(|pod| Some((pod_completion_index(pod)?, pod.clone())))
             .collect();
         for (index, _) in tracked.iter().filter(|(_, pod)| phase(pod) == "Succeeded") {
             self.succeeded_indexes.insert(*index);
@@ -295,10 +298,10 @@ impl<'a> Planner<'a> {
         self.succeeded = self.succeeded_indexes.len();
         if let Some(limit) = self.spec.backoff_limit_per_index {
             let text = self.plan.status.failed_indexes.as_deref().unwrap_or("");
-            let mut failed = Indexes::parse(text, completions);
+            let mut failed = CompletionIndexSet::parse(text, completions);
             for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
                 let action = policy::match_policy(self.job, pod);
-                let exhausted = action.counts() && job_pods::failures(pod).0 >= limit;
+                let exhausted = action.counts_as_failure() && job_pods::failures(pod).0 >= limit;
                 if action == PolicyAction::FailIndex || exhausted {
                     failed.insert(*index);
                 }
@@ -311,11 +314,11 @@ impl<'a> Planner<'a> {
             && let Some(message) = policy::success(self.job, &self.succeeded_indexes)
         {
             self.outcome =
-                Some(Outcome { success: true, reason: "SuccessPolicy".to_owned(), message });
+                Some(JobOutcome { success: true, reason: "SuccessPolicy".to_owned(), message });
         }
     }
 
-    fn check_failed_indexes(&mut self, failed: &Indexes) {
+    fn check_failed_indexes(&mut self, failed: &CompletionIndexSet) {
         if self.outcome.is_some() {
             return;
         }
@@ -328,8 +331,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn find_pods_to_replace(&mut self, tracked: &[(i32, Arc<Pod>)], failed: &Indexes) {
-        let active: BTreeSet<i32> = self.active.iter().filter_map(|pod| index_of(pod)).collect();
+    fn find_pods_to_replace(&mut self, tracked: &[(i32, Arc<Pod>)], failed: &CompletionIndexSet) {
+        let active: BTreeSet<i32> =
+            self.active.iter().filter_map(|pod| pod_completion_index(pod)).collect();
         let mut replaced: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
         for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
             if self.succeeded_indexes.contains(*index)
@@ -354,11 +358,11 @@ impl<'a> Planner<'a> {
         self.plan.delete = std::mem::take(&mut self.active);
     }
 
-    fn sync_running(&mut self) {
+    fn sync_running_job(&mut self) {
         if self.job.is_deleting() {
             return;
         }
-        self.manage();
+        self.create_and_delete_pods();
         let left = self.active.len() - self.plan.delete.len() + self.plan.create.len();
         let complete = match self.spec.completions {
             None => self.succeeded > 0 && left == 0,
@@ -366,7 +370,7 @@ impl<'a> Planner<'a> {
         };
         if complete {
             self.plan.create.clear();
-            self.outcome = Some(Outcome {
+            self.outcome = Some(JobOutcome {
                 success: true,
                 reason: "CompletionsReached".to_owned(),
                 message: "Reached expected number of succeeded pods".to_owned(),
@@ -379,7 +383,7 @@ impl<'a> Planner<'a> {
         self.active.retain(|pod| !deleted.contains(pod.uid()));
     }
 
-    fn manage(&mut self) {
+    fn create_and_delete_pods(&mut self) {
         self.plan.uncounted_delete = true;
         let active = self.active.len();
         let parallelism = self.spec.parallelism.unwrap_or(1);
@@ -390,7 +394,7 @@ impl<'a> Planner<'a> {
             Some(completions) => (completions - self.succeeded).clamp(0, parallelism.max(0)),
         };
         let wanted = usize::try_from(wanted).unwrap_or(0);
-        let mut surplus = self.surplus(active.saturating_sub(wanted));
+        let mut surplus = self.select_pods_to_delete(active.saturating_sub(wanted));
         if !suspended(self.spec) {
             surplus.truncate(BURST_PODS);
         }
@@ -404,14 +408,14 @@ impl<'a> Planner<'a> {
             return;
         }
         if self.spec.backoff_limit_per_index.is_none() {
-            let wait = self.backoff_left();
+            let wait = self.remaining_backoff();
             if !wait.is_zero() {
                 self.requeue_within(wait);
                 return;
             }
         }
         if self.is_indexed() {
-            self.create_indexed(missing);
+            self.create_indexed_pods(missing);
         } else {
             self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); missing];
         }
@@ -419,7 +423,7 @@ impl<'a> Planner<'a> {
 
     /// Selects at least `minimum` active pods to delete, starting with duplicate and out-of-range
     /// indexes.
-    fn surplus(&self, minimum: usize) -> Vec<Arc<Pod>> {
+    fn select_pods_to_delete(&self, minimum: usize) -> Vec<Arc<Pod>> {
         let mut left = self.active.clone();
         let mut surplus = Vec::new();
         pods::rank_for_deletion(&mut left, &[], self.now);
@@ -432,7 +436,7 @@ impl<'a> Planner<'a> {
                 .rev()
                 .filter(|pod| {
                     let keep = self.has_valid_index(pod)
-                        && index_of(pod).is_some_and(|it| seen.insert(it));
+                        && pod_completion_index(pod).is_some_and(|it| seen.insert(it));
                     if !keep {
                         surplus.push(pod.clone());
                     }
@@ -447,7 +451,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The remaining backoff for the failures since the last success.
-    fn backoff_left(&self) -> Duration {
+    fn remaining_backoff(&self) -> Duration {
         let finished = |pod: &Arc<Pod>| job_pods::finished_at(pod);
         let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
         let failures = self.pods.iter().filter(|pod| self.is_failed(pod)).map(finished);
@@ -463,13 +467,15 @@ impl<'a> Planner<'a> {
         Duration::try_from(left).unwrap_or(Duration::ZERO)
     }
 
-    fn create_indexed(&mut self, missing: usize) {
+    fn create_indexed_pods(&mut self, missing: usize) {
         let mut taken = self.succeeded_indexes.clone();
         let occupies_index = |pod: &&Arc<Pod>| {
             is_active(pod)
                 || (self.only_replaces_failed() && pod.is_deleting() && !is_terminal(pod))
         };
-        for index in self.pods.iter().filter(occupies_index).filter_map(|pod| index_of(pod)) {
+        for index in
+            self.pods.iter().filter(occupies_index).filter_map(|pod| pod_completion_index(pod))
+        {
             taken.insert(index);
         }
         if let Some(failed) = &self.failed_indexes {
@@ -501,7 +507,7 @@ impl<'a> Planner<'a> {
             false => ("False", "JobResumed", "Job resumed"),
         };
         let conditions = self.plan.status.conditions.get_or_insert_default();
-        let new = condition("Suspended", condition_status, reason, text, self.now);
+        let new = new_job_condition("Suspended", condition_status, reason, text, self.now);
         match conditions.iter_mut().find(|it| it.type_ == "Suspended") {
             Some(present) if present.status == condition_status => return,
             Some(present) => *present = new,

@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::{Job, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::index::Indexes;
+use super::index::CompletionIndexSet;
 use crate::reconcile::Object;
 
 /// The action of the pod failure policy for a failed pod.
@@ -21,7 +21,7 @@ pub enum PolicyAction {
 
 impl PolicyAction {
     /// Whether the failure is counted.
-    pub fn counts(&self) -> bool {
+    pub fn counts_as_failure(&self) -> bool {
         *self != Self::Ignore
     }
 }
@@ -86,7 +86,7 @@ fn matching_container(
 
 /// Returns the condition message for the first `successPolicy` rule that the succeeded indexes satisfy,
 /// if any.
-pub fn success(job: &Job, succeeded: &Indexes) -> Option<String> {
+pub fn success(job: &Job, succeeded: &CompletionIndexSet) -> Option<String> {
     let spec = job.spec.as_ref()?;
     let policy = spec.success_policy.as_ref()?;
     let completions = spec.completions.unwrap_or(0);
@@ -95,7 +95,7 @@ pub fn success(job: &Job, succeeded: &Indexes) -> Option<String> {
     }
     let met = policy.rules.iter().position(|rule| match &rule.succeeded_indexes {
         Some(text) => {
-            let required = Indexes::parse(text, completions);
+            let required = CompletionIndexSet::parse(text, completions);
             let matched = required.intersection_len(succeeded);
             let all = required.len();
             all > 0
@@ -146,7 +146,7 @@ mod tests {
     fn success_rules_name_indexes_or_numbers() {
         let job = job(json!({"successPolicy": {"rules": [
             {"succeededIndexes": "0-2", "succeededCount": 2}, {"succeededCount": 5}]}}));
-        let met = |text: &str| success(&job, &Indexes::parse(text, 10));
+        let met = |text: &str| success(&job, &CompletionIndexSet::parse(text, 10));
         assert_eq!(met("0,5-7"), None);
         assert_eq!(met("0,2").as_deref(), Some("Matched rules at index 0"));
         assert_eq!(met("3-7").as_deref(), Some("Matched rules at index 1"));

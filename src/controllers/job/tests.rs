@@ -48,21 +48,21 @@ fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<Pod> {
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-fn released(pod: &Arc<Pod>) -> Arc<Pod> {
+fn without_finalizers(pod: &Arc<Pod>) -> Arc<Pod> {
     let mut pod = (**pod).clone();
     pod.metadata.finalizers = None;
     Arc::new(pod)
 }
 
-fn next(job: &Job, pods: &[Arc<Pod>]) -> Plan {
+fn plan_job(job: &Job, pods: &[Arc<Pod>]) -> Plan {
     plan(job, job.spec.as_ref().unwrap(), pods, now())
 }
 
-fn with_status(job: &Job, plan: Plan) -> Job {
+fn job_with_planned_status(job: &Job, plan: Plan) -> Job {
     Job { status: Some(plan.status), ..job.clone() }
 }
 
-fn reasons(status: &k8s_openapi::api::batch::v1::JobStatus) -> Vec<(&str, &str)> {
+fn condition_reasons(status: &k8s_openapi::api::batch::v1::JobStatus) -> Vec<(&str, &str)> {
     let conditions = status.conditions.iter().flatten();
     conditions.map(|it| (it.type_.as_str(), it.reason.as_deref().unwrap())).collect()
 }
@@ -70,19 +70,20 @@ fn reasons(status: &k8s_openapi::api::batch::v1::JobStatus) -> Vec<(&str, &str)>
 #[test]
 fn a_pod_is_counted_after_its_finalizer_is_gone() {
     let new = job(json!({}), json!({}));
-    let first = next(&new, &[]);
+    let first = plan_job(&new, &[]);
     assert_eq!(first.create.len(), 2);
     assert_eq!(first.status.active, Some(2));
     assert!(first.status.start_time.is_some());
     let done = pod("a", "Succeeded", 50, None);
     let running = pod("b", "Running", 50, None);
-    let second = next(&with_status(&new, first), &[done.clone(), running.clone()]);
+    let second = plan_job(&job_with_planned_status(&new, first), &[done.clone(), running.clone()]);
     assert_eq!(second.create.len(), 1);
     assert_eq!(second.release, std::slice::from_ref(&done));
     let uncounted = second.status.uncounted_terminated_pods.clone().unwrap();
     assert_eq!(uncounted.succeeded, Some(vec!["a".to_owned()]));
     assert_eq!(second.status.succeeded, None);
-    let third = next(&with_status(&new, second), &[released(&done), running]);
+    let third =
+        plan_job(&job_with_planned_status(&new, second), &[without_finalizers(&done), running]);
     assert_eq!(third.status.succeeded, Some(1));
     assert_eq!(third.status.uncounted_terminated_pods, Some(Default::default()));
 }
@@ -92,11 +93,11 @@ fn success_criteria_met_precedes_complete() {
     let pods: Vec<_> =
         ["a", "b", "c"].iter().map(|name| pod(name, "Succeeded", 50, None)).collect();
     let new = job(json!({}), json!({}));
-    let first = next(&new, &pods);
-    assert_eq!(reasons(&first.status), [("SuccessCriteriaMet", "CompletionsReached")]);
+    let first = plan_job(&new, &pods);
+    assert_eq!(condition_reasons(&first.status), [("SuccessCriteriaMet", "CompletionsReached")]);
     assert!(first.events.is_empty());
-    let gone: Vec<_> = pods.iter().map(released).collect();
-    let last = next(&with_status(&new, first), &gone);
+    let gone: Vec<_> = pods.iter().map(without_finalizers).collect();
+    let last = plan_job(&job_with_planned_status(&new, first), &gone);
     assert!(find(&last.status, "Complete").is_some());
     assert_eq!(last.status.succeeded, Some(3));
     assert_eq!(last.status.completion_time, Some(now().into()));
@@ -108,23 +109,23 @@ fn failures_wait_longer_each_time_until_the_limit() {
     let failed = |minute| pod(&format!("f{minute}"), "Failed", minute, None);
     let new = job(json!({"parallelism": 1}), json!({}));
     // The backoff after one failure is 10 s, and the pod failed a minute ago.
-    assert_eq!(next(&new, &[failed(59)]).create.len(), 1);
+    assert_eq!(plan_job(&new, &[failed(59)]).create.len(), 1);
     let mut recent = (*failed(59)).clone();
     let state = json!({"terminated": {"exitCode": 1, "finishedAt": "2026-01-01T00:59:55Z"}});
     recent.status.as_mut().unwrap().container_statuses.as_mut().unwrap()[0].state =
         serde_json::from_value(state).unwrap();
-    let waiting = next(&new, &[failed(58), Arc::new(recent)]);
+    let waiting = plan_job(&new, &[failed(58), Arc::new(recent)]);
     assert!(waiting.create.is_empty());
     assert_eq!(waiting.requeue_after.unwrap().as_secs(), 15);
     let running = pod("r", "Running", 59, None);
-    let over = next(&new, &[failed(56), failed(57), failed(58), running.clone()]);
-    assert_eq!(reasons(&over.status), [("FailureTarget", "BackoffLimitExceeded")]);
+    let over = plan_job(&new, &[failed(56), failed(57), failed(58), running.clone()]);
+    assert_eq!(condition_reasons(&over.status), [("FailureTarget", "BackoffLimitExceeded")]);
     assert_eq!(over.delete, [running]);
     assert!(!over.uncounted_delete);
     assert_eq!(over.release.len(), 4);
-    let status = with_status(&new, over);
-    let pods: Vec<_> = [56, 57, 58].map(|minute| released(&failed(minute))).to_vec();
-    let last = next(&status, &pods);
+    let status = job_with_planned_status(&new, over);
+    let pods: Vec<_> = [56, 57, 58].map(|minute| without_finalizers(&failed(minute))).to_vec();
+    let last = plan_job(&status, &pods);
     assert!(find(&last.status, "Failed").is_some());
     assert_eq!(last.status.failed, Some(4));
     let (kind, reason, message) = &last.events[0];
@@ -137,7 +138,7 @@ fn indexes_are_retried_with_their_failure_count() {
     let spec = json!({"completionMode": "Indexed", "completions": 4, "parallelism": 4,
         "backoffLimit": null, "backoffLimitPerIndex": 1});
     let new = job(spec, json!({}));
-    let first = next(&new, &[]);
+    let first = plan_job(&new, &[]);
     let names: Vec<_> =
         first.create.iter().map(|pod| pod.metadata.generate_name.clone().unwrap()).collect();
     assert_eq!(names, ["j-0-", "j-1-", "j-2-", "j-3-"]);
@@ -148,7 +149,7 @@ fn indexes_are_retried_with_their_failure_count() {
         pod("c", "Running", 50, Some(2)),
         pod("d", "Succeeded", 50, Some(3)),
     ];
-    let second = next(&new, &pods);
+    let second = plan_job(&new, &pods);
     assert_eq!(second.status.completed_indexes.as_deref(), Some("0,3"));
     assert_eq!(second.create.len(), 1);
     let replacement = second.create[0].clone();
@@ -160,43 +161,43 @@ fn indexes_are_retried_with_their_failure_count() {
     retried.status = pod("x", "Failed", 55, None).status.clone();
     let mut pods = pods.to_vec();
     pods.push(Arc::new(retried));
-    let third = next(&new, &pods);
+    let third = plan_job(&new, &pods);
     assert_eq!(third.status.failed_indexes.as_deref(), Some("1"));
     assert!(third.create.is_empty());
     pods[2] = pod("c", "Succeeded", 58, Some(2));
-    let last = next(&new, &pods);
-    assert_eq!(reasons(&last.status), [("FailureTarget", "FailedIndexes")]);
+    let last = plan_job(&new, &pods);
+    assert_eq!(condition_reasons(&last.status), [("FailureTarget", "FailedIndexes")]);
 }
 
 #[test]
 fn suspend_deletes_pods_and_resume_resets_the_start_time() {
     let running = pod("r", "Running", 50, None);
     let paused = job(json!({"suspend": true, "activeDeadlineSeconds": 60}), json!({}));
-    let first = next(&paused, std::slice::from_ref(&running));
+    let first = plan_job(&paused, std::slice::from_ref(&running));
     assert_eq!(first.delete, [running]);
     assert!(first.uncounted_delete);
     assert_eq!(first.events[0].1, "Suspended");
     assert_eq!(first.status.start_time, None);
-    let mut resumed = with_status(&paused, first);
+    let mut resumed = job_with_planned_status(&paused, first);
     resumed.spec.as_mut().unwrap().suspend = Some(false);
-    let second = next(&resumed, &[]);
+    let second = plan_job(&resumed, &[]);
     assert_eq!(second.events[0].1, "Resumed");
     assert_eq!(second.status.start_time, Some(now().into()));
     assert_eq!(second.requeue_after.unwrap().as_secs(), 60);
     assert_eq!(second.create.len(), 2);
     let late = plan(
-        &with_status(&resumed, second),
+        &job_with_planned_status(&resumed, second),
         resumed.spec.as_ref().unwrap(),
         &[],
         now() + Duration::from_secs(60),
     );
-    assert_eq!(reasons(&late.status).last(), Some(&("Failed", "DeadlineExceeded")));
+    assert_eq!(condition_reasons(&late.status).last(), Some(&("Failed", "DeadlineExceeded")));
 }
 
 #[test]
 fn huge_deadlines_and_grace_periods_do_not_overflow() {
     let new = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({}));
-    assert_eq!(next(&new, &[]).requeue_after, Some(DELAY_MAX));
+    assert_eq!(plan_job(&new, &[]).requeue_after, Some(DELAY_MAX));
     let mut terminating = (*pod("a", "Running", 50, None)).clone();
     terminating.metadata.deletion_timestamp = Some(now().into());
     terminating.metadata.deletion_grace_period_seconds = Some(i64::MAX);
@@ -217,7 +218,7 @@ async fn a_failed_pod_creation_does_not_block_the_status() {
     });
     let informers = Informers::new(client.clone(), &tasks);
     let recorder = Recorder::new(client.clone(), clock.clone(), &tasks, "job", "");
-    let controller = Arc::new(Jobs::new(&informers, clock));
+    let controller = Arc::new(JobController::new(&informers, clock));
     driver::start(&tasks, controller, Executor::new(client.clone(), informers, recorder));
     let (target, body) = (Target::all(&Job::gvr(), "ns"), job(json!({}), Value::Null).to_value());
     client.create(&target, body, &WriteOptions::default()).await.unwrap();

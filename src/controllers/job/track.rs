@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::index::index_of;
-use super::plan::{Planner, condition, find, is_tracked, non_zero, saturating_i32};
+use super::index::pod_completion_index;
+use super::plan::{
+    Planner, find, has_tracking_finalizer, new_job_condition, non_zero, saturating_i32,
+};
 use super::policy;
 use crate::controllers::common::pods::{is_ready, phase};
 use crate::reconcile::{EventType, Object};
@@ -20,11 +22,11 @@ const UNCOUNTED_PODS_MAX: usize = 500;
 
 impl Planner<'_> {
     /// Counts finished pods, and finishes the Job when all are counted.
-    pub(super) fn track(&mut self) {
+    pub(super) fn track_finished_pods(&mut self) {
         let tracked: BTreeSet<String> = self
             .pods
             .iter()
-            .filter(|pod| is_tracked(pod))
+            .filter(|pod| has_tracking_finalizer(pod))
             .map(|pod| pod.uid().to_owned())
             .collect();
         self.flush_uncounted(&tracked);
@@ -71,11 +73,11 @@ impl Planner<'_> {
 
     /// Adds finished pods to `uncountedTerminatedPods`. Returns whether the limit was reached.
     fn record_finished(&mut self) -> bool {
-        let (mut succeeded, mut failed) = self.uncounted();
+        let (mut succeeded, mut failed) = self.uncounted_pod_uids();
         let mut new_indexes = 0;
         let mut full = false;
         let failing = self.outcome.as_ref().is_some_and(|outcome| !outcome.success);
-        for pod in self.pods.iter().filter(|pod| is_tracked(pod)) {
+        for pod in self.pods.iter().filter(|pod| has_tracking_finalizer(pod)) {
             let pod_failed = self.is_failed(pod);
             if !self.may_remove_finalizer(pod, pod_failed) {
                 continue;
@@ -86,14 +88,14 @@ impl Planner<'_> {
                 if !self.is_indexed() {
                     succeeded.insert(uid.to_owned());
                 } else if self.has_valid_index(pod)
-                    && let Some(index) = index_of(pod)
+                    && let Some(index) = pod_completion_index(pod)
                 {
                     new_indexes += usize::from(!self.counted_indexes.contains(index));
                     self.counted_indexes.insert(index);
                 }
             } else if (pod_failed || failing)
                 && self.has_valid_index(pod)
-                && policy::match_policy(self.job, pod).counts()
+                && policy::match_policy(self.job, pod).counts_as_failure()
             {
                 failed.insert(uid.to_owned());
             }
@@ -117,8 +119,9 @@ impl Planner<'_> {
             return true;
         }
         // A failed pod keeps its finalizer until its replacement has inherited the failure count.
-        let awaited =
-            index_of(pod).and_then(|index| self.replaced.get(&index)).map(|pod| pod.uid());
+        let awaited = pod_completion_index(pod)
+            .and_then(|index| self.replaced.get(&index))
+            .map(|pod| pod.uid());
         pod_failed && awaited != Some(pod.uid())
     }
 
@@ -132,8 +135,9 @@ impl Planner<'_> {
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
         let counting = uncounted.succeeded.is_some() || uncounted.failed.is_some();
         let known = find(status, interim).is_some();
-        let new_condition =
-            |kind: &str| condition(kind, "True", &outcome.reason, &outcome.message, self.now);
+        let new_condition = |kind: &str| {
+            new_job_condition(kind, "True", &outcome.reason, &outcome.message, self.now)
+        };
         if !known {
             status.conditions.get_or_insert_default().push(new_condition(interim));
         }

@@ -21,7 +21,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 const MONITORED_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 /// Returns the node's condition of this type.
-pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+pub fn find_node_condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == kind)
 }
@@ -43,7 +43,7 @@ pub struct Health {
 impl Health {
     /// Records the node's heartbeat and returns whether its grace period has expired. `now` is monotonic.
     pub fn is_unresponsive(&mut self, node: &Node, lease: Option<&Lease>, now: Duration) -> bool {
-        let ready = condition(node, "Ready");
+        let ready = find_node_condition(node, "Ready");
         let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref());
         let current = Heartbeat {
             uid: node.uid().to_owned(),
@@ -76,7 +76,7 @@ impl Health {
 
 /// The new conditions of an unresponsive node; `None` if Ready is already `Unknown`.
 pub fn unknown_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
-    if condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown") {
+    if find_node_condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown") {
         return None;
     }
     let present = node.status.as_ref().and_then(|status| status.conditions.clone());

@@ -32,8 +32,8 @@ use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use health::{Health, condition, unknown_conditions};
-use zones::{Outage, ZoneHealth, ZoneKey, Zones, zone_of};
+use health::{Health, find_node_condition, unknown_conditions};
+use zones::{ClusterOutage, ZoneHealth, ZoneKey, ZoneRateLimiters, zone_of};
 
 /// How often all nodes are checked (upstream's `--node-monitor-period`).
 const PERIOD: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ const EFFECT: &str = "NoExecute";
 #[derive(Default)]
 struct MonitorState {
     health: Health,
-    zones: Zones,
+    zones: ZoneRateLimiters,
     /// Name and uid of the nodes for which RegisteredNode was recorded.
     known: BTreeMap<String, String>,
 }
@@ -92,7 +92,7 @@ fn has_eviction_taint(node: &Node) -> bool {
 /// The `NoExecute` taint key that the Ready condition requires, if any. The outer `None` means that there
 /// is no Ready condition.
 fn required_taint(node: &Node) -> Option<Option<&'static str>> {
-    match condition(node, "Ready")?.status.as_str() {
+    match find_node_condition(node, "Ready")?.status.as_str() {
         "True" => Some(None),
         "False" => Some(Some(NOT_READY)),
         _ => Some(Some(UNREACHABLE)),
@@ -110,15 +110,16 @@ impl MonitorState {
         time: Timestamp,
     ) -> Plan {
         let mut plan = Plan::default();
-        self.record_membership(nodes, &mut plan);
+        self.record_added_removed_nodes(nodes, &mut plan);
         let mut health_by_zone: BTreeMap<ZoneKey, ZoneHealth> = BTreeMap::new();
         let mut up_to_date = Vec::new();
         for node in nodes {
             let unresponsive =
                 self.health.is_unresponsive(node, lease(node.name()).as_deref(), now);
-            let ready = condition(node, "Ready").is_some_and(|ready| ready.status == "True");
+            let ready =
+                find_node_condition(node, "Ready").is_some_and(|ready| ready.status == "True");
             let zone_health = health_by_zone.entry(zone_of(node)).or_default();
-            if zones::is_counted(node) {
+            if zones::counts_toward_zone_health(node) {
                 *(if ready && !unresponsive {
                     &mut zone_health.ready
                 } else {
@@ -136,16 +137,16 @@ impl MonitorState {
             up_to_date.push(node);
         }
         let outage = self.zones.update(&health_by_zone, now);
-        if outage == Outage::Over {
+        if outage == ClusterOutage::Over {
             self.health.reset_grace_periods(now);
         }
         for node in up_to_date {
-            self.taint(node, outage, time, &mut plan);
+            self.plan_eviction_taint(node, outage, time, &mut plan);
         }
         plan
     }
 
-    fn record_membership(&mut self, nodes: &[Arc<Node>], plan: &mut Plan) {
+    fn record_added_removed_nodes(&mut self, nodes: &[Arc<Node>], plan: &mut Plan) {
         let present: BTreeMap<&str, &str> = nodes.iter().map(|it| (it.name(), it.uid())).collect();
         self.health.retain(|name| present.contains_key(name));
         let mut add_event = |name: &str, uid: &str, reason, text: String| {
@@ -168,9 +169,15 @@ impl MonitorState {
         }
     }
 
-    fn taint(&mut self, node: &Arc<Node>, outage: Outage, now: Timestamp, plan: &mut Plan) {
+    fn plan_eviction_taint(
+        &mut self,
+        node: &Arc<Node>,
+        outage: ClusterOutage,
+        now: Timestamp,
+        plan: &mut Plan,
+    ) {
         let Some(mut key) = required_taint(node) else { return };
-        if outage == Outage::Full {
+        if outage == ClusterOutage::Full {
             // Evicting pods is pointless when no node is ready.
             key = None;
         }
@@ -221,7 +228,10 @@ impl NodeLifecycle {
             newly_unknown.iter().zip(pass.apply_each(changes.collect()).await)
         {
             match result {
-                Ok(_) if condition(node, "Ready").is_some_and(|ready| ready.status == "True") => {
+                Ok(_)
+                    if find_node_condition(node, "Ready")
+                        .is_some_and(|ready| ready.status == "True") =>
+                {
                     let message = format!("Node {} status is now: NodeNotReady", node.name());
                     pass.event(&**node, EventType::Normal, "NodeNotReady", message);
                 }
@@ -239,7 +249,7 @@ impl NodeLifecycle {
         let now = time::seconds(self.clock.now());
         let changes = ready.iter().map(|pod| {
             let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": now});
-            pods::set_conditions(pod, &[condition])
+            pods::set_conditions_patch(pod, &[condition])
         });
         let mut failure = Ok(());
         for (pod, result) in ready.iter().zip(pass.apply_each(changes.collect()).await) {
@@ -255,7 +265,7 @@ impl NodeLifecycle {
         failure
     }
 
-    async fn taint(
+    async fn apply_taint_changes(
         &self,
         pass: &Pass,
         plan: Vec<(Arc<Node>, Vec<Taint>, Option<ZoneKey>)>,
@@ -267,7 +277,7 @@ impl NodeLifecycle {
         for ((_, _, charged), result) in plan.iter().zip(pass.apply_each(changes.collect()).await) {
             if let Err(status) = result {
                 if let Some(zone) = charged {
-                    self.state.lock().zones.refund(zone);
+                    self.state.lock().zones.refund_token(zone);
                 }
                 if !status.is_not_found() {
                     failure = failure.and(Err(status));
@@ -330,7 +340,7 @@ impl Controller for NodeLifecycle {
         }
         let newly_unknown = self.mark_unknown(pass, &plan.newly_unknown).await;
         let not_ready = self.mark_pods_not_ready(pass, &plan.unresponsive).await;
-        let tainted = self.taint(pass, plan.taints).await;
+        let tainted = self.apply_taint_changes(pass, plan.taints).await;
         newly_unknown.and(not_ready).and(tainted)?;
         Ok(plan.requeue_after.map_or(Action::Await, Action::After))
     }

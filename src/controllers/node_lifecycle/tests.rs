@@ -58,7 +58,7 @@ fn a_lease_or_status_change_is_a_heartbeat() {
     assert_eq!(ready.message.as_deref(), Some("Kubelet stopped posting node status."));
     assert_eq!(
         ready.last_heartbeat_time,
-        condition(unresponsive, "Ready").unwrap().last_heartbeat_time
+        find_node_condition(unresponsive, "Ready").unwrap().last_heartbeat_time
     );
     assert_eq!(conditions[1].reason.as_deref(), Some("NodeStatusNeverUpdated"));
     let gone = fixture.plan_at(&later[..2], 52);

@@ -39,7 +39,7 @@ pub fn zone_of(node: &Node) -> ZoneKey {
 }
 
 /// Whether a node counts towards its zone's health.
-pub fn is_counted(node: &Node) -> bool {
+pub fn counts_toward_zone_health(node: &Node) -> bool {
     node.label(EXCLUDED).is_none()
 }
 
@@ -52,7 +52,7 @@ pub struct ZoneHealth {
 
 impl ZoneHealth {
     /// The eviction rate in nodes per second.
-    fn rate(self) -> f64 {
+    fn eviction_rate(self) -> f64 {
         let nodes = self.ready + self.down;
         let partially_disrupted = self.ready > 0
             && self.down >= UNHEALTHY_NODES_MIN
@@ -65,13 +65,13 @@ impl ZoneHealth {
     }
 }
 
-struct Bucket {
+struct EvictionTokenBucket {
     tokens: f64,
     at: Duration,
     rate: f64,
 }
 
-impl Bucket {
+impl EvictionTokenBucket {
     fn refill(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.at).as_secs_f64();
         self.tokens = (self.tokens + elapsed * self.rate).min(BURST);
@@ -81,7 +81,7 @@ impl Bucket {
 
 /// Whether the whole cluster is disrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
+pub enum ClusterOutage {
     /// At least one node is ready.
     None,
     /// A node is ready again; returned once after a full outage.
@@ -92,33 +92,33 @@ pub enum Outage {
 
 /// A token bucket for each zone. A restart refills them, which allows one extra eviction.
 #[derive(Default)]
-pub struct Zones {
-    buckets: BTreeMap<ZoneKey, Bucket>,
+pub struct ZoneRateLimiters {
+    buckets: BTreeMap<ZoneKey, EvictionTokenBucket>,
     all_down: bool,
 }
 
-impl Zones {
+impl ZoneRateLimiters {
     /// Refills the buckets and sets their rates from the health of each zone. `now` is monotonic.
     pub fn update(
         &mut self,
         health_by_zone: &BTreeMap<ZoneKey, ZoneHealth>,
         now: Duration,
-    ) -> Outage {
+    ) -> ClusterOutage {
         self.buckets.retain(|zone, _| health_by_zone.contains_key(zone));
         for (zone, zone_health) in health_by_zone {
-            let fresh = || Bucket { tokens: BURST, at: now, rate: RATE };
+            let fresh = || EvictionTokenBucket { tokens: BURST, at: now, rate: RATE };
             let bucket = self.buckets.entry(zone.clone()).or_insert_with(fresh);
             bucket.refill(now);
-            bucket.rate = zone_health.rate();
+            bucket.rate = zone_health.eviction_rate();
         }
         let was = self.all_down;
         let down: usize = health_by_zone.values().map(|zone_health| zone_health.down).sum();
         self.all_down =
             down > 0 && health_by_zone.values().all(|zone_health| zone_health.ready == 0);
         match (was, self.all_down) {
-            (_, true) => Outage::Full,
-            (true, false) => Outage::Over,
-            (false, false) => Outage::None,
+            (_, true) => ClusterOutage::Full,
+            (true, false) => ClusterOutage::Over,
+            (false, false) => ClusterOutage::None,
         }
     }
 
@@ -139,7 +139,7 @@ impl Zones {
     }
 
     /// Returns a token from [`Zones::take`] that was not used.
-    pub fn refund(&mut self, zone: &ZoneKey) {
+    pub fn refund_token(&mut self, zone: &ZoneKey) {
         if let Some(bucket) = self.buckets.get_mut(zone) {
             bucket.tokens = (bucket.tokens + 1.0).min(BURST);
         }
@@ -156,7 +156,7 @@ mod tests {
 
     /// The number of nodes tainted in ten minutes.
     fn evicted_nodes(ready: usize, down: usize) -> usize {
-        let (mut zones, zone) = (Zones::default(), ZoneKey::default());
+        let (mut zones, zone) = (ZoneRateLimiters::default(), ZoneKey::default());
         let passes = (0..600).map(|second| {
             zones.update(&zone_health(ready, down), Duration::from_secs(second));
             zones.take(&zone)
@@ -174,15 +174,15 @@ mod tests {
 
     #[test]
     fn a_full_outage_ends_when_one_node_is_ready() {
-        let mut zones = Zones::default();
+        let mut zones = ZoneRateLimiters::default();
         let mut update = |ready, down, second| {
             zones.update(&zone_health(ready, down), Duration::from_secs(second))
         };
-        assert_eq!(update(0, 0, 0), Outage::None);
-        assert_eq!(update(2, 1, 0), Outage::None);
-        assert_eq!(update(0, 3, 1), Outage::Full);
-        assert_eq!(update(0, 3, 2), Outage::Full);
-        assert_eq!(update(1, 2, 3), Outage::Over);
-        assert_eq!(update(1, 2, 4), Outage::None);
+        assert_eq!(update(0, 0, 0), ClusterOutage::None);
+        assert_eq!(update(2, 1, 0), ClusterOutage::None);
+        assert_eq!(update(0, 3, 1), ClusterOutage::Full);
+        assert_eq!(update(0, 3, 2), ClusterOutage::Full);
+        assert_eq!(update(1, 2, 3), ClusterOutage::Over);
+        assert_eq!(update(1, 2, 4), ClusterOutage::None);
     }
 }

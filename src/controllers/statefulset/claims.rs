@@ -11,7 +11,7 @@ use super::identity::{is_in_range, ordinal};
 use crate::reconcile::Object;
 
 /// Whether `whenDeleted` and `whenScaled` are `Delete`.
-fn policy(set: &StatefulSet) -> (bool, bool) {
+fn retention_delete_flags(set: &StatefulSet) -> (bool, bool) {
     let policy =
         set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
     let deletes = |value: Option<&String>| value.is_some_and(|value| value == "Delete");
@@ -29,16 +29,16 @@ fn refers_to<T: Object>(reference: &OwnerReference, object: &T) -> bool {
 
 /// Whether the PVC is owned by an earlier pod or StatefulSet with the name of `object` but another uid,
 /// and so will be garbage collected.
-pub fn is_stale<T: Object>(claim: &PersistentVolumeClaim, object: &T) -> bool {
+pub fn has_stale_owner<T: Object>(claim: &PersistentVolumeClaim, object: &T) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let named = owners.iter().find(|owner| refers_to(owner, object));
     named.is_some_and(|owner| owner.uid != object.uid())
 }
 
 /// Whether another controller manages the claim, in which case the retention policy is ignored.
-pub fn is_foreign(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -> bool {
+pub fn has_other_controller(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    policy(set) != (false, false)
+    retention_delete_flags(set) != (false, false)
         && owners.iter().any(|owner| {
             if refers_to(owner, set) {
                 owner.uid != set.uid()
@@ -56,14 +56,14 @@ pub fn owners(
     set: &StatefulSet,
     pod: &Pod,
 ) -> Option<Vec<OwnerReference>> {
-    if is_stale(claim, set) || is_stale(claim, pod) {
+    if has_stale_owner(claim, set) || has_stale_owner(claim, pod) {
         return None;
     }
     let present = claim.metadata.owner_references.clone().unwrap_or_default();
     let mut wanted = present.clone();
     wanted.retain(|owner| !refers_to(owner, set) && !refers_to(owner, pod));
-    if !is_foreign(claim, set, pod) {
-        let (when_deleted, when_scaled) = policy(set);
+    if !has_other_controller(claim, set, pod) {
+        let (when_deleted, when_scaled) = retention_delete_flags(set);
         let scaled_down = !ordinal(set, pod).is_some_and(|ordinal| is_in_range(set, ordinal));
         if when_scaled && scaled_down {
             wanted.push(pod.owner_reference());

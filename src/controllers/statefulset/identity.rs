@@ -43,7 +43,10 @@ pub fn is_in_range(set: &StatefulSet, ordinal: i32) -> bool {
 }
 
 /// The claims of the pod with this ordinal, each with its volume name.
-pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeClaim)> {
+pub fn volume_claims_for_ordinal(
+    set: &StatefulSet,
+    ordinal: i32,
+) -> Vec<(String, PersistentVolumeClaim)> {
     let Some(spec) = &set.spec else { return Vec::new() };
     let templates = spec.volume_claim_templates.iter().flatten();
     templates
@@ -65,7 +68,7 @@ pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(POD_NAME.to_owned(), name);
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
-    let claims = claims(set, ordinal);
+    let claims = volume_claims_for_ordinal(set, ordinal);
     if claims.is_empty() {
         return;
     }
@@ -83,7 +86,7 @@ pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
 pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     pod.label(POD_NAME) == Some(pod.name())
-        && claims(set, ordinal).iter().all(|(name, claim)| {
+        && volume_claims_for_ordinal(set, ordinal).iter().all(|(name, claim)| {
             let source = volumes.iter().find(|volume| volume.name == *name);
             let source = source.and_then(|volume| volume.persistent_volume_claim.as_ref());
             source.is_some_and(|source| source.claim_name == claim.name())
@@ -92,7 +95,7 @@ pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
 
 /// Builds the pod with this ordinal from a revision's template.
 pub fn new_pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i32) -> Pod {
-    let mut pod = pods::from_template(&revisions::template(revision), set);
+    let mut pod = pods::from_template(&revisions::extract_pod_template(revision), set);
     let name = format!("{}-{ordinal}", set.name());
     pod.metadata.generate_name = None;
     pod.metadata.name = Some(name.clone());

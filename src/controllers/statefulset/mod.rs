@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
-use super::common::controller_ref::{claim, selector_of};
+use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
 use super::common::{pods, revisions};
@@ -37,7 +37,7 @@ use plan::{Planner, Step};
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
 
 /// The StatefulSet controller.
-pub struct StatefulSets {
+pub struct StatefulSetController {
     sets: Informer<StatefulSet>,
     revisions: Informer<ControllerRevision>,
     pods: Informer<Pod>,
@@ -47,7 +47,7 @@ pub struct StatefulSets {
 }
 
 /// The current revision, the update revision, and all revisions of a set.
-struct History {
+struct RevisionHistory {
     current: Arc<ControllerRevision>,
     update: Arc<ControllerRevision>,
     all: Vec<Arc<ControllerRevision>>,
@@ -69,7 +69,7 @@ fn record_event(pass: &Pass, set: &StatefulSet, verb: &str, subject: &str, resul
     }
 }
 
-impl StatefulSets {
+impl StatefulSetController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -81,18 +81,18 @@ impl StatefulSets {
         }
     }
 
-    async fn history(
+    async fn sync_revision_history(
         &self,
         pass: &Pass,
         set: &StatefulSet,
         spec: &StatefulSetSpec,
-    ) -> Result<History> {
+    ) -> Result<RevisionHistory> {
         let candidates = self.revisions.list(set.namespace());
         let selector = selector_of(&spec.selector);
-        let mut all = claim(pass, set, &selector, candidates, None).await?;
+        let mut all = claim_objects(pass, set, &selector, candidates, None).await?;
         all.sort_by_key(|revision| revision.revision);
         let data = revisions::data(&spec.template);
-        let next = revisions::highest_number(&all) + 1;
+        let next = revisions::highest_revision_number(&all) + 1;
         let equal = all.iter().rposition(|revision| revisions::has_data(revision, &data));
         let update = match equal {
             Some(at) => {
@@ -105,7 +105,7 @@ impl StatefulSets {
         };
         let named = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
         let current = all.iter().find(|revision| Some(revision.name()) == named);
-        Ok(History { current: current.unwrap_or(&update).clone(), update, all })
+        Ok(RevisionHistory { current: current.unwrap_or(&update).clone(), update, all })
     }
 
     async fn create_revision(
@@ -131,7 +131,7 @@ impl StatefulSets {
     /// Creates the missing claims of a pod.
     async fn create_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
-        for (_, claim) in identity::claims(set, pod_ordinal) {
+        for (_, claim) in identity::volume_claims_for_ordinal(set, pod_ordinal) {
             match self.claims.get_by_key(&claim.key()) {
                 Some(present) if present.is_deleting() => {
                     let text = format!("pvc {} is being deleted", claim.name());
@@ -153,15 +153,15 @@ impl StatefulSets {
     }
 
     /// The existing claims of a pod.
-    fn claims_of(&self, set: &StatefulSet, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
+    fn existing_pod_claims(&self, set: &StatefulSet, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
-        let all = identity::claims(set, pod_ordinal);
+        let all = identity::volume_claims_for_ordinal(set, pod_ordinal);
         all.iter().filter_map(|(_, claim)| self.claims.get_by_key(&claim.key())).collect()
     }
 
     async fn update_claim_owners(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
-        for claim in self.claims_of(set, pod) {
-            if claims::is_foreign(&claim, set, pod) {
+        for claim in self.existing_pod_claims(set, pod) {
+            if claims::has_other_controller(&claim, set, pod) {
                 let text = format!(
                     "PersistentVolumeClaim {} has a conflicting OwnerReference that acts as a \
                      manging controller, the retention policy is ignored for this claim",
@@ -228,7 +228,7 @@ fn selector(set: &StatefulSet) -> Selector {
 }
 
 #[async_trait]
-impl Controller for StatefulSets {
+impl Controller for StatefulSetController {
     fn name(&self) -> &'static str {
         "statefulset"
     }
@@ -265,15 +265,16 @@ impl Controller for StatefulSets {
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
         let mut candidates = self.pods.list(&key.namespace);
         candidates.retain(|pod| ordinal(&set, pod).is_some());
-        let own = claim(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
-        let history = self.history(pass, &set, spec).await?;
+        let own =
+            claim_objects(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
+        let history = self.sync_revision_history(pass, &set, spec).await?;
         let owned = |pod: &Pod| {
-            let claims = self.claims_of(&set, pod);
+            let claims = self.existing_pod_claims(&set, pod);
             claims.iter().all(|claim| claims::owners(claim, &set, pod).is_none())
         };
         let stale = |pod: &Pod| {
-            let claims = self.claims_of(&set, pod);
-            claims.iter().any(|claim| claims::is_stale(claim, pod))
+            let claims = self.existing_pod_claims(&set, pod);
+            claims.iter().any(|claim| claims::has_stale_owner(claim, pod))
         };
         let now = self.clock.now();
         let (steps, status) = {
@@ -289,7 +290,7 @@ impl Controller for StatefulSets {
         };
         let mut result = Ok(());
         let delay = self.backoff.wait(pass, &*set);
-        for step in steps.into_iter().filter(|step| delay.is_none() || !step.replaces()) {
+        for step in steps.into_iter().filter(|step| delay.is_none() || !step.is_pod_replacement()) {
             result = self.apply_step(pass, &set, step).await;
             if result.is_err() {
                 break;
@@ -310,9 +311,9 @@ impl Controller for StatefulSets {
                 && !own.iter().any(|pod| pod.label(revisions::HASH) == Some(it.name()))
         });
         let limit = spec.revision_history_limit.unwrap_or(10);
-        revisions::truncate(pass, &old, limit, |_| false).await?;
+        revisions::truncate_history(pass, &old, limit, |_| false).await?;
         let seconds = spec.min_ready_seconds.unwrap_or(0);
-        let waits = own.iter().filter_map(|pod| pods::until_available(pod, seconds, now));
+        let waits = own.iter().filter_map(|pod| pods::time_until_available(pod, seconds, now));
         let next = waits.filter(|wait| !wait.is_zero()).chain(delay).min();
         Ok(next.map_or(Action::Await, Action::After))
     }

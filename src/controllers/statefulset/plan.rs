@@ -12,7 +12,7 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSta
 use k8s_openapi::api::core::v1::Pod;
 
 use super::identity::{self, has_identity, is_in_range, ordinal, replicas, start};
-use crate::controllers::common::pods::{is_ready, is_terminal, phase, until_available};
+use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_available};
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 
@@ -39,7 +39,7 @@ pub enum Step {
 impl Step {
     /// Whether this step creates a pod or deletes a terminated one. Such steps are deferred during a
     /// failure backoff, so the failed pod can still be inspected.
-    pub fn replaces(&self) -> bool {
+    pub fn is_pod_replacement(&self) -> bool {
         matches!(self, Self::Create(_)) || matches!(self, Self::Delete(pod) if is_terminal(pod))
     }
 }
@@ -80,7 +80,7 @@ fn is_running_and_ready(pod: &Pod) -> bool {
 
 impl Planner<'_> {
     fn is_available(&self, pod: &Pod) -> bool {
-        until_available(pod, min_ready_seconds(self.set), self.now) == Some(Duration::ZERO)
+        time_until_available(pod, min_ready_seconds(self.set), self.now) == Some(Duration::ZERO)
     }
 
     fn is_healthy(&self, pod: &Pod) -> bool {

@@ -3,7 +3,7 @@
 use super::*;
 use serde_json::{Value, json};
 
-fn set(spec: Value) -> StatefulSet {
+fn test_stateful_set(spec: Value) -> StatefulSet {
     let mut full_spec = json!({"replicas": 3, "serviceName": "db",
         "selector": {"matchLabels": {"app": "db"}}, "updateStrategy": {"type": "RollingUpdate",
         "rollingUpdate": {"partition": 0}}, "template": {"metadata": {"labels": {"app": "db"}},
@@ -36,7 +36,7 @@ fn revision(name: &str) -> ControllerRevision {
 }
 
 /// Formats the planned steps, such as "+0 new" or "-2".
-fn steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
+fn format_planned_steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
     let planner = Planner {
         set,
         current: &revision("old"),
@@ -59,70 +59,80 @@ fn steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
 
 #[test]
 fn pods_are_created_in_order_and_deleted_in_reverse() {
-    let three = set(json!({}));
-    assert_eq!(steps(&three, &[]), ["+0 new"]);
-    assert_eq!(steps(&three, &[pod(0, "new", "Pending")]), ["claims 0"]);
-    assert_eq!(steps(&three, &[pod(0, "new", "Ready")]), ["+1 new"]);
-    assert_eq!(steps(&three, &[pod(0, "new", "Failed")]), ["-0"]);
-    let one = set(json!({"replicas": 1}));
+    let three = test_stateful_set(json!({}));
+    assert_eq!(format_planned_steps(&three, &[]), ["+0 new"]);
+    assert_eq!(format_planned_steps(&three, &[pod(0, "new", "Pending")]), ["claims 0"]);
+    assert_eq!(format_planned_steps(&three, &[pod(0, "new", "Ready")]), ["+1 new"]);
+    assert_eq!(format_planned_steps(&three, &[pod(0, "new", "Failed")]), ["-0"]);
+    let one = test_stateful_set(json!({"replicas": 1}));
     let all = [0, 1, 2].map(|number| pod(number, "new", "Ready"));
-    assert_eq!(steps(&one, &all), ["-2"]);
+    assert_eq!(format_planned_steps(&one, &all), ["-2"]);
     assert_eq!(
-        steps(&one, &[all[0].clone(), all[1].clone(), pod(2, "new", "Terminating")]),
+        format_planned_steps(&one, &[all[0].clone(), all[1].clone(), pod(2, "new", "Terminating")]),
         [""; 0]
     );
     let halted = [pod(0, "new", "Running"), all[1].clone()];
-    assert_eq!(steps(&one, &halted), [""; 0], "scale-down waits for unready replicas");
-    let moved = set(json!({"replicas": 2, "ordinals": {"start": 1}}));
-    assert_eq!(steps(&moved, &[pod(0, "new", "Ready"), pod(1, "new", "Ready")]), ["+2 new"]);
+    assert_eq!(
+        format_planned_steps(&one, &halted),
+        [""; 0],
+        "scale-down waits for unready replicas"
+    );
+    let moved = test_stateful_set(json!({"replicas": 2, "ordinals": {"start": 1}}));
+    assert_eq!(
+        format_planned_steps(&moved, &[pod(0, "new", "Ready"), pod(1, "new", "Ready")]),
+        ["+2 new"]
+    );
 }
 
 #[test]
 fn parallel_sets_do_not_wait() {
-    let set = set(json!({"podManagementPolicy": "Parallel"}));
-    assert_eq!(steps(&set, &[pod(1, "new", "Running")]), ["+0 new", "+2 new"]);
+    let set = test_stateful_set(json!({"podManagementPolicy": "Parallel"}));
+    assert_eq!(format_planned_steps(&set, &[pod(1, "new", "Running")]), ["+0 new", "+2 new"]);
     let pods = [0, 1, 2, 3, 4].map(|number| pod(number, "new", "Running"));
-    assert_eq!(steps(&set, &pods), ["-4", "-3"]);
+    assert_eq!(format_planned_steps(&set, &pods), ["-4", "-3"]);
 }
 
 #[test]
 fn pod_creation_per_reconcile_is_limited() {
-    let many = set(json!({"podManagementPolicy": "Parallel", "replicas": 1200}));
-    let first = steps(&many, &[]);
+    let many = test_stateful_set(json!({"podManagementPolicy": "Parallel", "replicas": 1200}));
+    let first = format_planned_steps(&many, &[]);
     assert_eq!((first.len(), first[499].as_str()), (500, "+499 new"));
     // Pending pods do not block the creation of the others.
     let pods: Vec<_> = (0..500).map(|number| pod(number, "new", "Pending")).collect();
-    let next = steps(&many, &pods);
+    let next = format_planned_steps(&many, &pods);
     assert_eq!((next.len(), next[999].as_str()), (1000, "+999 new"));
-    assert_eq!(steps(&set(json!({"replicas": i32::MAX})), &[]), ["+0 new"]);
+    assert_eq!(
+        format_planned_steps(&test_stateful_set(json!({"replicas": i32::MAX})), &[]),
+        ["+0 new"]
+    );
 }
 
 #[test]
 fn updates_go_from_the_last_to_the_partition() {
     let rolling = |partition: i32| {
         let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": partition}});
-        set(json!({"updateStrategy": strategy}))
+        test_stateful_set(json!({"updateStrategy": strategy}))
     };
     let ready = |revisions: [&str; 3]| {
         [0, 1, 2].map(|number| pod(number, revisions[usize::try_from(number).unwrap()], "Ready"))
     };
-    assert_eq!(steps(&rolling(0), &ready(["old", "old", "old"])), ["-2"]);
-    assert_eq!(steps(&rolling(0), &ready(["old", "old", "new"])), ["-1"]);
-    assert_eq!(steps(&rolling(2), &ready(["old", "old", "new"])), [""; 0]);
-    assert_eq!(steps(&rolling(1), &ready(["old", "old", "old"])[1..]), ["+0 old"]);
-    let on_delete = set(json!({"updateStrategy": {"type": "OnDelete"}}));
-    assert_eq!(steps(&on_delete, &ready(["old", "old", "old"])), [""; 0]);
+    assert_eq!(format_planned_steps(&rolling(0), &ready(["old", "old", "old"])), ["-2"]);
+    assert_eq!(format_planned_steps(&rolling(0), &ready(["old", "old", "new"])), ["-1"]);
+    assert_eq!(format_planned_steps(&rolling(2), &ready(["old", "old", "new"])), [""; 0]);
+    assert_eq!(format_planned_steps(&rolling(1), &ready(["old", "old", "old"])[1..]), ["+0 old"]);
+    let on_delete = test_stateful_set(json!({"updateStrategy": {"type": "OnDelete"}}));
+    assert_eq!(format_planned_steps(&on_delete, &ready(["old", "old", "old"])), [""; 0]);
 }
 
 #[test]
 fn claim_owners_follow_the_retention_policy() {
     let template = json!([{"metadata": {"name": "data"}}]);
     let with = |policy: Value| {
-        set(json!({"volumeClaimTemplates": template,
+        test_stateful_set(json!({"volumeClaimTemplates": template,
             "persistentVolumeClaimRetentionPolicy": policy}))
     };
     let retaining = with(json!({"whenDeleted": "Retain", "whenScaled": "Retain"}));
-    let (_, claim) = identity::claims(&retaining, 0).remove(0);
+    let (_, claim) = identity::volume_claims_for_ordinal(&retaining, 0).remove(0);
     assert_eq!(claim.name(), "data-db-0");
     let (inside, outside) = (pod(0, "new", "Ready"), pod(7, "new", "Ready"));
     let owners = |set: &StatefulSet, claim: &PersistentVolumeClaim, pod: &Pod| {

@@ -12,11 +12,16 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::{Loop, Plan, State, Triggers, normal, warning};
+use super::{
+    ControllerDefinition, EventHandlers, ReconcilePlan, VolumeControllerState, normal_event,
+    warning_event,
+};
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::storage::{Bindable, claim_key, claim_uid, claims_of, csi, uses};
+use crate::reconcile::storage::{
+    ClaimOrVolume, claim_key, claim_uid, csi_source, pod_claim_keys, pod_uses_claim,
+};
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey, local_path};
 use crate::stdx::ids;
 
@@ -26,22 +31,25 @@ const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(6 * 60);
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const PLUGIN: &str = "kubernetes.io/csi/";
 
-pub(super) const ATTACHMENTS: Loop = Loop {
+pub(super) const ATTACHMENTS: ControllerDefinition = ControllerDefinition {
     name: "attachdetach-controller",
     account: "attachdetach-controller",
     keys: all_keys,
-    watch,
+    watch: register_event_handlers,
     plan,
 };
 
-pub(super) const NODE_STATUS: Loop = Loop {
+pub(super) const NODE_STATUS: ControllerDefinition = ControllerDefinition {
     name: "attachdetach-status-controller",
     account: "attachdetach-controller",
     keys: |state| state.nodes.keys(),
     watch: |on| {
         on.state.attachments.add_index(&BY_VOLUME);
-        on.object(|state| &state.attachments, |_, attachment| vec![node_key(attachment)]);
-        on.object(
+        on.enqueue_on_object_change(
+            |state| &state.attachments,
+            |_, attachment| vec![node_key(attachment)],
+        );
+        on.enqueue_on_object_change(
             |state| &state.volumes,
             |state, volume| {
                 state
@@ -52,74 +60,89 @@ pub(super) const NODE_STATUS: Loop = Loop {
                     .collect()
             },
         );
-        on.object(
+        on.enqueue_on_object_change(
             |state| &state.nodes,
             |state, node| {
-                state.attachments_on(node.name()).iter().take(1).map(|it| node_key(it)).collect()
+                state
+                    .attachments_on_node(node.name())
+                    .iter()
+                    .take(1)
+                    .map(|it| node_key(it))
+                    .collect()
             },
         );
     },
-    plan: plan_status,
+    plan: plan_node_volume_status,
 };
 
 static BY_UNIQUE_NAME: IndexBy<PersistentVolume> =
-    IndexBy(|volume| Vec::from_iter(unique_name(volume)));
+    IndexBy(|volume| Vec::from_iter(unique_volume_name(volume)));
 static BY_VOLUME: IndexBy<VolumeAttachment> =
     IndexBy(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
 
 /// The volume's name in `volumesInUse` and `volumesAttached`.
-fn unique_name(volume: &PersistentVolume) -> Option<String> {
-    let source = csi(volume).filter(|source| source.driver != local_path::DRIVER)?;
+fn unique_volume_name(volume: &PersistentVolume) -> Option<String> {
+    let source = csi_source(volume).filter(|source| source.driver != local_path::DRIVER)?;
     Some(format!("{PLUGIN}{}^{}", source.driver, source.volume_handle))
 }
 
-fn key_of(volume: &PersistentVolume) -> Option<ObjectKey> {
-    Some(ObjectKey::new("", unique_name(volume)?))
+fn volume_queue_key(volume: &PersistentVolume) -> Option<ObjectKey> {
+    Some(ObjectKey::new("", unique_volume_name(volume)?))
 }
 
 fn node_key(attachment: &VolumeAttachment) -> ObjectKey {
     ObjectKey::new("", &attachment.spec.node_name)
 }
 
-fn all_keys(state: &State) -> Vec<ObjectKey> {
-    state.volumes.list("").iter().filter_map(|volume| key_of(volume)).collect()
+fn all_keys(state: &VolumeControllerState) -> Vec<ObjectKey> {
+    state.volumes.list("").iter().filter_map(|volume| volume_queue_key(volume)).collect()
 }
 
-fn keys_for_claim(state: &State, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
-    Vec::from_iter(state.volume_of(claim).and_then(|volume| key_of(&volume)))
+fn keys_for_claim(state: &VolumeControllerState, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
+    Vec::from_iter(state.bound_volume(claim).and_then(|volume| volume_queue_key(&volume)))
 }
 
-fn key_for_attachment(state: &State, attachment: &VolumeAttachment) -> Option<ObjectKey> {
-    key_of(&*state.attached_volume(attachment)?)
+fn key_for_attachment(
+    state: &VolumeControllerState,
+    attachment: &VolumeAttachment,
+) -> Option<ObjectKey> {
+    volume_queue_key(&*state.attached_volume(attachment)?)
 }
 
-fn attachment_changed(state: &State, event: InformerEvent<'_, VolumeAttachment>) -> Vec<ObjectKey> {
+fn keys_for_attachment_event(
+    state: &VolumeControllerState,
+    event: InformerEvent<'_, VolumeAttachment>,
+) -> Vec<ObjectKey> {
     if let (Some(deleted), None) = (event.old, event.new) {
         state.unneeded_since.lock().remove(deleted.uid());
     }
     Vec::from_iter(event.newest().and_then(|attachment| key_for_attachment(state, attachment)))
 }
 
-fn watch(on: &mut Triggers) {
+fn register_event_handlers(on: &mut EventHandlers) {
     on.state.volumes.add_index(&BY_UNIQUE_NAME);
     on.state.attachments.add_index(&BY_VOLUME);
-    on.object(|state| &state.volumes, |_, volume| Vec::from_iter(key_of(volume)));
-    on.object(|state| &state.claims, keys_for_claim);
-    on.object(|state| &state.drivers, |state, _| all_keys(state));
-    on.event(|state| &state.attachments, attachment_changed);
-    on.object(
+    on.enqueue_on_object_change(
+        |state| &state.volumes,
+        |_, volume| Vec::from_iter(volume_queue_key(volume)),
+    );
+    on.enqueue_on_object_change(|state| &state.claims, keys_for_claim);
+    on.enqueue_on_object_change(|state| &state.drivers, |state, _| all_keys(state));
+    on.enqueue_on_event(|state| &state.attachments, keys_for_attachment_event);
+    on.enqueue_on_object_change(
         |state| &state.pods,
         |state, pod| {
-            let claims =
-                claims_of(pod).into_iter().filter_map(|(key, _)| state.claims.get_by_key(&key));
+            let claims = pod_claim_keys(pod)
+                .into_iter()
+                .filter_map(|(key, _)| state.claims.get_by_key(&key));
             claims.flat_map(|claim| keys_for_claim(state, &claim)).collect()
         },
     );
-    on.object(
+    on.enqueue_on_object_change(
         |state| &state.nodes,
         |state, node| {
             state
-                .attachments_on(node.name())
+                .attachments_on_node(node.name())
                 .iter()
                 .filter_map(|it| key_for_attachment(state, it))
                 .collect()
@@ -133,30 +156,34 @@ fn is_managed(attachment: &VolumeAttachment) -> bool {
 }
 
 /// The pods that need a volume on their node.
-fn consumers(state: &State, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
+fn pods_using_volume(state: &VolumeControllerState, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
     let Some(claim) = claim else { return Vec::new() };
-    let mut pods = state.pods_naming(&claim.key());
-    pods.retain(|pod| !node_name(pod).is_empty() && !is_terminal(pod) && uses(pod, &claim));
+    let mut pods = state.pods_referencing_claim(&claim.key());
+    pods.retain(|pod| {
+        !node_name(pod).is_empty() && !is_terminal(pod) && pod_uses_claim(pod, &claim)
+    });
     pods
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let volumes = state.volumes.by_index(&BY_UNIQUE_NAME, &key.name);
     let present =
         volumes.iter().flat_map(|volume| state.attachments.by_index(&BY_VOLUME, volume.name()));
     let present: BTreeMap<String, Arc<VolumeAttachment>> =
         present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
-    let driver = state.drivers.get("", &csi(volumes.first()?)?.driver);
+    let driver = state.drivers.get("", &csi_source(volumes.first()?)?.driver);
     let live = present.values().filter(|attachment| !attachment.is_deleting());
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
-        return Some(Plan::from_changes(live.map(|attachment| Change::delete(&**attachment))));
+        return Some(ReconcilePlan::from_changes(
+            live.map(|attachment| Change::delete(&**attachment)),
+        ));
     }
-    let (mut plan, mut wanted) = (Plan::default(), BTreeSet::new());
+    let (mut plan, mut wanted) = (ReconcilePlan::default(), BTreeSet::new());
     let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
     for volume in &volumes {
-        for pod in consumers(state, volume) {
+        for pod in pods_using_volume(state, volume) {
             let (node, name) = (node_name(&pod), volume.name());
             wanted.insert(node.to_owned());
             let failure = if occupied.contains(node) {
@@ -167,7 +194,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
                 })
             } else if occupied.is_empty() || volume.is_multi_node() {
                 occupied.insert(node.to_owned());
-                plan.changes.extend(attach(volume, node));
+                plan.changes.extend(create_attachment_change(volume, node));
                 None
             } else {
                 Some(format!(
@@ -175,26 +202,27 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
                      attached to one node and can't be attached to another"
                 ))
             };
-            plan.changes
-                .extend(failure.map(|failure| warning(&*pod, "FailedAttachVolume", &failure)));
+            plan.changes.extend(
+                failure.map(|failure| warning_event(&*pod, "FailedAttachVolume", &failure)),
+            );
         }
     }
     for attachment in live {
         if wanted.contains(&attachment.spec.node_name) {
             state.unneeded_since.lock().remove(attachment.uid());
         } else {
-            detach(state, attachment, &key.name, &mut plan);
+            plan_detach(state, attachment, &key.name, &mut plan);
         }
     }
     Some(plan)
 }
 
-fn attach(volume: &PersistentVolume, node: &str) -> Option<Change> {
-    let source = csi(volume)?;
+fn create_attachment_change(volume: &PersistentVolume, node: &str) -> Option<Change> {
+    let source = csi_source(volume)?;
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
-        "metadata": {"name": attachment_name(&unique_name(volume)?, node)?},
+        "metadata": {"name": attachment_name(&unique_volume_name(volume)?, node)?},
         "spec": {"attacher": source.driver, "nodeName": node,
             "source": {"persistentVolumeName": volume.name()}},
     });
@@ -208,7 +236,12 @@ fn is_mounted(node: &Node, volume: &str) -> bool {
     in_use.any(|name| name == volume) && !taints.any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut Plan) {
+fn plan_detach(
+    state: &VolumeControllerState,
+    attachment: &VolumeAttachment,
+    volume: &str,
+    plan: &mut ReconcilePlan,
+) {
     if let Some(node) =
         state.nodes.get_by_key(&node_key(attachment)).filter(|it| is_mounted(it, volume))
     {
@@ -226,18 +259,21 @@ fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut
     plan.changes.push(Change::delete(attachment));
 }
 
-fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let (mut plan, mut attached) = (Plan::default(), BTreeMap::new());
+fn plan_node_volume_status(
+    state: &VolumeControllerState,
+    key: &ObjectKey,
+) -> Option<ReconcilePlan> {
+    let (mut plan, mut attached) = (ReconcilePlan::default(), BTreeMap::new());
     let node = state.nodes.get_by_key(key);
     let status = node.as_ref().and_then(|node| node.status.as_ref());
     let in_use = status.and_then(|it| it.volumes_in_use.as_deref()).unwrap_or_default();
-    for attachment in state.attachments_on(&key.name) {
+    for attachment in state.attachments_on_node(&key.name) {
         if !is_managed(&attachment) || attachment.is_deleting() {
             continue;
         }
         match state.attached_volume(&attachment) {
             Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
-                attached.extend(unique_name(&volume).map(|name| (name, volume)));
+                attached.extend(unique_volume_name(&volume).map(|name| (name, volume)));
             }
             // The attachment's PersistentVolume is deleted, so the `ATTACHMENTS` controller cannot find
             // it. Delete it here once the node no longer uses the volume.
@@ -263,16 +299,18 @@ fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
         });
         for (_, volume) in attached.iter().filter(|(name, _)| !listed.contains(name)) {
             let message = format!("AttachVolume.Attach succeeded for volume {:?}", volume.name());
-            let pods =
-                consumers(state, volume).into_iter().filter(|pod| node_name(pod) == key.name);
-            plan.changes.extend(pods.map(|pod| normal(&*pod, "SuccessfulAttachVolume", &message)));
+            let pods = pods_using_volume(state, volume)
+                .into_iter()
+                .filter(|pod| node_name(pod) == key.name);
+            plan.changes
+                .extend(pods.map(|pod| normal_event(&*pod, "SuccessfulAttachVolume", &message)));
         }
     }
     Some(plan)
 }
 
 /// Returns the name of the VolumeAttachment for a volume and a node. `volume` is the volume's
-/// [`unique_name`].
+/// [`unique_volume_name`].
 fn attachment_name(volume: &str, node: &str) -> Option<String> {
     let (driver, handle) = volume.strip_prefix(PLUGIN)?.split_once('^')?;
     Some(format!("csi-{}", ids::hex(&Sha256::digest(format!("{handle}{driver}{node}")))))

@@ -6,23 +6,25 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use super::{
-    Guard, Loop, PROVISIONER, Plan, State, Triggers, annotate, keys_of, normal, own_key, warning,
+    ControllerDefinition, EventHandlers, PROVISIONER, ReconcilePlan, VolumeControllerState,
+    WritePrecondition, annotate, normal_event, object_keys, object_own_queue_key, warning_event,
 };
 use crate::client::Target;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::storage::{
-    BETA_CLASS, BIND_COMPLETED, BOUND_BY_CONTROLLER, Bindable, SELECTED_NODE, bound_to, claim_key,
-    claim_uid, is_for, mismatch, volume_name, waits_for_consumer,
+    BETA_CLASS, BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimOrVolume, SELECTED_NODE,
+    binding_mismatch_reason, claim_key, claim_uid, is_reserved_for_claim, volume_name,
+    waits_for_consumer, with_claim_ref,
 };
 use crate::reconcile::{Change, Object, ObjectKey, local_path};
 
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 
-pub(super) const LOOP: Loop = Loop {
+pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "persistentvolume-controller",
     account: "persistent-volume-binder",
     keys: |state| state.claims.keys(),
-    watch,
+    watch: register_event_handlers,
     plan,
 };
 
@@ -30,59 +32,73 @@ pub(super) const LOOP: Loop = Loop {
 static BY_VOLUME: IndexBy<PersistentVolumeClaim> =
     IndexBy(|claim| vec![volume_name(claim).to_owned()]);
 
-fn watch(on: &mut Triggers) {
+fn register_event_handlers(on: &mut EventHandlers) {
     on.state.claims.add_index(&BY_VOLUME);
-    on.object(|state| &state.claims, own_key);
-    on.object(|state| &state.classes, |state, _| keys_of(&state.claims.by_index(&BY_VOLUME, "")));
-    on.object(|state| &state.volumes, affected_claims);
+    on.enqueue_on_object_change(|state| &state.claims, object_own_queue_key);
+    on.enqueue_on_object_change(
+        |state| &state.classes,
+        |state, _| object_keys(&state.claims.by_index(&BY_VOLUME, "")),
+    );
+    on.enqueue_on_object_change(|state| &state.volumes, affected_claims);
 }
 
-fn affected_claims(state: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
+fn affected_claims(state: &VolumeControllerState, volume: &PersistentVolume) -> Vec<ObjectKey> {
     let mut claims = state.claims.by_index(&BY_VOLUME, volume.name());
     if claim_key(volume).is_none() && volume.phase() == "Available" {
         let unbound = state.claims.by_index(&BY_VOLUME, "").into_iter();
         claims.extend(unbound.filter(|claim| claim.class() == volume.class()));
     }
-    keys_of(&claims).into_iter().chain(claim_key(volume)).collect()
+    object_keys(&claims).into_iter().chain(claim_key(volume)).collect()
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let claim = &*state.claims.get_by_key(key)?;
     if claim.annotation(BIND_COMPLETED).is_some() {
         return sync_bound_claim(state, claim);
     }
     let change = match volume_name(claim) {
         _ if claim.is_deleting() => None,
-        "" => find_volume(state, claim),
-        name => bind_named(state, claim, name),
+        "" => bind_or_provision(state, claim),
+        name => bind_to_named_volume(state, claim, name),
     };
-    Some(Plan::from_changes(change))
+    Some(ReconcilePlan::from_changes(change))
 }
 
-fn find_volume(state: &State, claim: &PersistentVolumeClaim) -> Option<Change> {
+fn bind_or_provision(
+    state: &VolumeControllerState,
+    claim: &PersistentVolumeClaim,
+) -> Option<Change> {
     let class = state.classes.get("", claim.class());
     let delayed = class.as_deref().is_some_and(waits_for_consumer);
-    let available = || if delayed { None } else { state.available_for(claim).into_iter().next() };
-    if let Some(volume) = state.reserved_for(claim).or_else(available) {
-        return bind(&volume, claim);
+    let available =
+        || if delayed { None } else { state.matching_available_volumes(claim).into_iter().next() };
+    if let Some(volume) = state.find_prebound_volume(claim).or_else(available) {
+        return next_binding_update(&volume, claim);
     }
     if claim.class().is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
-        return assign_default(state, claim).or(Some(normal(claim, "FailedBinding", message)));
+        return assign_default_class(state, claim).or(Some(normal_event(
+            claim,
+            "FailedBinding",
+            message,
+        )));
     }
     let Some(class) = class else {
         let message = format!("storageclass.storage.k8s.io {:?} not found", claim.class());
-        return Some(warning(claim, "ProvisioningFailed", &message));
+        return Some(warning_event(claim, "ProvisioningFailed", &message));
     };
     if delayed && claim.annotation(SELECTED_NODE).is_none() {
         let message = "waiting for first consumer to be created before binding";
-        return Some(normal(claim, "WaitForFirstConsumer", message));
+        return Some(normal_event(claim, "WaitForFirstConsumer", message));
     }
     request_provisioning(claim, &class.provisioner)
 }
 
 /// Assigns the default class to a claim that was created before one existed.
-fn assign_default(state: &State, claim: &PersistentVolumeClaim) -> Option<Change> {
+fn assign_default_class(
+    state: &VolumeControllerState,
+    claim: &PersistentVolumeClaim,
+) -> Option<Change> {
     if claim.spec.as_ref()?.storage_class_name.is_some() || claim.annotation(BETA_CLASS).is_some() {
         return None;
     }
@@ -94,7 +110,7 @@ fn assign_default(state: &State, claim: &PersistentVolumeClaim) -> Option<Change
 fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Option<Change> {
     if provisioner.starts_with("kubernetes.io/") {
         let message = format!("no volume plugin matched name: {provisioner}");
-        return Some(warning(claim, "ProvisioningFailed", &message));
+        return Some(warning_event(claim, "ProvisioningFailed", &message));
     }
     if claim.annotation(PROVISIONER) != Some(provisioner) {
         let mut changed = claim.clone();
@@ -107,28 +123,42 @@ fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Opt
          manually by the system administrator. If volume creation is delayed, please verify that \
          the provisioner is running and correctly registered."
     );
-    (provisioner != local_path::DRIVER).then(|| normal(claim, "ExternalProvisioning", &message))
+    (provisioner != local_path::DRIVER)
+        .then(|| normal_event(claim, "ExternalProvisioning", &message))
 }
 
 /// Binds a claim that has `spec.volumeName` set.
-fn bind_named(state: &State, claim: &PersistentVolumeClaim, name: &str) -> Option<Change> {
+fn bind_to_named_volume(
+    state: &VolumeControllerState,
+    claim: &PersistentVolumeClaim,
+    name: &str,
+) -> Option<Change> {
     let Some(volume) = state.volumes.get("", name) else {
-        return Some(normal(claim, "FailedBinding", &format!("volume {name:?} does not exist")));
+        return Some(normal_event(
+            claim,
+            "FailedBinding",
+            &format!("volume {name:?} does not exist"),
+        ));
     };
-    if is_for(&volume, claim) {
-        return bind(&volume, claim);
+    if is_reserved_for_claim(&volume, claim) {
+        return next_binding_update(&volume, claim);
     }
     if claim_key(&volume).is_some() {
         let message = format!("volume {name:?} already bound to a different claim.");
-        return Some(warning(claim, "FailedBinding", &message));
+        return Some(warning_event(claim, "FailedBinding", &message));
     }
-    let Some(reason) = mismatch(&volume, claim) else { return bind(&volume, claim) };
+    let Some(reason) = binding_mismatch_reason(&volume, claim) else {
+        return next_binding_update(&volume, claim);
+    };
     let message = format!("Cannot bind to requested volume {name:?}: {reason}");
-    Some(warning(claim, "VolumeMismatch", &message))
+    Some(warning_event(claim, "VolumeMismatch", &message))
 }
 
 /// Completes the status of a bound claim, or marks it as Lost.
-fn sync_bound_claim(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan> {
+fn sync_bound_claim(
+    state: &VolumeControllerState,
+    claim: &PersistentVolumeClaim,
+) -> Option<ReconcilePlan> {
     let name = volume_name(claim);
     match state.volumes.get("", name) {
         None if name.is_empty() => {
@@ -140,11 +170,12 @@ fn sync_bound_claim(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan
             let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
             let target = Target::object(&PersistentVolume::gvr(), "", name);
             Some(
-                mark_lost(claim, "ClaimLost", message)?.guarded(Guard::Gone(target, String::new())),
+                mark_lost(claim, "ClaimLost", message)?
+                    .with_precondition(WritePrecondition::Gone(target, String::new())),
             )
         }
-        Some(volume) if claim_key(&volume).is_none() || is_for(&volume, claim) => {
-            Some(Plan::from_changes(bind(&volume, claim)))
+        Some(volume) if claim_key(&volume).is_none() || is_reserved_for_claim(&volume, claim) => {
+            Some(ReconcilePlan::from_changes(next_binding_update(&volume, claim)))
         }
         Some(_) => {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
@@ -153,7 +184,7 @@ fn sync_bound_claim(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan
     }
 }
 
-fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Option<Plan> {
+fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Option<ReconcilePlan> {
     if claim.phase() == "Lost" {
         return None;
     }
@@ -162,14 +193,17 @@ fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Opti
     status.phase = Some("Lost".to_owned());
     (status.access_modes, status.capacity) = (None, None);
     status.current_volume_attributes_class_name = None;
-    Some(Plan::from_changes([Change::update_status(&lost), warning(claim, reason, message)]))
+    Some(ReconcilePlan::from_changes([
+        Change::update_status(&lost),
+        warning_event(claim, reason, message),
+    ]))
 }
 
 /// Returns the next update that binding a PVC to a PV needs: the PV's `claimRef`, then the PVC's
 /// `volumeName` and annotations, then the PVC's status.
-fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Change> {
+fn next_binding_update(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Change> {
     if claim_uid(volume) != claim.uid() {
-        return Some(Change::update(&bound_to(volume, claim)));
+        return Some(Change::update(&with_claim_ref(volume, claim)));
     }
     let mut bound = claim.clone();
     if claim.annotation(BIND_COMPLETED).is_none() {

@@ -3,33 +3,38 @@
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::{Loop, Plan, State, keys_of, warning};
-use crate::reconcile::storage::{check_owner, claims_of};
+use super::{
+    ControllerDefinition, ReconcilePlan, VolumeControllerState, object_keys, warning_event,
+};
+use crate::reconcile::storage::{check_ephemeral_claim_owner, pod_claim_keys};
 use crate::reconcile::{Change, Object, ObjectKey};
 
-pub(super) const LOOP: Loop = Loop {
+pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "ephemeral-volume-controller",
     account: "ephemeral-volume-controller",
     keys: |state| state.pods.list("").iter().flat_map(|pod| key_if_ephemeral(state, pod)).collect(),
     watch: |on| {
-        on.object(|state| &state.pods, key_if_ephemeral);
-        on.object(|state| &state.claims, |state, claim| keys_of(&state.pods_naming(&claim.key())));
+        on.enqueue_on_object_change(|state| &state.pods, key_if_ephemeral);
+        on.enqueue_on_object_change(
+            |state| &state.claims,
+            |state, claim| object_keys(&state.pods_referencing_claim(&claim.key())),
+        );
     },
     plan,
 };
 
-fn key_if_ephemeral(_: &State, pod: &Pod) -> Vec<ObjectKey> {
-    Vec::from_iter(claims_of(pod).iter().any(|(_, ephemeral)| *ephemeral).then(|| pod.key()))
+fn key_if_ephemeral(_: &VolumeControllerState, pod: &Pod) -> Vec<ObjectKey> {
+    Vec::from_iter(pod_claim_keys(pod).iter().any(|(_, ephemeral)| *ephemeral).then(|| pod.key()))
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let pod = &*state.pods.get_by_key(key).filter(|pod| !pod.is_deleting())?;
     let changes = pod.spec.as_ref()?.volumes.iter().flatten().filter_map(|volume| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
         let name = format!("{}-{}", pod.name(), volume.name);
         if let Some(claim) = state.claims.get(pod.namespace(), &name) {
-            let error = check_owner(&claim, pod).err()?;
-            return Some(warning(
+            let error = check_ephemeral_claim_owner(&claim, pod).err()?;
+            return Some(warning_event(
                 pod,
                 "FailedBinding",
                 &format!("ephemeral volume {}: {error}", volume.name),
@@ -48,6 +53,6 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
         Some(Change::create(&PersistentVolumeClaim { metadata, spec, status: None }))
     });
     let on_failure =
-        Some(warning(pod, "FailedBinding", "cannot create the claim of an ephemeral volume"));
-    Some(Plan { on_failure, ..Plan::from_changes(changes) })
+        Some(warning_event(pod, "FailedBinding", "cannot create the claim of an ephemeral volume"));
+    Some(ReconcilePlan { on_failure, ..ReconcilePlan::from_changes(changes) })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
-use super::{Loop, Plan, State, Triggers};
+use super::{ControllerDefinition, EventHandlers, ReconcilePlan, VolumeControllerState};
 use crate::client::{PatchKind, Target};
 use crate::object::storage_class::{BUILT_IN, IS_DEFAULT, PROVISIONER};
 use crate::reconcile::{Change, Object, ObjectKey};
@@ -16,17 +16,17 @@ use crate::reconcile::{Change, Object, ObjectKey};
 /// deletion.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
-pub(super) const LOOP: Loop = Loop {
+pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-class-controller",
     account: super::local_provision::ACCOUNT,
     // No periodic resync: it would recreate a deleted class before `RECREATE_AFTER` has passed. `watch`
     // enqueues the key instead.
     keys: |_| Vec::new(),
-    watch,
+    watch: register_event_handlers,
     plan,
 };
 
-fn watch(on: &mut Triggers) {
+fn register_event_handlers(on: &mut EventHandlers) {
     let queue = on.queue.clone();
     queue.add(ObjectKey::new("", BUILT_IN));
     on.subscriptions.push(on.state.classes.subscribe(move |event| {
@@ -38,17 +38,17 @@ fn watch(on: &mut Triggers) {
     }));
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     match (state.classes.get_by_key(key), state.local_storage) {
-        (None, true) => Some(create(state.default_class().is_none())),
+        (None, true) => Some(plan_class_creation(state.default_class().is_none())),
         (Some(class), false) if class.provisioner == PROVISIONER => {
-            Some(Plan::from_changes([Change::delete(&*class)]))
+            Some(ReconcilePlan::from_changes([Change::delete(&*class)]))
         }
         _ => None,
     }
 }
 
-fn create(is_default: bool) -> Plan {
+fn plan_class_creation(is_default: bool) -> ReconcilePlan {
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -65,7 +65,7 @@ fn create(is_default: bool) -> Plan {
         "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {}}},
     }]}});
     let gvr = StorageClass::gvr();
-    Plan::from_changes([
+    ReconcilePlan::from_changes([
         Change::Create { target: Target::all(&gvr, ""), object },
         Change::Patch { target: Target::object(&gvr, "", BUILT_IN), kind: PatchKind::Merge, body },
     ])

@@ -10,14 +10,16 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use serde_json::{Map, Value, json};
 
-use super::local_provision::{ACCOUNT, FINALIZER, node_of};
-use super::phases::policy;
-use super::{Loop, Plan, State, set_finalizer, warning};
+use super::local_provision::{ACCOUNT, FINALIZER, volume_node_name};
+use super::phases::reclaim_policy;
+use super::{
+    ControllerDefinition, ReconcilePlan, VolumeControllerState, set_finalizer, warning_event,
+};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::local_path::{
-    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_handle,
+    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_valid_volume_handle,
 };
-use crate::reconcile::storage::{Bindable, claim_key, claim_uid, csi, volume_name};
+use crate::reconcile::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
 /// Maximum number of deletion requests in one Node's annotations.
@@ -25,7 +27,7 @@ const REQUESTS_MAX: usize = 32;
 /// How long a released volume waits for a deleted Node to register again.
 const NODE_WAIT: Duration = Duration::from_secs(5 * 60);
 
-pub(super) const LOOP: Loop = Loop {
+pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-deleter",
     account: ACCOUNT,
     keys: |state| {
@@ -33,43 +35,47 @@ pub(super) const LOOP: Loop = Loop {
     },
     watch: |on| {
         on.state.volumes.add_index(&BY_NODE);
-        on.object(|state| &state.volumes, node_key);
-        on.event(|state| &state.nodes, node_changed);
+        on.enqueue_on_object_change(|state| &state.volumes, node_key);
+        on.enqueue_on_event(|state| &state.nodes, keys_for_node_event);
     },
     plan,
 };
 
 static BY_NODE: IndexBy<PersistentVolume> =
-    IndexBy(|volume| Vec::from_iter(node_of(volume).map(str::to_owned)));
+    IndexBy(|volume| Vec::from_iter(volume_node_name(volume).map(str::to_owned)));
 
-fn node_key(_: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
-    Vec::from_iter(node_of(volume).map(|node| ObjectKey::new("", node)))
+fn node_key(_: &VolumeControllerState, volume: &PersistentVolume) -> Vec<ObjectKey> {
+    Vec::from_iter(volume_node_name(volume).map(|node| ObjectKey::new("", node)))
 }
 
-fn node_changed(_: &State, event: InformerEvent<'_, Node>) -> Vec<ObjectKey> {
-    let changed = event.old.map(|node| requests(node)) != event.new.map(|node| requests(node));
+fn keys_for_node_event(
+    _: &VolumeControllerState,
+    event: InformerEvent<'_, Node>,
+) -> Vec<ObjectKey> {
+    let changed = event.old.map(|node| deletion_request_states(node))
+        != event.new.map(|node| deletion_request_states(node));
     Vec::from_iter(event.newest().filter(|_| changed).map(|node| node.key()))
 }
 
 /// The state of each data deletion request in the Node's annotations, by volume handle.
-fn requests(node: &Node) -> BTreeMap<&str, &str> {
+fn deletion_request_states(node: &Node) -> BTreeMap<&str, &str> {
     let all = node.metadata.annotations.iter().flatten();
     all.filter_map(|(key, value)| Some((key.strip_prefix(DELETE_PREFIX)?, value.as_str())))
         .collect()
 }
 
-fn handle(volume: &PersistentVolume) -> &str {
-    csi(volume).map_or("", |source| &source.volume_handle)
+fn csi_volume_handle(volume: &PersistentVolume) -> &str {
+    csi_source(volume).map_or("", |source| &source.volume_handle)
 }
 
 /// Whether the data is deleted when the volume is released.
 fn deletes_data(volume: &PersistentVolume) -> bool {
-    policy(volume) == "Delete" && !claim_uid(volume).is_empty()
+    reclaim_policy(volume) == "Delete" && !claim_uid(volume).is_empty()
 }
 
 /// Whether the volume is Released and not reassigned to an existing PVC. The phase alone is not enough,
 /// because it lags when an administrator changes `claimRef`.
-fn is_released(state: &State, volume: &PersistentVolume) -> bool {
+fn is_released(state: &VolumeControllerState, volume: &PersistentVolume) -> bool {
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let wanted = claim.is_some_and(|claim| {
         claim.uid() == claim_uid(volume) && ["", volume.name()].contains(&volume_name(&claim))
@@ -86,24 +92,26 @@ fn remove(volume: &PersistentVolume) -> Option<Change> {
     }
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let volumes = state.volumes.by_index(&BY_NODE, &key.name);
     let (released, remaining): (Vec<&PersistentVolume>, Vec<_>) =
         volumes.iter().map(|it| &**it).partition(|it| deletes_data(it) && is_released(state, it));
     let retained = remaining.iter().filter(|it| it.is_deleting() && !deletes_data(it));
-    let mut plan = Plan::from_changes(retained.filter_map(|volume| remove(volume)));
+    let mut plan = ReconcilePlan::from_changes(retained.filter_map(|volume| remove(volume)));
     let Some(node) = state.nodes.get_by_key(key) else {
         released
             .iter()
             .for_each(|volume| delete_volume_of_missing_node(state, volume, &key.name, &mut plan));
         return Some(plan);
     };
-    let remaining: BTreeSet<&str> = remaining.iter().map(|volume| handle(volume)).collect();
-    let (requests, mut open, mut patch) = (requests(&node), BTreeSet::new(), Map::new());
+    let remaining: BTreeSet<&str> =
+        remaining.iter().map(|volume| csi_volume_handle(volume)).collect();
+    let (requests, mut open, mut patch) =
+        (deletion_request_states(&node), BTreeSet::new(), Map::new());
     for volume in released {
-        let handle = handle(volume);
+        let handle = csi_volume_handle(volume);
         // Another volume refers to the same data, or the handle is invalid and so has no data.
-        if remaining.contains(handle) || !is_handle(handle) {
+        if remaining.contains(handle) || !is_valid_volume_handle(handle) {
             plan.changes.extend(remove(volume));
             continue;
         }
@@ -113,7 +121,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
             Some(response) => {
                 let error = response.strip_prefix(DELETE_FAILED);
                 plan.changes
-                    .extend(error.map(|error| warning(volume, "VolumeFailedDelete", error)));
+                    .extend(error.map(|error| warning_event(volume, "VolumeFailedDelete", error)));
             }
             None if requests.len() + patch.len() < REQUESTS_MAX => {
                 patch.insert(format!("{DELETE_PREFIX}{handle}"), DELETE_REQUESTED.into());
@@ -131,10 +139,10 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
 
 /// Deletes a volume whose Node no longer exists, after [`NODE_WAIT`].
 fn delete_volume_of_missing_node(
-    state: &State,
+    state: &VolumeControllerState,
     volume: &PersistentVolume,
     node: &str,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) {
     let since =
         volume.status.as_ref().and_then(|status| status.last_phase_transition_time.as_ref());
@@ -146,6 +154,6 @@ fn delete_volume_of_missing_node(
     plan.changes.extend(remove(volume));
     if !volume.is_deleting() {
         let message = format!("node {node} no longer exists: the data stays on its disk");
-        plan.changes.push(warning(volume, "VolumeAbandoned", &message));
+        plan.changes.push(warning_event(volume, "VolumeAbandoned", &message));
     }
 }

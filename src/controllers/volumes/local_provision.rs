@@ -4,11 +4,16 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
-use super::{Loop, PROVISIONED_BY, PROVISIONER, Plan, State, normal, own_key, warning};
+use super::{
+    ControllerDefinition, PROVISIONED_BY, PROVISIONER, ReconcilePlan, VolumeControllerState,
+    normal_event, object_own_queue_key, warning_event,
+};
 use crate::client::Target;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
-use crate::reconcile::storage::{Bindable, SELECTED_NODE, csi, request, volume_name};
+use crate::reconcile::storage::{
+    ClaimOrVolume, SELECTED_NODE, csi_source, requested_storage, volume_name,
+};
 use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.
@@ -18,29 +23,32 @@ pub(super) const ACCOUNT: &str = "clusterd-local-path";
 pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-pub(super) const LOOP: Loop = Loop {
+pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-provisioner",
     account: ACCOUNT,
     keys: |state| state.claims.keys(),
     watch: |on| {
-        on.object(|state| &state.claims, own_key);
-        on.object(|state| &state.classes, |state, _| state.claims.keys());
+        on.enqueue_on_object_change(|state| &state.claims, object_own_queue_key);
+        on.enqueue_on_object_change(|state| &state.classes, |state, _| state.claims.keys());
     },
     plan,
 };
 
 /// Returns an entry of a local-path volume's `csi.volumeAttributes`.
-pub(super) fn attribute<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
-    let source = csi(volume).filter(|source| source.driver == DRIVER)?;
+pub(super) fn csi_volume_attribute<'a>(
+    volume: &'a PersistentVolume,
+    name: &str,
+) -> Option<&'a str> {
+    let source = csi_source(volume).filter(|source| source.driver == DRIVER)?;
     source.volume_attributes.as_ref()?.get(name).map(String::as_str)
 }
 
 /// The node of a local-path volume.
-pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
-    attribute(volume, NODE_ATTRIBUTE).filter(|node| !node.is_empty())
+pub(super) fn volume_node_name(volume: &PersistentVolume) -> Option<&str> {
+    csi_volume_attribute(volume, NODE_ATTRIBUTE).filter(|node| !node.is_empty())
 }
 
-fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let claim =
         &*state.claims.get_by_key(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
     let name = format!("pvc-{}", claim.uid());
@@ -54,7 +62,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
     let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
     if let Some(reason) = disabled.or(unsupported_reason(claim)) {
-        return Some(Plan::from_changes([warning(
+        return Some(ReconcilePlan::from_changes([warning_event(
             claim,
             "ProvisioningFailed",
             &format!("{failed}: {reason}"),
@@ -64,14 +72,16 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
         // The selected node does not exist. Remove the annotation, so that the scheduler selects another
         // node.
         let body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-        return Some(Plan::from_changes([Change::merge_exact(claim, body)]));
+        return Some(ReconcilePlan::from_changes([Change::merge_exact(claim, body)]));
     };
     let message = format!("Successfully provisioned volume {name}");
-    let changes =
-        [create(&name, claim, &class, &node), normal(claim, "ProvisioningSucceeded", &message)];
-    Some(Plan {
-        on_failure: Some(warning(claim, "ProvisioningFailed", &failed)),
-        ..Plan::from_changes(changes)
+    let changes = [
+        create_volume_change(&name, claim, &class, &node),
+        normal_event(claim, "ProvisioningSucceeded", &message),
+    ];
+    Some(ReconcilePlan {
+        on_failure: Some(warning_event(claim, "ProvisioningFailed", &failed)),
+        ..ReconcilePlan::from_changes(changes)
     })
 }
 
@@ -91,7 +101,12 @@ fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {
     checks.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
-fn create(name: &str, claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> Change {
+fn create_volume_change(
+    name: &str,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+) -> Change {
     let mut attributes = json!({NODE_ATTRIBUTE: node.name()});
     if class
         .parameters
@@ -115,7 +130,7 @@ fn create(name: &str, claim: &PersistentVolumeClaim, class: &StorageClass, node:
             "finalizers": [FINALIZER]},
         "spec": {
             "accessModes": claim.modes(),
-            "capacity": {"storage": request(claim).to_string()},
+            "capacity": {"storage": requested_storage(claim).to_string()},
             "claimRef": reference_to(claim),
             "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": attributes},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},

@@ -1,6 +1,6 @@
 //! The PersistentVolume controllers.
 //!
-//! Each is defined by a [`Loop`], whose `plan` function computes the API writes from the informer caches.
+//! Each is defined by a [`ControllerDefinition`], whose `plan` function computes the API writes from the informer caches.
 //! One reconcile writes an object at most once; the resulting watch event requeues the key, and the next
 //! reconcile takes the next step.
 
@@ -25,13 +25,13 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
-use super::{ControllerContext, Entry, entry};
+use super::{ControllerContext, Entry, controller_entry};
 use crate::client::{ListOptions, Target};
 use crate::object::status::Result;
 use crate::object::{Value, meta, storage_class};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::storage::Caches;
+use crate::reconcile::storage::StorageInformers;
 use crate::reconcile::{
     Action, Change, Controller, EventType, Informer, InformerEvent, Object, ObjectKey, Queue,
 };
@@ -41,12 +41,12 @@ use crate::stdx::clock::SharedClock;
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// The PV annotation that names the provisioner that created it and will delete it.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The requeue delay after a [`Guard`] has found a stale cache.
+/// The requeue delay after a [`WritePrecondition`] has found a stale cache.
 const STALE_RETRY: Duration = Duration::from_secs(1);
 
 /// The informer caches and settings that the volume controllers share.
-struct State {
-    caches: Caches,
+struct VolumeControllerState {
+    caches: StorageInformers,
     attributes_classes: Informer<VolumeAttributesClass>,
     clock: SharedClock,
     /// Whether the built-in provisioner is enabled.
@@ -56,23 +56,23 @@ struct State {
     unneeded_since: Mutex<HashMap<String, Duration>>,
 }
 
-impl Deref for State {
-    type Target = Caches;
-    fn deref(&self) -> &Caches {
+impl Deref for VolumeControllerState {
+    type Target = StorageInformers;
+    fn deref(&self) -> &StorageInformers {
         &self.caches
     }
 }
 
-impl State {
+impl VolumeControllerState {
     fn default_class(&self) -> Option<String> {
         let classes: Vec<Value> = self.classes.list("").iter().map(|it| it.to_value()).collect();
-        storage_class::default_of(classes.iter()).map(str::to_owned)
+        storage_class::default_class_name(classes.iter()).map(str::to_owned)
     }
 }
 
 /// A precondition that is checked against the API server before a write that may lose data, since one
 /// informer cache can lag behind another.
-enum Guard {
+enum WritePrecondition {
     /// The target object does not exist, or has a uid other than this one. With an empty uid, it must not
     /// exist at all.
     Gone(Target, String),
@@ -80,7 +80,7 @@ enum Guard {
     Unused(Arc<PersistentVolumeClaim>),
 }
 
-impl Guard {
+impl WritePrecondition {
     async fn is_satisfied(&self, pass: &Pass) -> Result<bool> {
         match self {
             Self::Gone(target, uid) => match pass.client().get(target).await {
@@ -98,8 +98,8 @@ impl Guard {
 
 /// The API writes that one reconcile should make.
 #[derive(Default)]
-struct Plan {
-    guard: Option<Guard>,
+struct ReconcilePlan {
+    guard: Option<WritePrecondition>,
     /// The writes, applied in order until one fails.
     changes: Vec<Change>,
     /// An event to record if a write fails; the error is appended to its message.
@@ -107,12 +107,12 @@ struct Plan {
     requeue_after: Option<Duration>,
 }
 
-impl Plan {
+impl ReconcilePlan {
     fn from_changes(changes: impl IntoIterator<Item = Change>) -> Self {
         Self { changes: changes.into_iter().collect(), ..Self::default() }
     }
 
-    fn guarded(self, guard: Guard) -> Self {
+    fn with_precondition(self, guard: WritePrecondition) -> Self {
         Self { guard: Some(guard), ..self }
     }
 
@@ -122,30 +122,30 @@ impl Plan {
 }
 
 /// The definition of one volume controller.
-struct Loop {
+struct ControllerDefinition {
     name: &'static str,
     /// The service account that the controller runs as.
     account: &'static str,
-    keys: fn(&State) -> Vec<ObjectKey>,
+    keys: fn(&VolumeControllerState) -> Vec<ObjectKey>,
     /// Adds the informer indexes that the controller needs and registers its event handlers.
-    watch: fn(&mut Triggers),
+    watch: fn(&mut EventHandlers),
     /// Plans the writes for one key. Returns `None` if there is nothing to do.
-    plan: fn(&State, &ObjectKey) -> Option<Plan>,
+    plan: fn(&VolumeControllerState, &ObjectKey) -> Option<ReconcilePlan>,
 }
 
 /// The event handlers of one controller.
-struct Triggers {
-    state: Arc<State>,
+struct EventHandlers {
+    state: Arc<VolumeControllerState>,
     queue: Queue<ObjectKey>,
     subscriptions: Vec<Subscription>,
 }
 
-impl Triggers {
+impl EventHandlers {
     /// Enqueues the keys that `keys` returns for each informer event.
-    fn event<T: Object>(
+    fn enqueue_on_event<T: Object>(
         &mut self,
-        informer: fn(&State) -> &Informer<T>,
-        keys: fn(&State, InformerEvent<'_, T>) -> Vec<ObjectKey>,
+        informer: fn(&VolumeControllerState) -> &Informer<T>,
+        keys: fn(&VolumeControllerState, InformerEvent<'_, T>) -> Vec<ObjectKey>,
     ) {
         let (state, queue) = (self.state.clone(), self.queue.clone());
         self.subscriptions.push(informer(&self.state).subscribe(move |event| {
@@ -154,10 +154,10 @@ impl Triggers {
     }
 
     /// Enqueues the keys that `keys` returns for the old and the new object of each event.
-    fn object<T: Object>(
+    fn enqueue_on_object_change<T: Object>(
         &mut self,
-        informer: fn(&State) -> &Informer<T>,
-        keys: fn(&State, &T) -> Vec<ObjectKey>,
+        informer: fn(&VolumeControllerState) -> &Informer<T>,
+        keys: fn(&VolumeControllerState, &T) -> Vec<ObjectKey>,
     ) {
         let (state, queue) = (self.state.clone(), self.queue.clone());
         self.subscriptions.push(informer(&self.state).subscribe(move |event| {
@@ -169,7 +169,7 @@ impl Triggers {
     }
 }
 
-struct VolumeController(Loop, Arc<State>);
+struct VolumeController(ControllerDefinition, Arc<VolumeControllerState>);
 
 #[async_trait]
 impl Controller for VolumeController {
@@ -178,7 +178,7 @@ impl Controller for VolumeController {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        let mut all = self.1.all();
+        let mut all = self.1.caches_to_sync();
         all.push(Arc::new(self.1.attributes_classes.clone()));
         all
     }
@@ -188,8 +188,11 @@ impl Controller for VolumeController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let mut triggers =
-            Triggers { state: self.1.clone(), queue: queue.clone(), subscriptions: Vec::new() };
+        let mut triggers = EventHandlers {
+            state: self.1.clone(),
+            queue: queue.clone(),
+            subscriptions: Vec::new(),
+        };
         (self.0.watch)(&mut triggers);
         triggers.subscriptions
     }
@@ -216,9 +219,12 @@ impl Controller for VolumeController {
 }
 
 /// All volume controllers.
-pub(super) fn all(context: &ControllerContext, local_storage: bool) -> Vec<Entry> {
-    let state = Arc::new(State {
-        caches: Caches::new(&context.informers),
+pub(super) fn all_volume_controllers(
+    context: &ControllerContext,
+    local_storage: bool,
+) -> Vec<Entry> {
+    let state = Arc::new(VolumeControllerState {
+        caches: StorageInformers::new(&context.informers),
         attributes_classes: context.informers.of(),
         clock: context.clock.clone(),
         local_storage,
@@ -240,23 +246,23 @@ pub(super) fn all(context: &ControllerContext, local_storage: bool) -> Vec<Entry
     ];
     loops
         .into_iter()
-        .map(|it| entry(it.account, it.name, VolumeController(it, state.clone())))
+        .map(|it| controller_entry(it.account, it.name, VolumeController(it, state.clone())))
         .collect()
 }
 
-fn own_key<T: Object>(_: &State, object: &T) -> Vec<ObjectKey> {
+fn object_own_queue_key<T: Object>(_: &VolumeControllerState, object: &T) -> Vec<ObjectKey> {
     vec![object.key()]
 }
 
-fn keys_of<T: Object>(objects: &[Arc<T>]) -> Vec<ObjectKey> {
+fn object_keys<T: Object>(objects: &[Arc<T>]) -> Vec<ObjectKey> {
     objects.iter().map(|object| object.key()).collect()
 }
 
-fn normal<T: Object>(object: &T, reason: &str, message: &str) -> Change {
+fn normal_event<T: Object>(object: &T, reason: &str, message: &str) -> Change {
     Change::event(object, EventType::Normal, reason, message)
 }
 
-fn warning<T: Object>(object: &T, reason: &str, message: &str) -> Change {
+fn warning_event<T: Object>(object: &T, reason: &str, message: &str) -> Change {
     Change::event(object, EventType::Warning, reason, message)
 }
 

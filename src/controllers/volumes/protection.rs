@@ -4,54 +4,59 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
-use super::{Guard, Loop, Plan, State, own_key, set_finalizer};
+use super::{
+    ControllerDefinition, ReconcilePlan, VolumeControllerState, WritePrecondition,
+    object_own_queue_key, set_finalizer,
+};
 use crate::controllers::common::pods::node_name;
-use crate::reconcile::storage::{Bindable, claims_of, uses};
+use crate::reconcile::storage::{ClaimOrVolume, pod_claim_keys, pod_uses_claim};
 use crate::reconcile::{Object, ObjectKey};
 
-pub(super) const CLAIMS: Loop = Loop {
+pub(super) const CLAIMS: ControllerDefinition = ControllerDefinition {
     name: "pvc-protection-controller",
     account: "pvc-protection-controller",
     keys: |state| state.claims.keys(),
     watch: |on| {
-        on.object(|state| &state.claims, own_key);
-        on.object(
+        on.enqueue_on_object_change(|state| &state.claims, object_own_queue_key);
+        on.enqueue_on_object_change(
             |state| &state.pods,
-            |_, pod| claims_of(pod).into_iter().map(|(key, _)| key).collect(),
+            |_, pod| pod_claim_keys(pod).into_iter().map(|(key, _)| key).collect(),
         );
     },
-    plan: plan_claim,
+    plan: plan_claim_protection,
 };
 
-pub(super) const VOLUMES: Loop = Loop {
+pub(super) const VOLUMES: ControllerDefinition = ControllerDefinition {
     name: "pv-protection-controller",
     account: "pv-protection-controller",
     keys: |state| state.volumes.keys(),
-    watch: |on| on.object(|state| &state.volumes, own_key),
+    watch: |on| on.enqueue_on_object_change(|state| &state.volumes, object_own_queue_key),
     plan: |state, key| {
         let volume = &*state.volumes.get_by_key(key)?;
-        protect(volume, "kubernetes.io/pv-protection", &|| volume.phase() == "Bound")
+        plan_protection_finalizer(volume, "kubernetes.io/pv-protection", &|| {
+            volume.phase() == "Bound"
+        })
     },
 };
 
-pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
+pub(super) const ATTRIBUTES_CLASSES: ControllerDefinition = ControllerDefinition {
     name: "volumeattributesclass-protection-controller",
     account: "volumeattributesclass-protection-controller",
     keys: |state| state.attributes_classes.keys(),
     watch: |on| {
-        on.object(|state| &state.attributes_classes, own_key);
-        on.object(
+        on.enqueue_on_object_change(|state| &state.attributes_classes, object_own_queue_key);
+        on.enqueue_on_object_change(
             |state| &state.claims,
             |_, claim| cluster_scoped_keys(&attributes_classes(claim)),
         );
-        on.object(
+        on.enqueue_on_object_change(
             |state| &state.volumes,
             |_, volume| cluster_scoped_keys(&[volume.attributes_class()]),
         );
     },
     plan: |state, key| {
         let name = key.name.as_str();
-        protect(
+        plan_protection_finalizer(
             &*state.attributes_classes.get_by_key(key)?,
             "kubernetes.io/vac-protection",
             &|| {
@@ -66,16 +71,25 @@ pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
     },
 };
 
-fn protect<T: Object>(object: &T, finalizer: &str, in_use: &dyn Fn() -> bool) -> Option<Plan> {
+fn plan_protection_finalizer<T: Object>(
+    object: &T,
+    finalizer: &str,
+    in_use: &dyn Fn() -> bool,
+) -> Option<ReconcilePlan> {
     let change = set_finalizer(object, finalizer, !object.is_deleting())?;
-    (!object.is_deleting() || !in_use()).then(|| Plan::from_changes([change]))
+    (!object.is_deleting() || !in_use()).then(|| ReconcilePlan::from_changes([change]))
 }
 
-fn plan_claim(state: &State, key: &ObjectKey) -> Option<Plan> {
+fn plan_claim_protection(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let claim = state.claims.get_by_key(key)?;
-    let in_use = || state.pods_naming(key).iter().any(|pod| blocks_deletion(pod, &claim));
-    let plan = protect(&*claim, "kubernetes.io/pvc-protection", &in_use)?;
-    Some(if claim.is_deleting() { plan.guarded(Guard::Unused(claim)) } else { plan })
+    let in_use =
+        || state.pods_referencing_claim(key).iter().any(|pod| blocks_deletion(pod, &claim));
+    let plan = plan_protection_finalizer(&*claim, "kubernetes.io/pvc-protection", &in_use)?;
+    Some(if claim.is_deleting() {
+        plan.with_precondition(WritePrecondition::Unused(claim))
+    } else {
+        plan
+    })
 }
 
 /// Whether a pod keeps a claim from being deleted.
@@ -85,7 +99,7 @@ fn blocks_deletion(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let stopped = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let waits = stopped && owners.iter().any(|owner| owner.uid == pod.uid());
-    !node_name(pod).is_empty() && !waits && uses(pod, claim)
+    !node_name(pod).is_empty() && !waits && pod_uses_claim(pod, claim)
 }
 
 /// Like [`blocks_deletion`], for a pod serialized as JSON. The pod is decoded only if its text contains

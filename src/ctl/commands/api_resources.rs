@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::ctl::output::{self, Columns};
+use crate::ctl::output::{self, ColumnWidths};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 
@@ -67,7 +67,7 @@ impl ApiResources {
             }
             rows.push(row);
         }
-        output::print(&Columns::default().lines(&rows))?;
+        output::print(&ColumnWidths::default().lines(&rows))?;
         Ok(0)
     }
 }

@@ -38,7 +38,7 @@ pub struct Attach {
 
 impl Attach {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::resolve(session, &self.pod).await?;
+        let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -80,11 +80,11 @@ pub async fn attach(
         streams.stdin = Some(Box::new(input));
         streams.redraw = true;
         tokio::select! {
-            result = remote_command::relay(socket, streams) => Some(result),
+            result = remote_command::relay_until_exit(socket, streams) => Some(result),
             detached = forward_stdin(writer) => { detached?; None }
         }
     } else {
-        Some(remote_command::relay(socket, streams).await)
+        Some(remote_command::relay_until_exit(socket, streams).await)
     };
     drop(guard);
     if let Some(status) = result {

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::{Client, Target, WriteOptions};
-use crate::ctl::output::{self, Columns, OutputFormat};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
 
@@ -16,11 +16,11 @@ use crate::object::{Gvr, Value, meta};
 #[derive(Args, Clone, Debug)]
 pub struct Auth {
     #[command(subcommand)]
-    action: Action,
+    action: AuthSubcommand,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+enum AuthSubcommand {
     /// Check whether an action is allowed (exits with 0 for yes, 1 for no)
     CanI(CanI),
     /// Show the user and groups that you are authenticated as
@@ -62,7 +62,11 @@ struct CanI {
     no_headers: bool,
 }
 
-async fn review(session: &Session, resource: &str, body: Value) -> anyhow::Result<Value> {
+async fn create_self_subject_review(
+    session: &Session,
+    resource: &str,
+    body: Value,
+) -> anyhow::Result<Value> {
     let group = match resource {
         "selfsubjectreviews" => "authentication.k8s.io",
         _ => "authorization.k8s.io",
@@ -74,16 +78,16 @@ async fn review(session: &Session, resource: &str, body: Value) -> anyhow::Resul
 impl Auth {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         match &self.action {
-            Action::CanI(can_i) if can_i.list => can_i.list(session).await,
-            Action::CanI(can_i) => can_i.check(session).await,
-            Action::Whoami { output } => whoami(session, *output).await,
+            AuthSubcommand::CanI(can_i) if can_i.list => can_i.list_permissions(session).await,
+            AuthSubcommand::CanI(can_i) => can_i.check_access(session).await,
+            AuthSubcommand::Whoami { output } => whoami(session, *output).await,
         }
     }
 }
 
 async fn whoami(session: &Session, format: OutputFormat) -> anyhow::Result<i32> {
     let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let response = review(session, "selfsubjectreviews", body).await?;
+    let response = create_self_subject_review(session, "selfsubjectreviews", body).await?;
     if !matches!(format, OutputFormat::Table | OutputFormat::Wide) {
         output::print(&output::object(&response, format)?)?;
         return Ok(0);
@@ -107,12 +111,12 @@ async fn whoami(session: &Session, format: OutputFormat) -> anyhow::Result<i32> 
     for (name, values) in user.get("extra").and_then(Value::as_object).into_iter().flatten() {
         row(&format!("Extra: {name}"), list(values));
     }
-    output::print(&Columns::default().lines(&rows))?;
+    output::print(&ColumnWidths::default().lines(&rows))?;
     Ok(0)
 }
 
 impl CanI {
-    async fn check(&self, session: &Session) -> anyhow::Result<i32> {
+    async fn check_access(&self, session: &Session) -> anyhow::Result<i32> {
         let (verb, target) =
             (self.verb.as_deref().unwrap_or(""), self.resource.as_deref().unwrap_or(""));
         let spec = if target.starts_with('/') {
@@ -147,7 +151,8 @@ impl CanI {
         };
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectAccessReview", "spec": spec});
-        let response = review(session, "selfsubjectaccessreviews", body).await?;
+        let response =
+            create_self_subject_review(session, "selfsubjectaccessreviews", body).await?;
         let allowed = response["status"]["allowed"] == json!(true);
         if !self.quiet {
             let reason = ["reason", "evaluationError"].map(|field| {
@@ -164,7 +169,7 @@ impl CanI {
         Ok(if allowed { 0 } else { crate::ctl::EXIT_FAILURE })
     }
 
-    async fn list(&self, session: &Session) -> anyhow::Result<i32> {
+    async fn list_permissions(&self, session: &Session) -> anyhow::Result<i32> {
         anyhow::ensure!(
             !self.quiet && !self.all_namespaces && self.subresource.is_empty(),
             "list option can't be specified with neither quiet, all-namespaces nor subresource \
@@ -172,53 +177,55 @@ impl CanI {
         );
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
-        let response = review(session, "selfsubjectrulesreviews", body).await?;
+        let response = create_self_subject_review(session, "selfsubjectrulesreviews", body).await?;
         let status = &response["status"];
         if status["incomplete"] == json!(true) {
             let reason = meta::text(status, &["evaluationError"]);
             eprintln!("Warning: the list may be incomplete: {reason}");
         }
-        let mut rows = rules(status);
+        let mut rows = permission_rows(status);
         if !self.no_headers {
             let header = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
             rows.insert(0, header.map(str::to_owned).into());
         }
-        output::print(&Columns::default().lines(&rows))?;
+        output::print(&ColumnWidths::default().lines(&rows))?;
         Ok(0)
     }
 }
 
-fn strings<'a>(rule: &'a Value, field: &str) -> Vec<&'a str> {
+fn rule_field_values<'a>(rule: &'a Value, field: &str) -> Vec<&'a str> {
     let list = rule.get(field).and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).collect()
 }
 
 /// Returns one row per resource or URL, with the union of the allowed verbs. Rows are sorted by verbs
 /// first, as in kubectl.
-fn rules(status: &Value) -> Vec<Vec<String>> {
+fn permission_rows(status: &Value) -> Vec<Vec<String>> {
     let list = |field: &str| status.get(field).and_then(Value::as_array).into_iter().flatten();
     let mut lines = BTreeMap::<[&str; 4], Vec<&str>>::new();
     let mut add = |key, rule| {
         let verbs = lines.entry(key).or_default();
-        strings(rule, "verbs").into_iter().for_each(|verb| {
+        rule_field_values(rule, "verbs").into_iter().for_each(|verb| {
             if !verbs.contains(&verb) {
                 verbs.push(verb);
             }
         });
     };
     for rule in list("resourceRules") {
-        let mut names = strings(rule, "resourceNames");
+        let mut names = rule_field_values(rule, "resourceNames");
         if names.is_empty() {
             names.push("");
         }
-        for group in strings(rule, "apiGroups") {
-            for resource in strings(rule, "resources") {
+        for group in rule_field_values(rule, "apiGroups") {
+            for resource in rule_field_values(rule, "resources") {
                 names.iter().for_each(|name| add([group, resource, name, ""], rule));
             }
         }
     }
     for rule in list("nonResourceRules") {
-        strings(rule, "nonResourceURLs").into_iter().for_each(|url| add(["", "", "", url], rule));
+        rule_field_values(rule, "nonResourceURLs")
+            .into_iter()
+            .for_each(|url| add(["", "", "", url], rule));
     }
     let mut lines: Vec<_> = lines.into_iter().map(|(key, verbs)| (verbs.join(" "), key)).collect();
     // kubectl sorts the bracketed strings, in which `]` sorts after `/`.
@@ -248,7 +255,7 @@ mod tests {
         let status = json!({"resourceRules": [rule(json!(["get"])), rule(json!(["list", "get"]))],
             "nonResourceRules": [{"nonResourceURLs": ["/healthz"], "verbs": ["get"]}]});
         assert_eq!(
-            rules(&status),
+            permission_rows(&status),
             [["deployments.apps", "[]", "[]", "[get list]"], ["", "[/healthz]", "[]", "[get]"]]
         );
     }

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 
-use crate::ctl::output::{self, Columns, OutputFormat};
-use crate::ctl::session::{Global, kubeconfig_path};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat};
+use crate::ctl::session::{GlobalFlags, kubeconfig_path};
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
@@ -18,11 +18,11 @@ use crate::object::{Value, meta};
 #[derive(Args, Clone, Debug)]
 pub struct Config {
     #[command(subcommand)]
-    action: Action,
+    action: ConfigSubcommand,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+enum ConfigSubcommand {
     /// Print the kubeconfig with credentials redacted
     View {
         /// Include credentials and certificate data
@@ -57,7 +57,7 @@ enum Action {
 }
 
 impl Config {
-    pub async fn run(&self, global: &Global) -> anyhow::Result<i32> {
+    pub async fn run(&self, global: &GlobalFlags) -> anyhow::Result<i32> {
         let path = kubeconfig_path(global)?;
         let body = std::fs::read(&path)
             .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
@@ -69,7 +69,7 @@ impl Config {
             None => meta::text(&config, &["current-context"]).to_owned(),
         };
         match &self.action {
-            Action::View { raw, minify, output } => {
+            ConfigSubcommand::View { raw, minify, output } => {
                 if *minify {
                     minify_config(&mut config, &current)?;
                 }
@@ -81,9 +81,9 @@ impl Config {
                     _ => encode::yaml(&config),
                 })?;
             }
-            Action::GetContexts { name, no_headers, output } => {
+            ConfigSubcommand::GetContexts { name, no_headers, output } => {
                 let names_only = output.is_some();
-                output::print(&contexts(
+                output::print(&format_context_list(
                     &config,
                     &current,
                     name.as_deref(),
@@ -91,15 +91,15 @@ impl Config {
                     names_only,
                 )?)?;
             }
-            Action::CurrentContext => {
+            ConfigSubcommand::CurrentContext => {
                 anyhow::ensure!(!current.is_empty(), "current-context is not set");
                 output::print(&format!("{current}\n"))?;
             }
-            Action::UseContext { name } => {
-                let known = entries(&config, "contexts").any(|(known, _)| known == name);
+            ConfigSubcommand::UseContext { name } => {
+                let known = named_entries(&config, "contexts").any(|(known, _)| known == name);
                 anyhow::ensure!(known, "no context exists with the name: {name:?}");
                 meta::set(&mut config, &["current-context"], name.as_str());
-                write(&path, &encode::yaml(&config))?;
+                replace_kubeconfig_file(&path, &encode::yaml(&config))?;
                 output::print(&format!("Switched to context {name:?}.\n"))?;
             }
         }
@@ -108,19 +108,19 @@ impl Config {
 }
 
 /// Iterates over the named entries of a kubeconfig list, such as `contexts`.
-fn entries<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
+fn named_entries<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
     let list = config.get(list).and_then(Value::as_array).into_iter().flatten();
     list.map(|entry| (meta::text(entry, &["name"]), entry))
 }
 
-fn contexts(
+fn format_context_list(
     config: &Value,
     current: &str,
     only: Option<&str>,
     no_headers: bool,
     names_only: bool,
 ) -> anyhow::Result<String> {
-    let mut all: Vec<(&str, &Value)> = entries(config, "contexts").collect();
+    let mut all: Vec<(&str, &Value)> = named_entries(config, "contexts").collect();
     all.sort_by_key(|(name, _)| *name);
     if let Some(only) = only {
         all.retain(|(name, _)| *name == only);
@@ -150,11 +150,11 @@ fn contexts(
             .into(),
         );
     }
-    Ok(Columns::default().lines(&rows))
+    Ok(ColumnWidths::default().lines(&rows))
 }
 
 fn minify_config(config: &mut Value, context: &str) -> anyhow::Result<()> {
-    let found = entries(config, "contexts").find(|(name, _)| *name == context);
+    let found = named_entries(config, "contexts").find(|(name, _)| *name == context);
     let (_, found) = found.ok_or_else(|| anyhow::anyhow!("cannot locate context {context}"))?;
     let text = |field| meta::text(found, &["context", field]).to_owned();
     let retained =
@@ -186,7 +186,7 @@ fn redact_credentials(config: &mut Value) {
 }
 
 /// Replaces the file atomically. Its mode is preserved because it contains private keys.
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+fn replace_kubeconfig_file(path: &Path, text: &str) -> anyhow::Result<()> {
     // Write to the target of a symlink instead of replacing the link.
     let path = std::fs::canonicalize(path)?;
     let mode = std::fs::metadata(&path)?.permissions().mode();
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn config() -> Value {
+    fn sample_kubeconfig() -> Value {
         let context = |name: &str| json!({"name": name, "context": {"cluster": name, "user": "u"}});
         json!({"current-context": "b", "contexts": [context("b"), context("a")],
             "clusters": [{"name": "a", "cluster": {}}, {"name": "b", "cluster": {}}],
@@ -213,16 +213,16 @@ mod tests {
 
     #[test]
     fn contexts_are_listed_by_name() {
-        let text = contexts(&config(), "b", None, false, false).unwrap();
+        let text = format_context_list(&sample_kubeconfig(), "b", None, false, false).unwrap();
         let expected = "CURRENT   NAME   CLUSTER   AUTHINFO   NAMESPACE\n          a      a         \
                         u          \n*         b      b         u          \n";
         assert_eq!(text, expected);
-        assert!(contexts(&config(), "b", Some("c"), false, false).is_err());
+        assert!(format_context_list(&sample_kubeconfig(), "b", Some("c"), false, false).is_err());
     }
 
     #[test]
     fn view_redacts_credentials_and_minifies() {
-        let mut config = config();
+        let mut config = sample_kubeconfig();
         redact_credentials(&mut config);
         assert!(!config.to_string().contains("secret"), "{config}");
         minify_config(&mut config, "a").unwrap();
@@ -235,7 +235,7 @@ mod tests {
         let path = dir.path().join("config");
         std::fs::write(&path, "a").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        write(&path, "b").unwrap();
+        replace_kubeconfig_file(&path, "b").unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "b");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }

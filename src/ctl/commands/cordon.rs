@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -46,10 +46,10 @@ impl NodeSelection {
             _ => name.clone(),
         };
         let names = self.names.iter().map(strip_type);
-        let selection = Selection {
+        let selection = ObjectSelectionArgs {
             args: ["nodes".to_owned()].into_iter().chain(names).collect(),
             selector: self.selector.clone().unwrap_or_default(),
-            ..Selection::default()
+            ..ObjectSelectionArgs::default()
         };
         selection.find(session, &Files::default(), false, false).await
     }
@@ -57,17 +57,17 @@ impl NodeSelection {
 
 impl Cordon {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        update_nodes(session, &self.nodes, &self.mutation, true).await
+        set_nodes_unschedulable(session, &self.nodes, &self.mutation, true).await
     }
 }
 
 impl Uncordon {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        update_nodes(session, &self.nodes, &self.mutation, false).await
+        set_nodes_unschedulable(session, &self.nodes, &self.mutation, false).await
     }
 }
 
-async fn update_nodes(
+async fn set_nodes_unschedulable(
     session: &Session,
     nodes: &NodeSelection,
     mutation: &MutationFlags,

@@ -40,13 +40,15 @@ pub struct Cp {
 
 /// The source or destination of a copy.
 #[derive(Debug, PartialEq)]
-enum FileSpec {
+enum CopyLocation {
     Local(PathBuf),
     Remote { namespace: Option<String>, pod: String, path: String },
 }
 
-fn parse_file_spec(text: &str) -> anyhow::Result<FileSpec> {
-    let Some((pod, path)) = text.split_once(':') else { return Ok(FileSpec::Local(text.into())) };
+fn parse_file_spec(text: &str) -> anyhow::Result<CopyLocation> {
+    let Some((pod, path)) = text.split_once(':') else {
+        return Ok(CopyLocation::Local(text.into()));
+    };
     let (namespace, pod) = match pod.split_once('/') {
         Some((namespace, pod)) => (Some(namespace.to_owned()), pod),
         None => (None, pod),
@@ -56,7 +58,7 @@ fn parse_file_spec(text: &str) -> anyhow::Result<FileSpec> {
         "filespec must match the canonical format: [[namespace/]pod:]file/path"
     );
     anyhow::ensure!(!path.is_empty(), "filepath can not be empty");
-    Ok(FileSpec::Remote { namespace, pod: pod.to_owned(), path: path.to_owned() })
+    Ok(CopyLocation::Remote { namespace, pod: pod.to_owned(), path: path.to_owned() })
 }
 
 /// The container that files are copied to or from.
@@ -79,27 +81,27 @@ impl Container<'_> {
             Some(&command),
         )
         .await?;
-        remote_command::exit_code(&remote_command::relay(socket, streams).await?)
+        remote_command::exit_code(&remote_command::relay_until_exit(socket, streams).await?)
     }
 }
 
 impl Cp {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let code = match (parse_file_spec(&self.from)?, parse_file_spec(&self.to)?) {
-            (FileSpec::Local(from), FileSpec::Remote { namespace, pod, path }) => {
+            (CopyLocation::Local(from), CopyLocation::Remote { namespace, pod, path }) => {
                 anyhow::ensure!(
                     fs::symlink_metadata(&from).is_ok(),
                     "{} doesn't exist in local filesystem",
                     from.display()
                 );
-                let container = self.container(session, namespace, &pod).await?;
+                let container = self.resolve_container(session, namespace, &pod).await?;
                 self.upload(&container, from, &path).await?
             }
-            (FileSpec::Remote { namespace, pod, path }, FileSpec::Local(to)) => {
-                let container = self.container(session, namespace, &pod).await?;
+            (CopyLocation::Remote { namespace, pod, path }, CopyLocation::Local(to)) => {
+                let container = self.resolve_container(session, namespace, &pod).await?;
                 download(&container, &path, to).await?
             }
-            (FileSpec::Local(_), FileSpec::Local(_)) => {
+            (CopyLocation::Local(_), CopyLocation::Local(_)) => {
                 anyhow::bail!("one of src or dest must be a remote file specification")
             }
             _ => anyhow::bail!("one of src or dest must be a local file specification"),
@@ -110,7 +112,7 @@ impl Cp {
         Ok(code)
     }
 
-    async fn container<'a>(
+    async fn resolve_container<'a>(
         &self,
         session: &'a Session,
         namespace: Option<String>,
@@ -146,9 +148,9 @@ impl Cp {
             (false, None) => (".", to.into()),
         };
         let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
-        let bar = progress::bytes("Uploading", archive_size(&from).ok());
+        let bar = progress::byte_progress_bar("Uploading", archive_size(&from).ok());
         let archive = bar.wrap_write(SyncIoBridge::new(archive));
-        let packing = tokio::task::spawn_blocking(move || pack(&from, &name, archive));
+        let packing = tokio::task::spawn_blocking(move || write_tar_archive(&from, &name, archive));
         let streams = remote_command::Streams {
             stdin: Some(Box::new(input)),
             stderr: Box::new(StderrWriter::new(&bar)),
@@ -173,11 +175,12 @@ impl Cp {
 
 async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow::Result<i32> {
     let (output, archive) = tokio::io::duplex(BUFFER_BYTES);
-    let bar = progress::bytes("Downloading", None);
+    let bar = progress::byte_progress_bar("Downloading", None);
     let stderr = Box::new(StderrWriter::new(&bar));
     let archive = bar.wrap_read(SyncIoBridge::new(archive));
-    let prefix = normalize(from);
-    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to, &bar));
+    let prefix = normalize_tar_path(from);
+    let unpacking =
+        tokio::task::spawn_blocking(move || extract_tar_archive(archive, &prefix, &to, &bar));
     let streams = remote_command::Streams {
         stdout: Box::new(output),
         stderr,
@@ -205,27 +208,31 @@ fn archive_size(path: &Path) -> io::Result<u64> {
 }
 
 /// Writes a tar archive that contains `from`, recursively, under the name `name`.
-fn pack(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
+fn write_tar_archive(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(archive);
     archive.follow_symlinks(false);
-    add(&mut archive, from, name)?;
+    append_path_to_archive(&mut archive, from, name)?;
     archive.into_inner()?.flush()
 }
 
-fn add(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> io::Result<()> {
+fn append_path_to_archive(
+    archive: &mut tar::Builder<impl Write>,
+    from: &Path,
+    name: &Path,
+) -> io::Result<()> {
     archive.append_path_with_name(from, name)?;
     if fs::symlink_metadata(from)?.is_dir() {
         let mut entries = fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            add(archive, &entry.path(), &name.join(entry.file_name()))?;
+            append_path_to_archive(archive, &entry.path(), &name.join(entry.file_name()))?;
         }
     }
     Ok(())
 }
 
 /// Normalizes a path as tar does: removes the root and ".", and resolves "..".
-fn normalize(path: &str) -> PathBuf {
+fn normalize_tar_path(path: &str) -> PathBuf {
     let mut normalized = PathBuf::new();
     for part in Path::new(path).components() {
         match part {
@@ -239,13 +246,18 @@ fn normalize(path: &str) -> PathBuf {
 
 /// Extracts the entries under `prefix` to `to`. Nothing is written outside `to`, and links are skipped
 /// because they could redirect later entries.
-fn unpack(archive: impl Read, prefix: &Path, to: &Path, bar: &ProgressBar) -> anyhow::Result<()> {
+fn extract_tar_archive(
+    archive: impl Read,
+    prefix: &Path,
+    to: &Path,
+    bar: &ProgressBar,
+) -> anyhow::Result<()> {
     let mut archive = tar::Archive::new(archive);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();
         let kind = entry.header().entry_type();
-        let name = normalize(&name.to_string_lossy());
+        let name = normalize_tar_path(&name.to_string_lossy());
         let Ok(relative) = name.strip_prefix(prefix) else {
             anyhow::bail!("tar contents corrupted")
         };
@@ -287,8 +299,8 @@ mod tests {
 
     #[test]
     fn colon_marks_a_remote_file_spec() {
-        assert_eq!(parse_file_spec("a/b").unwrap(), FileSpec::Local("a/b".into()));
-        let remote = |namespace: Option<&str>| FileSpec::Remote {
+        assert_eq!(parse_file_spec("a/b").unwrap(), CopyLocation::Local("a/b".into()));
+        let remote = |namespace: Option<&str>| CopyLocation::Remote {
             namespace: namespace.map(str::to_owned),
             pod: "web".into(),
             path: "/tmp/x:y".into(),
@@ -308,19 +320,27 @@ mod tests {
         fs::write(from.join("a"), "one").unwrap();
         std::os::unix::fs::symlink("/etc", from.join("link")).unwrap();
         let mut bytes = Vec::new();
-        pack(&from, Path::new("tree"), &mut bytes).unwrap();
+        write_tar_archive(&from, Path::new("tree"), &mut bytes).unwrap();
         let to = dir.path().join("to");
         let bar = ProgressBar::hidden();
-        unpack(bytes.as_slice(), Path::new("tree"), &to, &bar).unwrap();
+        extract_tar_archive(bytes.as_slice(), Path::new("tree"), &to, &bar).unwrap();
         assert_eq!(fs::read_to_string(to.join("a")).unwrap(), "one");
         assert!(to.join("empty").is_dir() && !to.join("link").exists());
-        let error = unpack(bytes.as_slice(), Path::new("other"), &to, &bar).unwrap_err();
+        let error =
+            extract_tar_archive(bytes.as_slice(), Path::new("other"), &to, &bar).unwrap_err();
         assert_eq!(error.to_string(), "tar contents corrupted");
         // A single file is copied into an existing directory, or else to the given name.
         let mut bytes = Vec::new();
-        pack(&from.join("a"), Path::new("tmp/a"), &mut bytes).unwrap();
-        unpack(bytes.as_slice(), &normalize("/tmp/./a"), &to.join("empty"), &bar).unwrap();
-        unpack(bytes.as_slice(), &normalize("/tmp/a"), &to.join("b"), &bar).unwrap();
+        write_tar_archive(&from.join("a"), Path::new("tmp/a"), &mut bytes).unwrap();
+        extract_tar_archive(
+            bytes.as_slice(),
+            &normalize_tar_path("/tmp/./a"),
+            &to.join("empty"),
+            &bar,
+        )
+        .unwrap();
+        extract_tar_archive(bytes.as_slice(), &normalize_tar_path("/tmp/a"), &to.join("b"), &bar)
+            .unwrap();
         assert!(to.join("empty/a").is_file() && to.join("b").is_file());
     }
 }

@@ -35,11 +35,11 @@ pub struct Create {
     )]
     output: OutputFormat,
     #[command(subcommand)]
-    generator: Option<Generator>,
+    generator: Option<CreateSubcommand>,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Generator {
+enum CreateSubcommand {
     /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace {
@@ -78,7 +78,7 @@ enum Generator {
 impl Create {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let objects = match &self.generator {
-            Some(generator) => vec![(String::new(), generator.object()?)],
+            Some(generator) => vec![(String::new(), generator.build_manifest()?)],
             None => {
                 anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
                 let found = resource::from_files(session, &self.files).await?;
@@ -145,8 +145,8 @@ impl Create {
     }
 }
 
-impl Generator {
-    fn object(&self) -> anyhow::Result<Value> {
+impl CreateSubcommand {
+    fn build_manifest(&self) -> anyhow::Result<Value> {
         match self {
             Self::Namespace { name } => {
                 let metadata = json!({ "name": name });
@@ -159,13 +159,13 @@ impl Generator {
                     "data": data}))
             }
             Self::Deployment { name, image, replicas, port, command } => {
-                deployment(name, image, *replicas, *port, command)
+                deployment_manifest(name, image, *replicas, *port, command)
             }
         }
     }
 }
 
-fn deployment(
+fn deployment_manifest(
     name: &str,
     image: &[String],
     replicas: u32,

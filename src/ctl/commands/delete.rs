@@ -12,7 +12,7 @@ use crate::ctl::errors::ManifestError;
 use crate::ctl::output;
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
@@ -22,7 +22,7 @@ use crate::stdx::duration;
 #[derive(Args, Clone, Debug)]
 pub struct Delete {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Select all objects of the given type
@@ -38,9 +38,9 @@ pub struct Delete {
     #[arg(long)]
     force: bool,
     /// Deletion propagation policy for dependents
-    #[arg(long, value_enum, default_value_t = Cascade::Background, num_args = 0..=1,
+    #[arg(long, value_enum, default_value_t = CascadeStrategy::Background, num_args = 0..=1,
           default_missing_value = "background", require_equals = true)]
-    cascade: Cascade,
+    cascade: CascadeStrategy,
     /// Wait until the objects are gone, including their finalizers
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,
           default_missing_value = "true", require_equals = true)]
@@ -63,7 +63,7 @@ pub struct Delete {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Cascade {
+enum CascadeStrategy {
     Background,
     Foreground,
     Orphan,
@@ -93,9 +93,9 @@ impl Delete {
         Ok(DeleteOptions {
             grace_period_seconds: grace,
             propagation: Some(match self.cascade {
-                Cascade::Background => Propagation::Background,
-                Cascade::Foreground => Propagation::Foreground,
-                Cascade::Orphan => Propagation::Orphan,
+                CascadeStrategy::Background => Propagation::Background,
+                CascadeStrategy::Foreground => Propagation::Foreground,
+                CascadeStrategy::Orphan => Propagation::Orphan,
             }),
             dry_run: self.dry_run.is_some(),
             ..DeleteOptions::default()
@@ -107,7 +107,7 @@ impl Delete {
         let ignore = self.ignore_not_found.unwrap_or(self.all);
         let mut code = 0;
         let mut deleted = Vec::new();
-        let mut all = self.find(session).await?;
+        let mut all = self.resolve_objects(session).await?;
         // Delete CRDs last, because that also deletes their custom resources.
         all.sort_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
         for info in all {
@@ -115,7 +115,7 @@ impl Delete {
             match session.http.delete(&target, &options).await {
                 Ok(response) => {
                     self.print_result(&info, options.grace_period_seconds == Some(0))?;
-                    deleted.push((info, uid(&response)));
+                    deleted.push((info, deleted_object_uid(&response)));
                 }
                 Err(error) if ignore && error.is_not_found() => {}
                 Err(error) => {
@@ -132,7 +132,7 @@ impl Delete {
         }
         let wait = async {
             for (info, uid) in &deleted {
-                wait::until_deleted(session, info, uid).await?;
+                wait::wait_until_deleted(session, info, uid).await?;
             }
             anyhow::Ok(())
         };
@@ -148,7 +148,10 @@ impl Delete {
 
     /// Resolves the objects to delete. Named objects are not fetched first, because the DELETE request
     /// itself reports NotFound.
-    async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
+    async fn resolve_objects<'s>(
+        &self,
+        session: &'s Session,
+    ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         if !self.files.filename.is_empty() {
             anyhow::ensure!(
                 self.selection.args.is_empty(),
@@ -199,7 +202,7 @@ impl Delete {
 }
 
 /// Returns the UID from a delete response, which is either a Status or the terminating object.
-fn uid(response: &Value) -> String {
+fn deleted_object_uid(response: &Value) -> String {
     match meta::text(response, &["details", "uid"]) {
         "" => meta::uid(response).to_owned(),
         uid => uid.to_owned(),

@@ -34,7 +34,7 @@ pub struct Diff {
 
 impl Diff {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        match self.compare(session).await {
+        match self.diff_against_live(session).await {
             Ok(code) => Ok(code),
             Err(error) => {
                 if let Some(text) = crate::ctl::errors::format_error(&error) {
@@ -45,7 +45,7 @@ impl Diff {
         }
     }
 
-    async fn compare(&self, session: &Session) -> anyhow::Result<i32> {
+    async fn diff_against_live(&self, session: &Session) -> anyhow::Result<i32> {
         anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
         let (live, merged) = (TempDir::new("LIVE")?, TempDir::new("MERGED")?);
         for info in resource::from_files(session, &self.files).await? {

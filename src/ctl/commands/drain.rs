@@ -153,7 +153,7 @@ impl Drain {
                 None => None,
             };
             let pod_key = pod_key(&pod);
-            match self.classify(&pod, daemon_set_lookup) {
+            match self.decide_pod_action(&pod, daemon_set_lookup) {
                 PodAction::Evict(warning) => {
                     warnings.entry(warning).or_default().push(pod_key);
                     pods_to_evict.push(pod);
@@ -179,7 +179,11 @@ impl Drain {
 
     /// Decides how to treat a pod. `daemon_set_lookup` is the result of fetching its owning DaemonSet, if
     /// it has one.
-    fn classify(&self, pod: &Value, daemon_set_lookup: Option<Result<(), Status>>) -> PodAction {
+    fn decide_pod_action(
+        &self,
+        pod: &Value,
+        daemon_set_lookup: Option<Result<(), Status>>,
+    ) -> PodAction {
         let finished = matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed");
         let mut warning = String::new();
         match daemon_set_lookup {
@@ -226,7 +230,7 @@ impl Drain {
 
     async fn evict_all(&self, session: &Session, node: &str, pods: &[Value]) -> anyhow::Result<()> {
         let (sender, receiver) = watch::channel(None);
-        let bar = progress::items(&format!("Draining {node}"), pods.len() as u64);
+        let bar = progress::item_progress_bar(&format!("Draining {node}"), pods.len() as u64);
         let removals = pods.iter().map(|pod| self.remove_pod(session, pod, receiver.clone(), &bar));
         let all = async {
             let errors = join_all(removals).await.into_iter().filter_map(Result::err);
@@ -276,7 +280,7 @@ impl Drain {
         with_timeout(limit, work).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
-    fn options(&self) -> DeleteOptions {
+    fn delete_options(&self) -> DeleteOptions {
         DeleteOptions {
             grace_period_seconds: (self.grace_period >= 0).then_some(self.grace_period),
             dry_run: self.dry_run == DryRun::Server,
@@ -285,7 +289,7 @@ impl Drain {
     }
 
     async fn delete(&self, session: &Session, pod: &Value) -> anyhow::Result<()> {
-        match session.http.delete(&target(pod), &self.options()).await {
+        match session.http.delete(&pod_api_target(pod), &self.delete_options()).await {
             Err(status) if !status.is_not_found() => Err(status.into()),
             _ => Ok(()),
         }
@@ -303,7 +307,7 @@ impl Drain {
         }
         let body = json!({"apiVersion": "policy/v1", "kind": "Eviction",
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options});
-        let target = target(pod).sub("eviction");
+        let target = pod_api_target(pod).sub("eviction");
         loop {
             bar.suspend(|| self.print_evicting(pod))?;
             let sent = session.http.create(&target, body.clone(), &WriteOptions::default()).await;
@@ -383,7 +387,7 @@ fn pod_key(pod: &Value) -> String {
     format!("{}/{}", meta::namespace(pod), meta::name(pod))
 }
 
-fn target(pod: &Value) -> Target {
+fn pod_api_target(pod: &Value) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), meta::namespace(pod), meta::name(pod))
 }
 
@@ -411,18 +415,22 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Cli {
+    struct TestArgsParser {
         #[command(flatten)]
         drain: Drain,
     }
 
-    fn classify(
+    fn pod_action_for_flags(
         flags: &str,
         pod: &Value,
         daemon_set_lookup: Option<Result<(), Status>>,
     ) -> PodAction {
         let args = ["drain", "n"].into_iter().chain(flags.split_whitespace());
-        Cli::try_parse_from(args).ok().unwrap().drain.classify(pod, daemon_set_lookup)
+        TestArgsParser::try_parse_from(args)
+            .ok()
+            .unwrap()
+            .drain
+            .decide_pod_action(pod, daemon_set_lookup)
     }
 
     #[test]
@@ -430,31 +438,40 @@ mod tests {
         let owner = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r",
             "controller": true}]);
         let owned = json!({"metadata": {"name": "p", "ownerReferences": owner}});
-        assert_eq!(classify("", &owned, None), PodAction::Evict(String::new()));
+        assert_eq!(pod_action_for_flags("", &owned, None), PodAction::Evict(String::new()));
 
         let bare = json!({"metadata": {"name": "p"}});
-        let PodAction::Block(reason) = classify("", &bare, None) else {
+        let PodAction::Block(reason) = pod_action_for_flags("", &bare, None) else {
             panic!("expected the pod to block the drain")
         };
         assert_eq!(reason, "Pods that declare no controller (use --force to override)");
         assert!(
-            matches!(classify("--force", &bare, None), PodAction::Evict(reason) if !reason.is_empty())
+            matches!(pod_action_for_flags("--force", &bare, None), PodAction::Evict(reason) if !reason.is_empty())
         );
 
         let mut local = owned.clone();
         local["spec"] = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
-        assert!(matches!(classify("--force", &local, None), PodAction::Block(_)));
-        assert!(matches!(classify("--delete-emptydir-data", &local, None), PodAction::Evict(_)));
-        local["status"] = json!({"phase": "Succeeded"});
-        assert_eq!(classify("", &local, None), PodAction::Evict(String::new()));
-
-        assert!(matches!(classify("--force", &owned, Some(Ok(()))), PodAction::Block(_)));
+        assert!(matches!(pod_action_for_flags("--force", &local, None), PodAction::Block(_)));
         assert!(matches!(
-            classify("--ignore-daemonsets", &owned, Some(Ok(()))),
+            pod_action_for_flags("--delete-emptydir-data", &local, None),
+            PodAction::Evict(_)
+        ));
+        local["status"] = json!({"phase": "Succeeded"});
+        assert_eq!(pod_action_for_flags("", &local, None), PodAction::Evict(String::new()));
+
+        assert!(matches!(
+            pod_action_for_flags("--force", &owned, Some(Ok(()))),
+            PodAction::Block(_)
+        ));
+        assert!(matches!(
+            pod_action_for_flags("--ignore-daemonsets", &owned, Some(Ok(()))),
             PodAction::Skip(_)
         ));
         let missing = || Some(Err(Status::not_found(&Gvr::new("apps", "v1", "daemonsets"), "d")));
-        assert!(matches!(classify("--ignore-daemonsets", &owned, missing()), PodAction::Block(_)));
-        assert!(matches!(classify("--force", &owned, missing()), PodAction::Evict(_)));
+        assert!(matches!(
+            pod_action_for_flags("--ignore-daemonsets", &owned, missing()),
+            PodAction::Block(_)
+        ));
+        assert!(matches!(pod_action_for_flags("--force", &owned, missing()), PodAction::Evict(_)));
     }
 }

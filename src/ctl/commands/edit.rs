@@ -11,7 +11,7 @@ use crate::client::{Client, PatchKind};
 use crate::ctl::errors;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::ctl::temp_dir::TempDir;
 use crate::object::patch::merge;
@@ -29,7 +29,7 @@ const ATTEMPTS_MAX: usize = 5;
 #[derive(Args, Clone, Debug)]
 pub struct Edit {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     #[command(flatten)]
@@ -69,21 +69,21 @@ impl Edit {
                 eprintln!("Edit cancelled, no changes made.");
                 return Ok(error_comment.is_empty());
             }
-            let result = self.send(session, info, &original, &edited).await;
+            let result = self.submit_edited_object(session, info, &original, &edited).await;
             let Err(error) = result else { return Ok(true) };
             let message = errors::format_error(&error).unwrap_or_default();
             eprintln!("{message}");
             error_comment =
                 message.lines().map(|line| format!("# {line}\n")).collect::<String>() + "#\n";
             text = edited;
-            if let Ok(conflict) = error.downcast::<ListConflict>() {
+            if let Ok(conflict) = error.downcast::<ListFieldConflict>() {
                 text = encode::yaml(&conflict.merged);
                 original = conflict.current;
             }
         }
     }
 
-    async fn send(
+    async fn submit_edited_object(
         &self,
         session: &Session,
         info: &ObjectInfo<'_>,
@@ -124,7 +124,7 @@ impl Edit {
         let target = session.target(info.kind, &info.namespace, &info.name);
         let mut options = self.mutation.options("kubectl-edit");
         options.field_validation = "Strict".to_owned();
-        let lists = lists(original, patch);
+        let lists = replaced_list_paths(original, patch);
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -135,7 +135,7 @@ impl Edit {
                 // detected.
                 let revision = meta::resource_version(&current);
                 meta::set(&mut patch, &["metadata", "resourceVersion"], revision);
-                ListConflict::check(original, current, &patch, &lists)?;
+                ListFieldConflict::check(original, current, &patch, &lists)?;
             }
             match session.http.patch(&target, PatchKind::Merge, patch, &options).await {
                 Err(status) if status.is_conflict() && attempts < ATTEMPTS_MAX => {}
@@ -152,7 +152,7 @@ impl Edit {
      {theirs}The editor now shows the live object with your edit applied. Merge in the changes\n\
      above and save, or exit without changes to cancel."
 )]
-struct ListConflict {
+struct ListFieldConflict {
     /// The current value of the modified lists, as YAML.
     theirs: String,
     /// The live object.
@@ -161,7 +161,7 @@ struct ListConflict {
     merged: Value,
 }
 
-impl ListConflict {
+impl ListFieldConflict {
     fn check(
         original: &Value,
         current: Value,
@@ -189,13 +189,13 @@ fn without_managed_fields(mut object: Value) -> Value {
 }
 
 /// Returns the paths of the lists that a merge patch replaces or removes.
-fn lists<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
+fn replaced_list_paths<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
     if old.is_array() || patch.is_array() {
         return vec![Vec::new()];
     }
     let mut all = Vec::new();
     for (name, change) in patch.as_object().into_iter().flatten() {
-        let below = lists(&old[name.as_str()], change).into_iter();
+        let below = replaced_list_paths(&old[name.as_str()], change).into_iter();
         all.extend(below.map(|path| [vec![name.as_str()], path].concat()));
     }
     all
@@ -255,13 +255,14 @@ mod tests {
         edited["spec"]["containers"][0]["tty"] = json!(true);
         meta::remove(&mut edited, &["spec", "hosts"]);
         let patch = create_merge_patch(&original, &edited).unwrap();
-        let lists = lists(&original, &patch);
+        let lists = replaced_list_paths(&original, &patch);
         assert_eq!(lists, [["spec", "containers"], ["spec", "hosts"]]);
 
         // Concurrent changes to fields outside the edit are allowed.
-        assert!(ListConflict::check(&original, object("web:1", 2), &patch, &lists).is_ok());
+        assert!(ListFieldConflict::check(&original, object("web:1", 2), &patch, &lists).is_ok());
         let current = object("web:2", 2);
-        let conflict = ListConflict::check(&original, current.clone(), &patch, &lists).unwrap_err();
+        let conflict =
+            ListFieldConflict::check(&original, current.clone(), &patch, &lists).unwrap_err();
         assert_eq!(conflict.theirs, "spec:\n  containers:\n  - image: web:2\n    name: web\n");
         assert_eq!(conflict.merged["spec"]["replicas"], 2);
         assert_eq!(conflict.merged["spec"]["containers"], edited["spec"]["containers"]);

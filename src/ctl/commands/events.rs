@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::client::ListOptions;
 use crate::client::http::list_path;
-use crate::ctl::output::{self, Columns, Header, TableOptions};
+use crate::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -68,7 +68,7 @@ impl Events {
             rows.retain(selected);
             rows.sort_by(|a, b| last_seen(&a["object"]).cmp(last_seen(&b["object"])));
         }
-        let header = Header::from_table(&table, table_options).unwrap_or_default();
+        let header = TableColumnDefinitions::from_table(&table, table_options).unwrap_or_default();
         let mut lines = header.rows(&table, kind, table_options);
         if lines.is_empty() {
             match self.all_namespaces {
@@ -80,7 +80,7 @@ impl Events {
         if !self.no_headers {
             lines.insert(0, header.cells(table_options));
         }
-        output::print(&Columns::default().lines(&lines))?;
+        output::print(&ColumnWidths::default().lines(&lines))?;
         Ok(0)
     }
 }

@@ -35,7 +35,7 @@ pub struct Exec {
 
 impl Exec {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::resolve(session, &self.pod).await?;
+        let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -52,8 +52,11 @@ impl Exec {
         let socket =
             remote_command::connect(session, pod, &container, stream_flags, command).await?;
         let raw = if tty { Some(RawMode::new()?) } else { None };
-        let result =
-            remote_command::relay(socket, remote_command::Streams::stdio(self.stdin, tty)).await;
+        let result = remote_command::relay_until_exit(
+            socket,
+            remote_command::Streams::stdio(self.stdin, tty),
+        )
+        .await;
         drop(raw);
         let code = remote_command::exit_code(&result?)?;
         if code != 0 && !self.quiet {

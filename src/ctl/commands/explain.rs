@@ -38,7 +38,7 @@ impl Explain {
             group => format!("apis/{group}/{}", kind.gvr.version),
         };
         let document = session.json(&format!("/openapi/v3/{version}"), "application/json").await?;
-        let explainer = Explainer { document: &document, recursive: self.recursive };
+        let explainer = SchemaRenderer { document: &document, recursive: self.recursive };
         output::print(&explainer.render(&kind, &fields)?)?;
         Ok(0)
     }
@@ -70,12 +70,12 @@ impl Explain {
     }
 }
 
-struct Explainer<'d> {
+struct SchemaRenderer<'d> {
     document: &'d Value,
     recursive: bool,
 }
 
-impl<'d> Explainer<'d> {
+impl<'d> SchemaRenderer<'d> {
     fn render(&self, kind: &Kind, fields: &[String]) -> anyhow::Result<String> {
         let mut text = String::new();
         if !kind.gvr.group.is_empty() {
@@ -99,9 +99,9 @@ impl<'d> Explainer<'d> {
         let mut current = schema;
         for (index, field) in fields.iter().enumerate() {
             let missing = || anyhow::anyhow!("field {field:?} does not exist");
-            current = self.field(current, field).ok_or_else(missing)?;
+            current = self.find_field_schema(current, field).ok_or_else(missing)?;
             if index + 1 == fields.len() {
-                text += &format!("FIELD: {field} <{}>\n", self.type_of(current));
+                text += &format!("FIELD: {field} <{}>\n", self.schema_type_name(current));
                 text += &format_enum_block(current);
                 text += "\n\n";
             }
@@ -111,10 +111,10 @@ impl<'d> Explainer<'d> {
             description if description.is_empty() => "<empty>".to_owned(),
             description => description,
         };
-        text += &indent_lines(&wrap(&description, COLUMNS - 4), 4);
+        text += &indent_lines(&wrap_text(&description, COLUMNS - 4), 4);
         text += "\n";
         let mut list = String::new();
-        self.fields(current, 1, &mut HashSet::new(), &mut list);
+        self.write_field_list(current, 1, &mut HashSet::new(), &mut list);
         if !list.is_empty() {
             text += "FIELDS:\n";
             text += &list;
@@ -122,7 +122,7 @@ impl<'d> Explainer<'d> {
         Ok(text + "\n")
     }
 
-    fn resolve(&self, schema: &'d Value) -> &'d Value {
+    fn resolve_schema_ref(&self, schema: &'d Value) -> &'d Value {
         let path = meta::text(schema, &["$ref"]).strip_prefix("#/");
         let found = path.and_then(|path| {
             path.split('/').try_fold(self.document, |current, part| current.get(part))
@@ -137,14 +137,16 @@ impl<'d> Explainer<'d> {
         all.chain(schema.get("items")).chain(more)
     }
 
-    fn field(&self, schema: &'d Value, name: &str) -> Option<&'d Value> {
-        let schema = self.resolve(schema);
+    fn find_field_schema(&self, schema: &'d Value, name: &str) -> Option<&'d Value> {
+        let schema = self.resolve_schema_ref(schema);
         let own = schema.get("properties").and_then(|all| all.get(name));
-        own.or_else(|| Self::subschemas(schema).find_map(|inner| self.field(inner, name)))
+        own.or_else(|| {
+            Self::subschemas(schema).find_map(|inner| self.find_field_schema(inner, name))
+        })
     }
 
     fn description(&self, schema: &'d Value) -> String {
-        let schema = self.resolve(schema);
+        let schema = self.resolve_schema_ref(schema);
         let own = match meta::text(schema, &["description"]) {
             "" => String::new(),
             text => format!("{text}\n"),
@@ -152,31 +154,31 @@ impl<'d> Explainer<'d> {
         Self::subschemas(schema).fold(own, |text, inner| text + &self.description(inner))
     }
 
-    fn type_of(&self, schema: &'d Value) -> String {
+    fn schema_type_name(&self, schema: &'d Value) -> String {
         let named = |schema: &Value| match meta::text(schema, &["type"]) {
             "" | "object" => "Object".to_owned(),
             name => name.to_owned(),
         };
         if let Some(items) = schema.get("items") {
-            return format!("[]{}", self.type_of(items));
+            return format!("[]{}", self.schema_type_name(items));
         }
         if let Some(more) = schema.get("additionalProperties").filter(|more| more.is_object()) {
-            return format!("map[string]{}", self.type_of(more));
+            return format!("map[string]{}", self.schema_type_name(more));
         }
         let all = schema.get("allOf").and_then(Value::as_array);
         if let (Some([only]), None) = (all.map(Vec::as_slice), schema.get("properties")) {
-            return self.type_of(only);
+            return self.schema_type_name(only);
         }
         match meta::text(schema, &["$ref"]) {
             "" => named(schema),
-            path => match meta::text(self.resolve(schema), &["type"]) {
+            path => match meta::text(self.resolve_schema_ref(schema), &["type"]) {
                 "" | "object" => path.rsplit(['/', '.']).next().unwrap_or("Object").to_owned(),
                 name => name.to_owned(),
             },
         }
     }
 
-    fn fields(
+    fn write_field_list(
         &self,
         schema: &'d Value,
         level: usize,
@@ -188,7 +190,7 @@ impl<'d> Explainer<'d> {
         if !path.is_empty() && !ancestors.insert(path.clone()) {
             return;
         }
-        let schema = self.resolve(schema);
+        let schema = self.resolve_schema_ref(schema);
         let required = schema.get("required").and_then(Value::as_array);
         let properties = schema.get("properties").and_then(Value::as_object);
         let mut names: Vec<&String> = properties.into_iter().flat_map(|all| all.keys()).collect();
@@ -196,14 +198,14 @@ impl<'d> Explainer<'d> {
         for name in names {
             let field = &schema["properties"][name];
             let indent = " ".repeat(level * INDENT);
-            *out += &format!("{indent}{name}\t<{}>", self.type_of(field));
+            *out += &format!("{indent}{name}\t<{}>", self.schema_type_name(field));
             if required.is_some_and(|all| all.iter().any(|item| item == name.as_str())) {
                 *out += " -required-";
             }
             *out += &format_enum_summary(field, &indent);
             *out += "\n";
             if self.recursive {
-                self.fields(field, level + 1, ancestors, out);
+                self.write_field_list(field, level + 1, ancestors, out);
                 continue;
             }
             let description = match meta::text(field, &["description"]) {
@@ -211,17 +213,17 @@ impl<'d> Explainer<'d> {
                 description => description,
             };
             let width = COLUMNS - 2 - level * INDENT;
-            *out += &indent_lines(&wrap(description, width), level * INDENT + 2);
+            *out += &indent_lines(&wrap_text(description, width), level * INDENT + 2);
             *out += "\n\n";
         }
         for inner in Self::subschemas(schema) {
-            self.fields(inner, level, ancestors, out);
+            self.write_field_list(inner, level, ancestors, out);
         }
         ancestors.remove(&path);
     }
 }
 
-fn values(schema: &Value) -> Vec<String> {
+fn enum_values(schema: &Value) -> Vec<String> {
     let values = schema.get("enum").and_then(Value::as_array).into_iter().flatten();
     let shown = values.map(|value| match value.as_str() {
         Some("") => "\"\"".to_owned(),
@@ -232,14 +234,14 @@ fn values(schema: &Value) -> Vec<String> {
 }
 
 fn format_enum_block(schema: &Value) -> String {
-    match values(schema) {
+    match enum_values(schema) {
         values if values.is_empty() => String::new(),
         values => format!("ENUM:\n    {}", values.join("\n    ")),
     }
 }
 
 fn format_enum_summary(schema: &Value, indent: &str) -> String {
-    let values = values(schema);
+    let values = enum_values(schema);
     let more = if values.len() > ENUM_SHOWN { ", ...." } else { "" };
     match values.is_empty() {
         true => String::new(),
@@ -251,7 +253,7 @@ fn format_enum_summary(schema: &Value, indent: &str) -> String {
 }
 
 /// Wraps lines at word boundaries. Words longer than a line are not split.
-fn wrap(text: &str, columns: usize) -> String {
+fn wrap_text(text: &str, columns: usize) -> String {
     let mut out = Vec::new();
     for line in text.split('\n') {
         let mut current = String::new();
@@ -286,22 +288,25 @@ mod tests {
                 "self": {"allOf": [{"$ref": "#/components/schemas/x.y.Spec"}]},
                 "many": {"type": "array", "items": {"$ref": "#/components/schemas/x.y.Spec"}},
                 "texts": {"type": "object", "additionalProperties": {"type": "string"}}}}}}});
-        let explainer = Explainer { document: &document, recursive: true };
+        let explainer = SchemaRenderer { document: &document, recursive: true };
         let spec = json!({"$ref": "#/components/schemas/x.y.Spec"});
         let spec: &'static Value = Box::leak(Box::new(spec));
         let mut out = String::new();
-        explainer.fields(spec, 1, &mut HashSet::new(), &mut out);
+        explainer.write_field_list(spec, 1, &mut HashSet::new(), &mut out);
         let expected = "  a\t<string> -required-\n  enum: \"\", b\n  many\t<[]Spec>\n  self\t<Spec>\n  \
                         texts\t<map[string]string>\n";
         assert_eq!(out, expected);
         assert!(
-            explainer.field(spec, "many").and_then(|many| explainer.field(many, "a")).is_some()
+            explainer
+                .find_field_schema(spec, "many")
+                .and_then(|many| explainer.find_field_schema(many, "a"))
+                .is_some()
         );
     }
 
     #[test]
     fn lines_break_between_words() {
-        assert_eq!(wrap("aa bb cc\nd", 5), "aa bb\ncc\nd");
+        assert_eq!(wrap_text("aa bb cc\nd", 5), "aa bb\ncc\nd");
         assert_eq!(indent_lines("a\nb", 2), "  a\n  b");
     }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::client::Client;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -21,7 +21,7 @@ const NAME_BYTES_MAX: usize = 63;
 #[derive(Args, Clone, Debug)]
 pub struct Expose {
     #[command(flatten)]
-    targets: Targets,
+    targets: ObjectsToExpose,
     /// Service port [default: the object's ports]
     #[arg(long)]
     port: Option<u16>,
@@ -60,7 +60,7 @@ pub struct Expose {
 /// The objects to expose. Unlike `Selection` it has no `--selector`, which here is the Service's
 /// selector.
 #[derive(Args, Clone, Debug)]
-struct Targets {
+struct ObjectsToExpose {
     /// TYPE NAME, or TYPE/NAME
     #[arg(value_name = "TYPE[/NAME]")]
     args: Vec<String>,
@@ -89,7 +89,7 @@ pub fn service(name: &str, labels: &Value, selector: &Value, ports: Vec<Value>) 
 }
 
 /// Returns the labels that select an object's pods.
-fn selector_of(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
+fn pod_selector_labels(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
     let object = &info.object;
     let kind = info.kind.kind.as_str();
     let name = |reason: &str| {
@@ -118,7 +118,7 @@ fn selector_of(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
 }
 
 /// Returns the ports of an object in declaration order, each with its protocols.
-fn ports_of(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
+fn declared_ports(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
     let spec = &info.object["spec"];
     let (lists, field): (Vec<&Value>, _) = match info.kind.kind.as_str() {
         "Service" => (vec![&spec["ports"]], "port"),
@@ -148,7 +148,10 @@ fn ports_of(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
 
 impl Expose {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let selection = Selection { args: self.targets.args.clone(), ..Selection::default() };
+        let selection = ObjectSelectionArgs {
+            args: self.targets.args.clone(),
+            ..ObjectSelectionArgs::default()
+        };
         let mut code = 0;
         for info in selection.find(session, &self.targets.files, false, false).await? {
             report_error(&mut code, self.expose(session, &info).await)?;
@@ -157,7 +160,7 @@ impl Expose {
     }
 
     async fn expose(&self, session: &Session, info: &ObjectInfo<'_>) -> anyhow::Result<()> {
-        let mut service = self.service(info)?;
+        let mut service = self.build_service(info)?;
         let kind = session.kind_of(&service).await?;
         if self.mutation.dry_run != DryRun::Client {
             let target = session.target(kind, &info.namespace, "");
@@ -167,13 +170,13 @@ impl Expose {
         self.mutation.print_result(kind, &service, "exposed")
     }
 
-    fn service(&self, info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
-        let derived = selector_of(info);
+    fn build_service(&self, info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
+        let derived = pod_selector_labels(info);
         let selector = match self.selector.as_str() {
             "" => derived?,
             text => labels(text)?,
         };
-        let declared = ports_of(info);
+        let declared = declared_ports(info);
         let selected = match self.port {
             Some(port) => {
                 let known = declared.iter().find(|(number, _)| *number == port);
@@ -238,7 +241,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Cli {
+    struct TestArgsParser {
         #[command(flatten)]
         expose: Expose,
     }
@@ -269,7 +272,7 @@ mod tests {
         };
         let expose = |args: &str| {
             let args = ["expose", "deploy/web"].into_iter().chain(args.split_whitespace());
-            Cli::parse_from(args).expose.service(&info).unwrap()
+            TestArgsParser::parse_from(args).expose.build_service(&info).unwrap()
         };
         let all = expose("");
         assert_eq!(all["metadata"], json!({"name": "web", "labels": {"l": "1"}}));

@@ -12,11 +12,11 @@ use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
 use crate::ctl::errors;
 use crate::ctl::output::custom::{self, Output};
-use crate::ctl::output::{self, Columns, Header, OutputFormat, TableOptions};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
-use crate::ctl::resource::{self, ResourceRef, Selection};
+use crate::ctl::resource::{self, ObjectSelectionArgs, ResourceRef};
 use crate::ctl::session::Session;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::status::{Result, Status};
@@ -29,7 +29,7 @@ pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,app
 #[derive(Args, Clone, Debug)]
 pub struct Get {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Output format: wide, json, yaml, name, jsonpath=…, go-template=… or custom-columns=HEADER:PATH,…
@@ -62,7 +62,7 @@ pub struct Get {
 }
 
 /// A requested kind and object names. `None` selects all objects.
-struct Query<'s> {
+struct ResourceQuery<'s> {
     kind: &'s Kind,
     names: Option<Vec<String>>,
 }
@@ -78,7 +78,7 @@ impl Get {
             output::print(&String::from_utf8_lossy(&bytes))?;
             return Ok(0);
         }
-        let query = self.queries(session).await?;
+        let query = self.build_resource_queries(session).await?;
         if self.watch || self.watch_only {
             let [only] = query.as_slice() else {
                 anyhow::bail!("you may only specify a single resource type with --watch");
@@ -93,7 +93,10 @@ impl Get {
         }
     }
 
-    async fn queries<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<Query<'s>>> {
+    async fn build_resource_queries<'s>(
+        &self,
+        session: &'s Session,
+    ) -> anyhow::Result<Vec<ResourceQuery<'s>>> {
         let parts = if self.files.filename.is_empty() {
             anyhow::ensure!(
                 !self.selection.args.is_empty(),
@@ -105,18 +108,18 @@ impl Get {
             let found = resource::from_files(session, &self.files).await?;
             found.into_iter().map(|entry| ResourceRef::One(entry.kind, entry.name)).collect()
         };
-        let mut query: Vec<Query> = Vec::new();
+        let mut query: Vec<ResourceQuery> = Vec::new();
         for part in parts {
             match part {
-                ResourceRef::All(kind) => query.push(Query { kind, names: None }),
+                ResourceRef::All(kind) => query.push(ResourceQuery { kind, names: None }),
                 ResourceRef::One(kind, name) => {
                     anyhow::ensure!(
                         !self.all_namespaces,
                         "a resource cannot be retrieved by name across all namespaces"
                     );
                     match query.iter_mut().find(|entry| entry.kind == kind) {
-                        Some(Query { names: Some(names), .. }) => names.push(name),
-                        _ => query.push(Query { kind, names: Some(vec![name]) }),
+                        Some(ResourceQuery { names: Some(names), .. }) => names.push(name),
+                        _ => query.push(ResourceQuery { kind, names: Some(vec![name]) }),
                     }
                 }
             }
@@ -124,7 +127,7 @@ impl Get {
         Ok(query)
     }
 
-    fn target(&self, session: &Session, kind: &Kind, name: &str) -> Target {
+    fn request_target(&self, session: &Session, kind: &Kind, name: &str) -> Target {
         let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
         session.target(kind, namespace, name)
     }
@@ -134,7 +137,7 @@ impl Get {
     async fn fetch(
         &self,
         session: &Session,
-        query: &Query<'_>,
+        query: &ResourceQuery<'_>,
         accept: &str,
         code: &mut i32,
     ) -> Vec<Value> {
@@ -148,7 +151,7 @@ impl Get {
         match &query.names {
             Some(names) => {
                 for name in names {
-                    let target = self.target(session, query.kind, name);
+                    let target = self.request_target(session, query.kind, name);
                     let include_object =
                         if self.sort_by.is_some() { "?includeObject=Object" } else { "" };
                     let response = match object_path(&target) {
@@ -162,11 +165,11 @@ impl Get {
                 }
             }
             None => {
-                let target = self.target(session, query.kind, "");
+                let target = self.request_target(session, query.kind, "");
                 let include_object =
                     if self.sort_by.is_some() { "includeObject=Object" } else { "" };
                 match session
-                    .pages(&target, &self.selection.options(), accept, include_object)
+                    .fetch_list_pages(&target, &self.selection.options(), accept, include_object)
                     .await
                 {
                     Ok(pages) => responses = pages,
@@ -186,7 +189,11 @@ impl Get {
         }
     }
 
-    async fn print_tables(&self, session: &Session, query: &[Query<'_>]) -> anyhow::Result<i32> {
+    async fn print_tables(
+        &self,
+        session: &Session,
+        query: &[ResourceQuery<'_>],
+    ) -> anyhow::Result<i32> {
         let mut code = 0;
         let mut printed = 0;
         for entry in query {
@@ -195,8 +202,9 @@ impl Get {
             if let Some(path) = &self.sort_by {
                 tables = sort_rows(tables, path)?;
             }
-            let Some(header) =
-                tables.iter().find_map(|table| Header::from_table(table, table_options))
+            let Some(header) = tables
+                .iter()
+                .find_map(|table| TableColumnDefinitions::from_table(table, table_options))
             else {
                 continue;
             };
@@ -212,7 +220,7 @@ impl Get {
                     output::print("\n")?;
                 }
             }
-            output::print(&Columns::default().lines(&lines))?;
+            output::print(&ColumnWidths::default().lines(&lines))?;
             printed += 1;
         }
         if printed == 0 && code == 0 && !self.ignore_not_found {
@@ -225,7 +233,11 @@ impl Get {
         Ok(code)
     }
 
-    async fn print_objects(&self, session: &Session, query: &[Query<'_>]) -> anyhow::Result<i32> {
+    async fn print_objects(
+        &self,
+        session: &Session,
+        query: &[ResourceQuery<'_>],
+    ) -> anyhow::Result<i32> {
         let mut code = 0;
         let mut objects = Vec::new();
         for entry in query {
@@ -240,7 +252,7 @@ impl Get {
             }
         }
         if let Some(path) = &self.sort_by {
-            custom::sort(&mut objects, |(_, object)| object, path)?;
+            custom::sort_by_jsonpath(&mut objects, |(_, object)| object, path)?;
         }
         let format = match &self.output {
             Output::Standard(OutputFormat::Name) => {
@@ -282,7 +294,7 @@ impl Get {
         Ok(code)
     }
 
-    async fn watch(&self, session: &Session, query: &Query<'_>) -> anyhow::Result<i32> {
+    async fn watch(&self, session: &Session, query: &ResourceQuery<'_>) -> anyhow::Result<i32> {
         let kind = query.kind;
         let mut options = self.selection.options();
         match query.names.as_deref() {
@@ -290,7 +302,7 @@ impl Get {
             Some([name]) => options.field_selector = format!("metadata.name={name}"),
             Some(_) => anyhow::bail!("--watch supports at most one object name"),
         }
-        let target = self.target(session, kind, "");
+        let target = self.request_target(session, kind, "");
         anyhow::ensure!(self.sort_by.is_none(), "--sort-by cannot be used with --watch");
         let format = match &self.output {
             Output::Standard(format) => *format,
@@ -328,16 +340,16 @@ impl Get {
         mut options: ListOptions,
     ) -> anyhow::Result<i32> {
         let table_options = self.table_options(kind, 1);
-        let pages = session.pages(target, &options, ACCEPT_TABLE, "").await?;
-        let mut columns = Columns::default();
+        let pages = session.fetch_list_pages(target, &options, ACCEPT_TABLE, "").await?;
+        let mut columns = ColumnWidths::default();
         let mut header = pages
             .iter()
-            .find_map(|page| Header::from_table(page, table_options))
+            .find_map(|page| TableColumnDefinitions::from_table(page, table_options))
             .unwrap_or_default();
         options.resource_version =
             pages.last().map(meta::resource_version).unwrap_or("").to_owned();
         let mut header_printed = self.no_headers;
-        let mut print = |header: &Header, table: &Value| -> anyhow::Result<()> {
+        let mut print = |header: &TableColumnDefinitions, table: &Value| -> anyhow::Result<()> {
             let mut lines = header.rows(table, kind, table_options);
             if !header_printed && !lines.is_empty() {
                 lines.insert(0, header.cells(table_options));
@@ -374,7 +386,7 @@ impl Get {
                     let status: Status = serde_json::from_value(table.clone())?;
                     return Err(status.into());
                 }
-                header = Header::from_table(table, table_options).unwrap_or(header);
+                header = TableColumnDefinitions::from_table(table, table_options).unwrap_or(header);
                 let last = table["rows"].as_array().and_then(|rows| rows.last());
                 let revision = last.map_or("", |row| meta::resource_version(&row["object"]));
                 if !revision.is_empty() {
@@ -392,7 +404,7 @@ impl Get {
 fn sort_rows(mut tables: Vec<Value>, path: &Template) -> anyhow::Result<Vec<Value>> {
     let rows = tables.iter_mut().filter_map(|table| table.get_mut("rows").map(Value::take));
     let mut rows: Vec<Value> = rows.filter_map(|rows| rows.as_array().cloned()).flatten().collect();
-    custom::sort(&mut rows, |row| &row["object"], path)?;
+    custom::sort_by_jsonpath(&mut rows, |row| &row["object"], path)?;
     tables.truncate(1);
     if let Some(table) = tables.first_mut() {
         table["rows"] = rows.into();

@@ -7,7 +7,7 @@ use crate::ctl::output::{self, OutputFormat};
 use crate::ctl::resource::key_values::{self, KeyValueChanges};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::selector::is_label_value;
 use crate::object::{Value, meta};
@@ -30,7 +30,7 @@ pub struct Annotate {
 struct MetadataArgs {
     /// TYPE NAME… or TYPE/NAME…, followed by KEY=VALUE to set or KEY- to remove
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Select all objects of the given type
@@ -71,29 +71,29 @@ enum MetadataField {
 }
 
 impl MetadataField {
-    const fn field(self) -> &'static str {
+    const fn json_key(self) -> &'static str {
         match self {
             Self::Labels => "labels",
             Self::Annotations => "annotations",
         }
     }
 
-    const fn name(self) -> &'static str {
+    const fn singular_noun(self) -> &'static str {
         match self {
             Self::Labels => "label",
             Self::Annotations => "annotation",
         }
     }
 
-    const fn manager(self) -> &'static str {
+    const fn field_manager(self) -> &'static str {
         match self {
             Self::Labels => "kubectl-label",
             Self::Annotations => "kubectl-annotate",
         }
     }
 
-    fn read(self, args: &[String]) -> anyhow::Result<KeyValueChanges> {
-        let pairs = KeyValueChanges::parse(args, self.name())?;
+    fn parse_changes(self, args: &[String]) -> anyhow::Result<KeyValueChanges> {
+        let pairs = KeyValueChanges::parse(args, self.singular_noun())?;
         let conflicts = pairs.conflicts();
         match self {
             Self::Annotations => anyhow::ensure!(
@@ -125,8 +125,9 @@ impl MetadataField {
 
 impl MetadataArgs {
     async fn run(&self, session: &Session, map_field: MetadataField) -> anyhow::Result<i32> {
-        let (args, changes) = key_values::split(&self.selection.args, map_field.name())?;
-        let pairs = map_field.read(&changes)?;
+        let (args, changes) =
+            key_values::split_resources_and_pairs(&self.selection.args, map_field.singular_noun())?;
+        let pairs = map_field.parse_changes(&changes)?;
         anyhow::ensure!(
             !(self.list && self.mutation.output != OutputFormat::Table),
             "--list and --output may not be specified together"
@@ -134,13 +135,13 @@ impl MetadataArgs {
         anyhow::ensure!(
             self.list || !changes.is_empty(),
             "at least one {} update is required",
-            map_field.name()
+            map_field.singular_noun()
         );
         anyhow::ensure!(
             !args.is_empty() || !self.files.filename.is_empty(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
-        let selection = Selection { args, ..self.selection.clone() };
+        let selection = ObjectSelectionArgs { args, ..self.selection.clone() };
         let found = selection.find(session, &self.files, self.all, self.all_namespaces).await?;
         anyhow::ensure!(
             self.resource_version.is_empty() || found.len() == 1,
@@ -149,15 +150,15 @@ impl MetadataArgs {
         let mut code = 0;
         for info in &found {
             let result = match self.list {
-                true => self.list(info, found.len() == 1, map_field),
-                false => self.write(session, info, &pairs, map_field).await,
+                true => self.print_entries(info, found.len() == 1, map_field),
+                false => self.apply_changes(session, info, &pairs, map_field).await,
             };
             report_error(&mut code, result)?;
         }
         Ok(code)
     }
 
-    fn list(
+    fn print_entries(
         &self,
         info: &ObjectInfo<'_>,
         only: bool,
@@ -167,22 +168,22 @@ impl MetadataArgs {
         let mut text = String::new();
         if !only {
             let (kind, group) = (&info.kind.kind, &info.kind.gvr.group);
-            text = format!("Listing {} for {kind}.{group}/{}:\n", map_field.field(), info.name);
+            text = format!("Listing {} for {kind}.{group}/{}:\n", map_field.json_key(), info.name);
         }
-        for (key, value) in entries(info, map_field) {
+        for (key, value) in metadata_entries(info, map_field) {
             text += &format!("{indent}{key}={value}\n");
         }
         output::print(&text)
     }
 
-    async fn write(
+    async fn apply_changes(
         &self,
         session: &Session,
         info: &ObjectInfo<'_>,
         pairs: &KeyValueChanges,
         map_field: MetadataField,
     ) -> anyhow::Result<()> {
-        let known = |key: &str| entries(info, map_field).find(|(name, _)| *name == key);
+        let known = |key: &str| metadata_entries(info, map_field).find(|(name, _)| *name == key);
         if !self.overwrite {
             let existing: Vec<String> = pairs
                 .set
@@ -223,20 +224,21 @@ impl MetadataArgs {
         let sets = sets.into_iter().map(|(key, value)| (key.clone(), json!(value)));
         let removed = removed.into_iter().map(|key| (key.clone(), Value::Null));
         let map: crate::object::Map = sets.chain(removed).collect();
-        let mut patch = json!({ "metadata": { (map_field.field()): map } });
+        let mut patch = json!({ "metadata": { (map_field.json_key()): map } });
         if !self.resource_version.is_empty() {
             patch["metadata"]["resourceVersion"] = json!(self.resource_version);
         }
-        let object = self.mutation.merge(session, info, patch, map_field.manager()).await?;
+        let object = self.mutation.merge(session, info, patch, map_field.field_manager()).await?;
         self.mutation.print_result(info.kind, &object, operation)
     }
 }
 
-fn entries<'a>(
+fn metadata_entries<'a>(
     info: &'a ObjectInfo<'_>,
     map_field: MetadataField,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let map = meta::at(&info.object, &["metadata", map_field.field()]).and_then(Value::as_object);
+    let map =
+        meta::at(&info.object, &["metadata", map_field.json_key()]).and_then(Value::as_object);
     map.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or("")))
 }
 
@@ -248,7 +250,7 @@ mod tests {
     fn invalid_changes_are_rejected_client_side() {
         let read = |map_field: MetadataField, text: &str| {
             let args: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            map_field.read(&args).map_err(|error| error.to_string())
+            map_field.parse_changes(&args).map_err(|error| error.to_string())
         };
         assert!(read(MetadataField::Labels, "a=b").is_ok());
         assert!(

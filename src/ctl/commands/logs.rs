@@ -67,7 +67,7 @@ pub struct Logs {
 }
 
 /// The request path and line prefix of one container's log.
-struct Stream {
+struct ContainerLogSource {
     path: String,
     prefix: String,
 }
@@ -76,7 +76,7 @@ impl Logs {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let pods = match (&self.pod, &self.selector) {
             (Some(reference), _) => {
-                let mut pods = pods::resolve(session, reference).await?;
+                let mut pods = pods::resolve_pod_reference(session, reference).await?;
                 if pods.len() > 1 {
                     let first = meta::name(&pods[0]).to_owned();
                     eprintln!("Found {} pods, using pod/{first}", pods.len());
@@ -84,7 +84,7 @@ impl Logs {
                 }
                 pods
             }
-            (None, Some(labels)) => pods::select(session, labels).await?,
+            (None, Some(labels)) => pods::list_by_selector(session, labels).await?,
             (None, None) => anyhow::bail!("specify a pod or a label selector (-l)"),
         };
         if pods.is_empty() {
@@ -93,7 +93,7 @@ impl Logs {
         }
         let mut streams = Vec::new();
         for pod in &pods {
-            streams.extend(self.streams(session, pod).await?);
+            streams.extend(self.container_log_sources(session, pod).await?);
         }
         if !self.follow {
             for stream in &streams {
@@ -112,7 +112,11 @@ impl Logs {
         Ok(0)
     }
 
-    async fn streams(&self, session: &Session, pod: &Value) -> anyhow::Result<Vec<Stream>> {
+    async fn container_log_sources(
+        &self,
+        session: &Session,
+        pod: &Value,
+    ) -> anyhow::Result<Vec<ContainerLogSource>> {
         let containers = if self.all_containers {
             let (init, all) = pods::containers(pod);
             init.into_iter().chain(all).map(str::to_owned).collect()
@@ -145,13 +149,13 @@ impl Logs {
                 true => format!("[pod/{}/{container}] ", meta::name(pod)),
                 false => String::new(),
             };
-            Stream { path: with_query(path.clone(), &query), prefix }
+            ContainerLogSource { path: with_query(path.clone(), &query), prefix }
         };
         Ok(containers.into_iter().map(stream).collect())
     }
 }
 
-async fn print_stream(session: &Session, stream: &Stream) -> anyhow::Result<()> {
+async fn print_stream(session: &Session, stream: &ContainerLogSource) -> anyhow::Result<()> {
     let request = Request::builder().uri(&stream.path).body(Full::<Bytes>::default())?;
     let response = session.http.send(request).await?;
     if !response.status().is_success() {
@@ -169,15 +173,15 @@ async fn print_stream(session: &Session, stream: &Stream) -> anyhow::Result<()> 
         // Print only complete lines, so that concurrent streams do not interleave within a line.
         let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
         let lines: Vec<u8> = buffer.drain(..=end).collect();
-        output::bytes(&prefixed(&stream.prefix, &lines))?;
+        output::bytes(&prefix_each_line(&stream.prefix, &lines))?;
     }
     if !buffer.is_empty() {
-        output::bytes(&prefixed(&stream.prefix, &buffer))?;
+        output::bytes(&prefix_each_line(&stream.prefix, &buffer))?;
     }
     Ok(())
 }
 
-fn prefixed(prefix: &str, lines: &[u8]) -> Vec<u8> {
+fn prefix_each_line(prefix: &str, lines: &[u8]) -> Vec<u8> {
     if prefix.is_empty() {
         return lines.to_vec();
     }
@@ -191,7 +195,7 @@ mod tests {
 
     #[test]
     fn each_line_gets_its_prefix() {
-        assert_eq!(prefixed("[a] ", b"1\n2\n"), b"[a] 1\n[a] 2\n");
-        assert_eq!(prefixed("", b"1\n2"), b"1\n2");
+        assert_eq!(prefix_each_line("[a] ", b"1\n2\n"), b"[a] 1\n[a] 2\n");
+        assert_eq!(prefix_each_line("", b"1\n2"), b"1\n2");
     }
 }

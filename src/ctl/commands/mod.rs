@@ -36,7 +36,7 @@ mod wait;
 
 use clap::Subcommand;
 
-use crate::ctl::session::{Global, Session};
+use crate::ctl::session::{GlobalFlags, Session};
 
 /// Defines `Command` and `dispatch`. Each entry is a help text, a name, and an options type whose
 /// `run(&self, &Session)` method returns the exit code.
@@ -49,7 +49,7 @@ macro_rules! commands {
             Config(config::Config),
         }
 
-        pub(super) async fn dispatch(command: Command, global: &Global) -> anyhow::Result<i32> {
+        pub(super) async fn dispatch(command: Command, global: &GlobalFlags) -> anyhow::Result<i32> {
             match command {
                 $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
                 Command::Config(options) => options.run(global).await,

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use crate::client::{Client, PatchKind};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::Value;
 use crate::object::schema::decode::{self, Validation};
@@ -17,7 +17,7 @@ use crate::object::schema::decode::{self, Validation};
 #[derive(Args, Clone, Debug)]
 pub struct Patch {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Patch to apply, as JSON or YAML
@@ -51,7 +51,7 @@ impl Patch {
         let text = match (&self.patch, &self.patch_file) {
             (Some(text), _) => text.clone(),
             (None, Some(path)) => std::fs::File::open(path)
-                .and_then(crate::stdx::text::read)
+                .and_then(crate::stdx::text::read_utf8_or_utf16)
                 .map_err(|error| anyhow::anyhow!("unable to read patch file: {error}"))?,
             (None, None) => anyhow::bail!(
                 "must specify --patch or --patch-file containing the contents of the patch"

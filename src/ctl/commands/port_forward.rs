@@ -54,44 +54,45 @@ struct PortMapping {
     remote: u16,
 }
 
-fn port(text: &str) -> Option<u16> {
+fn parse_port(text: &str) -> Option<u16> {
     text.parse().ok()
 }
 
-fn array<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
+fn array_items_at<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
     meta::at(value, path).and_then(Value::as_array).into_iter().flatten()
 }
 
-fn number(value: &Value, name: &str) -> u16 {
+fn port_number_field(value: &Value, name: &str) -> u16 {
     value[name].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0)
 }
 
 /// Looks up a named container port.
 fn named_port(pod: &Value, name: &str) -> anyhow::Result<u16> {
-    let mut ports = array(pod, &["spec", "containers"]).flat_map(|item| array(item, &["ports"]));
+    let mut ports = array_items_at(pod, &["spec", "containers"])
+        .flat_map(|item| array_items_at(item, &["ports"]));
     let found = ports.find(|port| meta::text(port, &["name"]) == name);
     found
-        .map(|port| number(port, "containerPort"))
+        .map(|port| port_number_field(port, "containerPort"))
         .with_context(|| format!("Pod '{}' does not have a named port '{name}'", meta::name(pod)))
 }
 
 /// Resolves a Service port, by name or number, to `(pod port, Service port)`.
 fn service_port(service: &Value, pod: &Value, text: &str) -> anyhow::Result<(u16, u16)> {
     let name = meta::name(service);
-    let mut ports = array(service, &["spec", "ports"]);
-    let found = match port(text) {
+    let mut ports = array_items_at(service, &["spec", "ports"]);
+    let found = match parse_port(text) {
         Some(requested) => ports
-            .find(|port| number(port, "port") == requested)
+            .find(|port| port_number_field(port, "port") == requested)
             .with_context(|| format!("Service {name} does not have a service port {requested}"))?,
         None => ports
             .find(|port| meta::text(port, &["name"]) == text)
             .with_context(|| format!("Service '{name}' does not have a named port '{text}'"))?,
     };
-    let port_number = number(found, "port");
+    let port_number = port_number_field(found, "port");
     let target = match &found["targetPort"] {
         _ if meta::text(service, &["spec", "clusterIP"]) == "None" => port_number,
         Value::String(name) => named_port(pod, name)?,
-        _ => match number(found, "targetPort") {
+        _ => match port_number_field(found, "targetPort") {
             0 => port_number,
             target => target,
         },
@@ -103,7 +104,7 @@ fn service_port(service: &Value, pod: &Value, text: &str) -> anyhow::Result<(u16
 fn parse_mapping(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Result<PortMapping> {
     let (local, requested) = text.split_once(':').unwrap_or((text, text));
     anyhow::ensure!(!requested.is_empty(), "remote port cannot be empty");
-    let (remote, port_number) = match (service, port(requested)) {
+    let (remote, port_number) = match (service, parse_port(requested)) {
         (Some(service), _) => service_port(service, pod, requested)?,
         (None, Some(number)) => (number, number),
         (None, None) => {
@@ -115,14 +116,16 @@ fn parse_mapping(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Re
     let local = match local {
         "" => 0,
         same if same == requested => port_number,
-        other => port(other).with_context(|| format!("error parsing local port '{other}'"))?,
+        other => {
+            parse_port(other).with_context(|| format!("error parsing local port '{other}'"))?
+        }
     };
     Ok(PortMapping { local, remote })
 }
 
 impl PortForward {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::resolve(session, &self.pod).await?;
+        let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -138,12 +141,12 @@ impl PortForward {
         };
         let mappings: anyhow::Result<Vec<_>> =
             self.ports.iter().map(|text| parse_mapping(text, pod, service.as_ref())).collect();
-        let mut upgraded = open(session, pod).await?;
+        let mut upgraded = open_spdy_connection(session, pod).await?;
         let (accepted, mut connections) = mpsc::channel(ACCEPTED_MAX);
         let mut listening = FuturesUnordered::new();
         for mapping in mappings? {
             for listener in self.listen(mapping).await? {
-                listening.push(accept(listener, mapping, accepted.clone()));
+                listening.push(accept_local_connections(listener, mapping, accepted.clone()));
             }
         }
         loop {
@@ -163,7 +166,7 @@ impl PortForward {
             let mut last_error = Status::unavailable("lost connection to pod");
             upgraded = loop {
                 retry.wait(last_error).await.context("lost connection to pod")?;
-                match open(session, pod).await {
+                match open_spdy_connection(session, pod).await {
                     Ok(connection) => break connection,
                     Err(error) => {
                         last_error = error.downcast().context("lost connection to pod")?
@@ -207,7 +210,7 @@ impl PortForward {
     }
 }
 
-async fn open(session: &Session, pod: &Value) -> anyhow::Result<TokioIo<Upgraded>> {
+async fn open_spdy_connection(session: &Session, pod: &Value) -> anyhow::Result<TokioIo<Upgraded>> {
     let kind = session.kind("pods").await?;
     let target = session.target(kind, meta::namespace(pod), meta::name(pod)).sub("portforward");
     let request = Request::post(object_path(&target)?)
@@ -221,7 +224,11 @@ async fn open(session: &Session, pod: &Value) -> anyhow::Result<TokioIo<Upgraded
 
 type Accepted = mpsc::Sender<(TcpStream, PortMapping)>;
 
-async fn accept(listener: TcpListener, mapping: PortMapping, to: Accepted) -> anyhow::Result<()> {
+async fn accept_local_connections(
+    listener: TcpListener,
+    mapping: PortMapping,
+    to: Accepted,
+) -> anyhow::Result<()> {
     let local = listener.local_addr()?.port();
     loop {
         let (socket, _) = listener.accept().await?;

@@ -11,12 +11,12 @@ use serde_json::json;
 
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::ctl::commands::describe;
-use crate::ctl::commands::describe::writer::{DescribeWriter, or_none};
+use crate::ctl::commands::describe::writer::{DescribeWriter, none_placeholder_if_empty};
 use crate::ctl::output;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Map, Value, meta, time};
 use crate::stdx::duration;
@@ -38,15 +38,15 @@ const PRESERVED_ANNOTATIONS: [&str; 6] = [
 #[derive(Args, Clone, Debug)]
 pub struct Rollout {
     #[command(subcommand)]
-    action: Action,
+    action: RolloutSubcommand,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+enum RolloutSubcommand {
     /// Show the rollout status and wait for it to complete
     Status {
         #[command(flatten)]
-        workload: Workloads,
+        workload: WorkloadSelection,
         /// Maximum time to wait; 0 waits forever
         #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
         timeout: Duration,
@@ -58,7 +58,7 @@ enum Action {
     /// List the revisions of a workload, or show one
     History {
         #[command(flatten)]
-        workload: Workloads,
+        workload: WorkloadSelection,
         /// Show the pod template of this revision
         #[arg(long, default_value_t = 0)]
         revision: i64,
@@ -66,36 +66,36 @@ enum Action {
     /// Roll back to an earlier revision
     Undo {
         #[command(flatten)]
-        workload: Workloads,
+        workload: WorkloadSelection,
         /// Revision to roll back to; 0 means the previous one
         #[arg(long, default_value_t = 0)]
         to_revision: i64,
     },
     /// Restart all pods with a new rollout
-    Restart(Workloads),
+    Restart(WorkloadSelection),
     /// Pause the rollout of a Deployment
-    Pause(Workloads),
+    Pause(WorkloadSelection),
     /// Resume a paused Deployment
-    Resume(Workloads),
+    Resume(WorkloadSelection),
 }
 
 /// The workloads to act on.
 #[derive(Args, Clone, Debug)]
-struct Workloads {
+struct WorkloadSelection {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
 }
 
 impl Rollout {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let (Action::Status { workload, .. }
-        | Action::History { workload, .. }
-        | Action::Undo { workload, .. }
-        | Action::Restart(workload)
-        | Action::Pause(workload)
-        | Action::Resume(workload)) = &self.action;
+        let (RolloutSubcommand::Status { workload, .. }
+        | RolloutSubcommand::History { workload, .. }
+        | RolloutSubcommand::Undo { workload, .. }
+        | RolloutSubcommand::Restart(workload)
+        | RolloutSubcommand::Pause(workload)
+        | RolloutSubcommand::Resume(workload)) = &self.action;
         // A resource type without names, such as `deploy`, selects all objects of that type.
         let found = workload
             .selection
@@ -103,28 +103,32 @@ impl Rollout {
             .await?;
         for item in &found {
             match &self.action {
-                Action::Status { timeout, watch, .. } => {
-                    status(session, item, *timeout, *watch).await?;
+                RolloutSubcommand::Status { timeout, watch, .. } => {
+                    report_rollout_status(session, item, *timeout, *watch).await?;
                 }
-                Action::History { revision, .. } => history(session, item, *revision).await?,
-                Action::Undo { to_revision, .. } => undo(session, item, *to_revision).await?,
-                Action::Restart(_) => restart(session, item).await?,
-                Action::Pause(_) => pause(session, item, true).await?,
-                Action::Resume(_) => pause(session, item, false).await?,
+                RolloutSubcommand::History { revision, .. } => {
+                    print_history(session, item, *revision).await?
+                }
+                RolloutSubcommand::Undo { to_revision, .. } => {
+                    undo(session, item, *to_revision).await?
+                }
+                RolloutSubcommand::Restart(_) => restart(session, item).await?,
+                RolloutSubcommand::Pause(_) => set_paused(session, item, true).await?,
+                RolloutSubcommand::Resume(_) => set_paused(session, item, false).await?,
             }
         }
         Ok(0)
     }
 }
 
-fn number(object: &Value, path: &[&str]) -> i64 {
+fn integer_at(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
 /// Returns kubectl's status message for a rollout, and whether the rollout is complete.
 fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
     let name = meta::name(object);
-    let status = |field: &str| number(object, &["status", field]);
+    let status = |field: &str| integer_at(object, &["status", field]);
     let replicas = meta::at(object, &["spec", "replicas"]).and_then(Value::as_i64).unwrap_or(1);
     let observed_generation = status("observedGeneration");
     let observed = meta::generation(object) <= observed_generation && observed_generation > 0;
@@ -166,7 +170,7 @@ fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> 
 
 fn deployment_status(object: &Value, replicas: i64) -> anyhow::Result<(String, bool)> {
     let name = meta::name(object);
-    let status = |field: &str| number(object, &["status", field]);
+    let status = |field: &str| integer_at(object, &["status", field]);
     let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
     let deadline_exceeded = conditions.into_iter().flatten().any(|item| {
         meta::text(item, &["type"]) == "Progressing"
@@ -188,7 +192,7 @@ fn deployment_status(object: &Value, replicas: i64) -> anyhow::Result<(String, b
 }
 
 fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
-    let status = |field: &str| number(object, &["status", field]);
+    let status = |field: &str| integer_at(object, &["status", field]);
     let revision = |field: &str| meta::text(object, &["status", field]).to_owned();
     let (ready, updated) = (status("readyReplicas"), status("updatedReplicas"));
     if ready < replicas {
@@ -196,7 +200,7 @@ fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
     }
     let rolling = meta::at(object, &["spec", "updateStrategy", "rollingUpdate"]);
     if let Some(rolling) = rolling {
-        let desired = replicas - number(rolling, &["partition"]);
+        let desired = replicas - integer_at(rolling, &["partition"]);
         let text = format!("{updated} new pods have been updated...");
         if updated < desired {
             let text = format!("{updated} out of {desired} new pods have been updated...");
@@ -213,7 +217,7 @@ fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
     (format!("statefulset rolling update complete {text}"), true)
 }
 
-async fn status(
+async fn report_rollout_status(
     session: &Session,
     workload: &ObjectInfo<'_>,
     timeout: Duration,
@@ -277,14 +281,14 @@ async fn revisions(
 }
 
 /// Returns the pod template of a ReplicaSet or a ControllerRevision.
-fn template_of(revision: &Value) -> Value {
+fn revision_pod_template(revision: &Value) -> Value {
     let stored = meta::at(revision, &["data", "spec", "template"]);
     let mut template = stored.unwrap_or(&revision["spec"]["template"]).clone();
     meta::remove(&mut template, &["$patch"]);
     template
 }
 
-async fn history(
+async fn print_history(
     session: &Session,
     workload: &ObjectInfo<'_>,
     revision: i64,
@@ -294,7 +298,7 @@ async fn history(
         let found = revisions.iter().find(|(number, _)| *number == revision);
         let (_, set) =
             found.ok_or_else(|| anyhow::anyhow!("unable to find the specified revision"))?;
-        let text = describe::template(&template_of(set));
+        let text = describe::describe_pod_template(&revision_pod_template(set));
         return output::print(&format!(
             "{} with revision #{revision}\n{text}\n",
             workload.display_name()
@@ -307,10 +311,10 @@ async fn history(
         ));
     }
     let mut out = DescribeWriter::default();
-    out.line(0, "REVISION\tCHANGE-CAUSE");
+    out.write_line(0, "REVISION\tCHANGE-CAUSE");
     for (number, set) in &revisions {
         let cause = meta::text(set, &["metadata", "annotations", CHANGE_CAUSE]);
-        out.line(0, &format!("{number}\t{}", or_none(cause)));
+        out.write_line(0, &format!("{number}\t{}", none_placeholder_if_empty(cause)));
     }
     output::print(&format!("{} \n{}\n", workload.display_name(), out.finish()))
 }
@@ -340,7 +344,7 @@ fn rollback_target<'r>(
 }
 
 /// Rolls a DaemonSet or StatefulSet back by applying the patch stored in a ControllerRevision.
-async fn restore(
+async fn apply_controller_revision(
     session: &Session,
     workload: &ObjectInfo<'_>,
     revisions: &[(i64, Value)],
@@ -348,18 +352,18 @@ async fn restore(
 ) -> anyhow::Result<()> {
     anyhow::ensure!(desired != 0 || revisions.len() > 1, "no last revision to roll back to");
     let revision = rollback_target(revisions, desired, &workload.name)?;
-    if template_of(revision) == workload.object["spec"]["template"] {
+    if revision_pod_template(revision) == workload.object["spec"]["template"] {
         let reason = format!("(current template already matches revision {desired})");
         return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }
-    write(session, workload, PatchKind::Strategic, revision["data"].clone()).await?;
+    patch_workload(session, workload, PatchKind::Strategic, revision["data"].clone()).await?;
     output::print(&format!("{} rolled back\n", workload.display_name()))
 }
 
 async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> anyhow::Result<()> {
     let revisions = revisions(session, workload).await?;
     if !is_deployment(workload) {
-        return restore(session, workload, &revisions, desired).await;
+        return apply_controller_revision(session, workload, &revisions, desired).await;
     }
     let set = rollback_target(&revisions, desired, &workload.name)?;
     anyhow::ensure!(
@@ -388,11 +392,11 @@ async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> any
         {"op": "replace", "path": "/spec/template", "value": template},
         {"op": "add", "path": "/metadata/annotations", "value": annotations},
     ]);
-    write(session, workload, PatchKind::Json, patch).await?;
+    patch_workload(session, workload, PatchKind::Json, patch).await?;
     output::print(&format!("{} rolled back\n", workload.display_name()))
 }
 
-async fn write(
+async fn patch_workload(
     session: &Session,
     workload: &ObjectInfo<'_>,
     kind: PatchKind,
@@ -419,11 +423,11 @@ async fn restart(session: &Session, workload: &ObjectInfo<'_>) -> anyhow::Result
     let now = time::seconds(jiff::Timestamp::now());
     let annotations = json!({"kubectl.kubernetes.io/restartedAt": now});
     let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-    write(session, workload, PatchKind::Strategic, patch).await?;
+    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
     output::print(&format!("{} restarted\n", workload.display_name()))
 }
 
-async fn pause(
+async fn set_paused(
     session: &Session,
     workload: &ObjectInfo<'_>,
     should_pause: bool,
@@ -444,7 +448,7 @@ async fn pause(
         workload.name
     );
     let patch = json!({"spec": {"paused": should_pause}});
-    write(session, workload, PatchKind::Strategic, patch).await?;
+    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
     output::print(&format!(
         "{} {}\n",
         workload.display_name(),
@@ -479,8 +483,11 @@ mod tests {
         let template = json!({"spec": {"containers": [{"name": "c"}]}});
         let mut stored = template.clone();
         stored["$patch"] = json!("replace");
-        assert_eq!(template_of(&json!({"data": {"spec": {"template": stored}}})), template);
-        assert_eq!(template_of(&json!({"spec": {"template": template}})), template);
+        assert_eq!(
+            revision_pod_template(&json!({"data": {"spec": {"template": stored}}})),
+            template
+        );
+        assert_eq!(revision_pod_template(&json!({"spec": {"template": template}})), template);
     }
 
     #[test]

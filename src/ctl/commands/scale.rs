@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::output;
-use crate::ctl::resource::Selection;
+use crate::ctl::resource::ObjectSelectionArgs;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::session::Session;
 use crate::object::meta;
@@ -16,7 +16,7 @@ use crate::object::meta;
 #[derive(Args, Clone, Debug)]
 pub struct Scale {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Desired number of replicas

@@ -10,7 +10,7 @@ use crate::ctl::output;
 use crate::ctl::resource::key_values::{self, KeyValueChanges};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
@@ -21,11 +21,11 @@ const MANAGER: &str = "kubectl-set";
 #[derive(Args, Clone, Debug)]
 pub struct Set {
     #[command(subcommand)]
-    action: Action,
+    action: SetSubcommand,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+enum SetSubcommand {
     /// Update images: CONTAINER=IMAGE, or *=IMAGE for all containers
     Image {
         #[command(flatten)]
@@ -62,7 +62,7 @@ enum Action {
 #[derive(Args, Clone, Debug)]
 struct CommonArgs {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Select all objects of the given type
@@ -73,7 +73,7 @@ struct CommonArgs {
 }
 
 /// Returns the path of the pod spec within an object.
-fn pod_spec(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str]> {
+fn pod_spec_path(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str]> {
     Ok(match info.kind.kind.as_str() {
         "Pod" => &["spec"],
         "CronJob" => &["spec", "jobTemplate", "spec", "template", "spec"],
@@ -91,7 +91,7 @@ const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 /// Iterates over the name and spec of each container in the pod spec field `list`, such as
 /// `initContainers`.
-fn containers<'a>(
+fn named_containers<'a>(
     info: &'a ObjectInfo<'_>,
     path: &[&str],
     list: &str,
@@ -102,7 +102,7 @@ fn containers<'a>(
 }
 
 /// Matches `name` against a pattern in which `*` is a wildcard.
-fn matches(pattern: &str, name: &str) -> bool {
+fn matches_wildcard(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or("")) else { return false };
     let parts: Vec<&str> = parts.collect();
@@ -115,14 +115,14 @@ fn matches(pattern: &str, name: &str) -> bool {
 }
 
 /// Builds a patch from the per-container changes that `update` returns, or `None` if there are none.
-fn patch(
+fn build_containers_patch(
     info: &ObjectInfo<'_>,
     mut update: impl FnMut(&str, &Value) -> Option<Value>,
 ) -> anyhow::Result<Option<Value>> {
-    let path = pod_spec(info)?;
+    let path = pod_spec_path(info)?;
     let mut spec = json!({});
     for list in CONTAINER_LISTS {
-        let changed = containers(info, path, list).filter_map(|(name, container)| {
+        let changed = named_containers(info, path, list).filter_map(|(name, container)| {
             let mut change = update(name, container)?;
             change["name"] = name.into();
             Some(change)
@@ -141,19 +141,19 @@ fn patch(
 impl Set {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         match &self.action {
-            Action::Image { common } => images(session, common).await,
-            Action::Env { common, containers, list } => {
-                env(session, common, containers, *list).await
+            SetSubcommand::Image { common } => set_images(session, common).await,
+            SetSubcommand::Env { common, containers, list } => {
+                set_or_list_env(session, common, containers, *list).await
             }
-            Action::Resources { common, containers, limits, requests } => {
-                resources(session, common, containers, limits, requests).await
+            SetSubcommand::Resources { common, containers, limits, requests } => {
+                set_resources(session, common, containers, limits, requests).await
             }
         }
     }
 }
 
 impl CommonArgs {
-    async fn find<'s>(
+    async fn resolve_objects<'s>(
         &self,
         session: &'s Session,
         args: Vec<String>,
@@ -162,12 +162,12 @@ impl CommonArgs {
             !args.is_empty() || !self.files.filename.is_empty(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
-        let selection = Selection { args, ..self.selection.clone() };
+        let selection = ObjectSelectionArgs { args, ..self.selection.clone() };
         selection.find(session, &self.files, self.all, false).await
     }
 
     /// Sends the patch and prints the result. Like kubectl, prints nothing if there is no change.
-    async fn send(
+    async fn send_patch(
         &self,
         session: &Session,
         info: &ObjectInfo<'_>,
@@ -180,8 +180,8 @@ impl CommonArgs {
     }
 }
 
-async fn images(session: &Session, common: &CommonArgs) -> anyhow::Result<i32> {
-    let (args, images) = key_values::split(&common.selection.args, "image")?;
+async fn set_images(session: &Session, common: &CommonArgs) -> anyhow::Result<i32> {
+    let (args, images) = key_values::split_resources_and_pairs(&common.selection.args, "image")?;
     let KeyValueChanges { set: images, remove } = KeyValueChanges::parse(&images, "image")?;
     anyhow::ensure!(remove.is_empty(), "invalid image format: {}-", remove.join("-, "));
     anyhow::ensure!(!images.is_empty(), "at least one image update is required");
@@ -191,16 +191,16 @@ async fn images(session: &Session, common: &CommonArgs) -> anyhow::Result<i32> {
          container_name=container_image pairs"
     );
     let mut code = 0;
-    for info in common.find(session, args).await? {
+    for info in common.resolve_objects(session, args).await? {
         let mut found = Vec::new();
-        let change = patch(&info, |name, container| {
+        let change = build_containers_patch(&info, |name, container| {
             let (requested, image) = images.iter().find(|(key, _)| key == name || key == "*")?;
             found.push(requested.clone());
             (meta::text(container, &["image"]) != image).then(|| json!({ "image": image }))
         });
         report_error(
             &mut code,
-            async { common.send(session, &info, change?, "image updated").await }.await,
+            async { common.send_patch(session, &info, change?, "image updated").await }.await,
         )?;
         for (name, _) in images.iter().filter(|(name, _)| !found.contains(name)) {
             report_error(
@@ -212,44 +212,44 @@ async fn images(session: &Session, common: &CommonArgs) -> anyhow::Result<i32> {
     Ok(code)
 }
 
-async fn env(
+async fn set_or_list_env(
     session: &Session,
     common: &CommonArgs,
     pattern: &str,
     list: bool,
 ) -> anyhow::Result<i32> {
-    let (args, changes) = key_values::split(&common.selection.args, "environment")?;
+    let (args, changes) =
+        key_values::split_resources_and_pairs(&common.selection.args, "environment")?;
     let pairs = KeyValueChanges::parse(&changes, "environment")?;
     anyhow::ensure!(
         list || !changes.is_empty(),
         "at least one environment variable must be provided"
     );
     let mut code = 0;
-    for info in common.find(session, args).await? {
+    for info in common.resolve_objects(session, args).await? {
         if list {
             report_error(&mut code, list_env(&info, pattern))?;
             continue;
         }
-        let path = pod_spec(&info)?;
-        if !CONTAINER_LISTS
-            .iter()
-            .any(|list| containers(&info, path, list).any(|(n, _)| matches(pattern, n)))
-        {
+        let path = pod_spec_path(&info)?;
+        if !CONTAINER_LISTS.iter().any(|list| {
+            named_containers(&info, path, list).any(|(n, _)| matches_wildcard(pattern, n))
+        }) {
             let (kind, name) = (&info.kind.kind, &info.name);
             eprintln!("Warning: {kind}/{name} does not have any containers matching {pattern:?}");
         }
-        let change = patch(&info, |name, container| {
-            matches(pattern, name).then(|| env_change(container, &pairs))?
+        let change = build_containers_patch(&info, |name, container| {
+            matches_wildcard(pattern, name).then(|| container_env_patch(container, &pairs))?
         });
         report_error(
             &mut code,
-            async { common.send(session, &info, change?, "env updated").await }.await,
+            async { common.send_patch(session, &info, change?, "env updated").await }.await,
         )?;
     }
     Ok(code)
 }
 
-fn env_change(container: &Value, pairs: &KeyValueChanges) -> Option<Value> {
+fn container_env_patch(container: &Value, pairs: &KeyValueChanges) -> Option<Value> {
     let old = container.get("env").and_then(Value::as_array);
     let existing = |key: &str| old?.iter().find(|info| meta::text(info, &["name"]) == key);
     let set = pairs.set.iter().filter(|(key, value)| {
@@ -268,11 +268,11 @@ fn env_change(container: &Value, pairs: &KeyValueChanges) -> Option<Value> {
 }
 
 fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
-    let path = pod_spec(info)?;
+    let path = pod_spec_path(info)?;
     let mut text = String::new();
     for list in CONTAINER_LISTS {
-        for (name, container) in containers(info, path, list) {
-            if !matches(pattern, name) {
+        for (name, container) in named_containers(info, path, list) {
+            if !matches_wildcard(pattern, name) {
                 continue;
             }
             text += &format!("# {} {}, container {name}\n", info.kind.kind, info.name);
@@ -302,7 +302,7 @@ fn describe_value_from(source: &Value) -> String {
     }
 }
 
-async fn resources(
+async fn set_resources(
     session: &Session,
     common: &CommonArgs,
     pattern: &str,
@@ -313,12 +313,13 @@ async fn resources(
         !limits.is_empty() || !requests.is_empty(),
         "you must specify an update to requests or limits (in the form of --requests/--limits)"
     );
-    let requested = [("limits", quantities(limits)?), ("requests", quantities(requests)?)];
+    let requested =
+        [("limits", parse_resource_list(limits)?), ("requests", parse_resource_list(requests)?)];
     let mut code = 0;
-    for info in common.find(session, common.selection.args.clone()).await? {
+    for info in common.resolve_objects(session, common.selection.args.clone()).await? {
         let mut found = false;
-        let change = patch(&info, |name, container| {
-            if !matches(pattern, name) {
+        let change = build_containers_patch(&info, |name, container| {
+            if !matches_wildcard(pattern, name) {
                 return None;
             }
             found = true;
@@ -336,7 +337,7 @@ async fn resources(
         let operation = "resource requirements updated";
         report_error(
             &mut code,
-            async { common.send(session, &info, change?, operation).await }.await,
+            async { common.send_patch(session, &info, change?, operation).await }.await,
         )?;
         if !found {
             let error = anyhow::anyhow!("unable to find container named {pattern}");
@@ -347,7 +348,7 @@ async fn resources(
 }
 
 /// Parses a resource list such as `cpu=200m,memory=512Mi`.
-fn quantities(text: &str) -> anyhow::Result<Vec<(String, String)>> {
+fn parse_resource_list(text: &str) -> anyhow::Result<Vec<(String, String)>> {
     let parts = text.split(',').filter(|part| !part.is_empty());
     let parts = parts.map(|part| {
         let (resource, quantity) = part.split_once('=').ok_or_else(|| {
@@ -374,7 +375,7 @@ mod tests {
             ("a*c", "abc", true),
             ("a*c", "abd", false),
         ] {
-            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
+            assert_eq!(matches_wildcard(pattern, name), expected, "{pattern} {name}");
         }
     }
 
@@ -384,12 +385,15 @@ mod tests {
             {"name": "C", "value": "3"}]});
         let change = |text: &str| {
             let args: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            env_change(&container, &KeyValueChanges::parse(&args, "environment").unwrap())
+            container_env_patch(&container, &KeyValueChanges::parse(&args, "environment").unwrap())
         };
         assert_eq!(change("A=1 D-"), None);
         let expected = json!({"env": [{"name": "B", "value": "2", "valueFrom": null},
             {"name": "C", "$patch": "delete"}]});
         assert_eq!(change("B=2 C-"), Some(expected));
-        assert_eq!(quantities("cpu=0.2").unwrap(), [("cpu".to_owned(), "200m".to_owned())]);
+        assert_eq!(
+            parse_resource_list("cpu=0.2").unwrap(),
+            [("cpu".to_owned(), "200m".to_owned())]
+        );
     }
 }

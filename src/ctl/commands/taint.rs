@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::selector::{is_label_value, is_qualified_name};
 use crate::object::{Value, meta};
@@ -18,7 +18,7 @@ use crate::object::{Value, meta};
 pub struct Taint {
     /// nodes NAME…, followed by KEY=VALUE:EFFECT to add, or KEY- or KEY:EFFECT- to remove
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     /// Select all nodes
     #[arg(long)]
     all: bool,
@@ -207,15 +207,15 @@ impl Taint {
             has_selector || args.len() > 1 || first.contains('/'),
             "at least one resource name must be specified since 'all' parameter is not set"
         );
-        let selection = Selection { args: args.to_vec(), ..self.selection.clone() };
+        let selection = ObjectSelectionArgs { args: args.to_vec(), ..self.selection.clone() };
         let mut code = 0;
         for item in selection.find(session, &Files::default(), self.all, false).await? {
-            report_error(&mut code, self.write(session, &item, &changes).await)?;
+            report_error(&mut code, self.update_node_taints(session, &item, &changes).await)?;
         }
         Ok(code)
     }
 
-    async fn write(
+    async fn update_node_taints(
         &self,
         session: &Session,
         item: &ObjectInfo<'_>,
@@ -237,16 +237,19 @@ impl Taint {
 mod tests {
     use super::*;
 
-    fn changes(text: &str) -> anyhow::Result<TaintChanges> {
+    fn parse_taint_changes(text: &str) -> anyhow::Result<TaintChanges> {
         TaintChanges::parse(&text.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
-    fn apply(text: &str, overwrite: bool) -> Result<(String, &'static str), String> {
+    fn apply_to_sample_taints(
+        text: &str,
+        overwrite: bool,
+    ) -> Result<(String, &'static str), String> {
         let old = [
             json!({"key": "a", "value": "1", "effect": "NoSchedule", "timeAdded": "t"}),
             json!({"key": "a", "effect": "NoExecute"}),
         ];
-        let done = changes(text).unwrap().apply("n", &old, overwrite);
+        let done = parse_taint_changes(text).unwrap().apply("n", &old, overwrite);
         let (new, operation) = done.map_err(|error| error.to_string())?;
         let label = new.iter().map(|item| {
             let spec = TaintSpec::from_json(item);
@@ -257,23 +260,29 @@ mod tests {
 
     #[test]
     fn taints_are_identified_by_key_and_effect() {
-        let (label, operation) = apply("b=2:NoSchedule", false).unwrap();
+        let (label, operation) = apply_to_sample_taints("b=2:NoSchedule", false).unwrap();
         assert_eq!((&*label, operation), ("b=2:NoSchedule a=1:NoSchedule a=:NoExecute", "tainted"));
-        let (label, operation) = apply("a:NoExecute-", false).unwrap();
+        let (label, operation) = apply_to_sample_taints("a:NoExecute-", false).unwrap();
         assert_eq!((&*label, operation), ("a=1:NoSchedule", "untainted"));
-        assert_eq!(apply("a- b:NoExecute", false).unwrap(), ("b=:NoExecute".into(), "modified"));
         assert_eq!(
-            apply("a=2:NoSchedule", false).unwrap_err(),
+            apply_to_sample_taints("a- b:NoExecute", false).unwrap(),
+            ("b=:NoExecute".into(), "modified")
+        );
+        assert_eq!(
+            apply_to_sample_taints("a=2:NoSchedule", false).unwrap_err(),
             "node n already has a taint(s) with same effect(s) and --overwrite is false"
         );
-        assert_eq!(apply("a=2:NoSchedule", true).unwrap().0, "a=2:NoSchedule a=:NoExecute");
-        assert_eq!(apply("c-", false).unwrap_err(), "taint \"c\" not found");
+        assert_eq!(
+            apply_to_sample_taints("a=2:NoSchedule", true).unwrap().0,
+            "a=2:NoSchedule a=:NoExecute"
+        );
+        assert_eq!(apply_to_sample_taints("c-", false).unwrap_err(), "taint \"c\" not found");
     }
 
     #[test]
     fn invalid_taints_are_rejected() {
         for invalid in ["a", "a=1", "a=1:Never", "a:NoSchedule a=1:NoSchedule", "a:NoExecute a-"] {
-            assert!(changes(invalid).is_err(), "{invalid}");
+            assert!(parse_taint_changes(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use clap::{Args, Subcommand};
 
 use crate::client::{ListOptions, Target};
-use crate::ctl::output::{self, Columns};
+use crate::ctl::output::{self, ColumnWidths};
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Gvr, Value, meta};
@@ -14,11 +14,11 @@ use crate::object::{Gvr, Value, meta};
 #[derive(Args, Clone, Debug)]
 pub struct Top {
     #[command(subcommand)]
-    action: Action,
+    action: TopSubcommand,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+enum TopSubcommand {
     /// Show the CPU and memory usage of nodes
     #[command(visible_aliases = ["nodes", "no"])]
     Node {
@@ -80,7 +80,7 @@ impl Usage {
         Self { millis: self.millis + other.millis, bytes: self.bytes + other.bytes }
     }
 
-    fn cells(self) -> [String; 2] {
+    fn table_cells(self) -> [String; 2] {
         [format!("{}m", self.millis), format!("{}Mi", self.bytes >> 20)]
     }
 
@@ -95,7 +95,7 @@ impl Usage {
 }
 
 impl CommonArgs {
-    fn check(&self, fields: &str) -> anyhow::Result<()> {
+    fn check_name_or_selector(&self, fields: &str) -> anyhow::Result<()> {
         let selects = !self.selector.is_empty() || !fields.is_empty();
         let flag = if fields.is_empty() { "--selector" } else { "selector" };
         anyhow::ensure!(
@@ -126,22 +126,24 @@ impl CommonArgs {
         Ok(session.list(kind, &Target::all(&gvr, namespace), &options).await?.0)
     }
 
-    fn print(&self, header: &[&str], mut rows: Vec<Vec<String>>) -> anyhow::Result<()> {
+    fn print_table(&self, header: &[&str], mut rows: Vec<Vec<String>>) -> anyhow::Result<()> {
         if !self.no_headers {
             rows.insert(0, header.iter().map(|&name| name.to_owned()).collect());
         }
         // kubectl ends every cell with a tab, so the last cell is padded too.
         rows.iter_mut().for_each(|row| row.push(String::new()));
-        output::print(&Columns::default().lines(&rows))
+        output::print(&ColumnWidths::default().lines(&rows))
     }
 }
 
 impl Top {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         match &self.action {
-            Action::Node { common, show_capacity } => nodes(session, common, *show_capacity).await,
-            Action::Pod { common, containers, all_namespaces, field_selector, sum } => {
-                common.check(field_selector)?;
+            TopSubcommand::Node { common, show_capacity } => {
+                print_node_usage(session, common, *show_capacity).await
+            }
+            TopSubcommand::Pod { common, containers, all_namespaces, field_selector, sum } => {
+                common.check_name_or_selector(field_selector)?;
                 let namespace = if *all_namespaces { "" } else { session.namespace.as_str() };
                 let found =
                     common.fetch_metrics(session, "pods", namespace, field_selector).await?;
@@ -152,14 +154,18 @@ impl Top {
                     }
                     return Ok(0);
                 }
-                pods(common, found, *containers, *all_namespaces, *sum)
+                print_pod_usage(common, found, *containers, *all_namespaces, *sum)
             }
         }
     }
 }
 
-async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow::Result<i32> {
-    common.check("")?;
+async fn print_node_usage(
+    session: &Session,
+    common: &CommonArgs,
+    capacity: bool,
+) -> anyhow::Result<i32> {
+    common.check_name_or_selector("")?;
     let mut found = common.fetch_metrics(session, "nodes", "", "").await?;
     anyhow::ensure!(!found.is_empty(), "metrics not available yet");
     let kind = session.kind("nodes").await?;
@@ -178,7 +184,7 @@ async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow
     let mut rows = Vec::new();
     for item in &found {
         let usage = Usage::from_json(&item["usage"]);
-        let [cpu, memory] = usage.cells();
+        let [cpu, memory] = usage.table_cells();
         let index = all.iter().position(|node| meta::name(node) == meta::name(item));
         let node = index.map(|index| all.swap_remove(index)).unwrap_or_default();
         let field = if capacity { "capacity" } else { "allocatable" };
@@ -196,21 +202,21 @@ async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow
         let unknown = std::iter::repeat_n("<unknown>".to_owned(), 4);
         rows.push([meta::name(node).to_owned()].into_iter().chain(unknown).collect());
     }
-    common.print(&["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows)?;
+    common.print_table(&["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows)?;
     Ok(0)
 }
 
-fn containers_of(pod: &Value) -> Vec<(String, Usage)> {
+fn usage_by_container(pod: &Value) -> Vec<(String, Usage)> {
     let list = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
     list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::from_json(&item["usage"])))
         .collect()
 }
 
-fn total(pod: &Value) -> Usage {
-    containers_of(pod).into_iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(usage))
+fn total_pod_usage(pod: &Value) -> Usage {
+    usage_by_container(pod).into_iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(usage))
 }
 
-fn pods(
+fn print_pod_usage(
     common: &CommonArgs,
     mut found: Vec<Value>,
     by_container: bool,
@@ -219,21 +225,30 @@ fn pods(
 ) -> anyhow::Result<i32> {
     let by = common.sort_by.as_deref();
     found.sort_by_cached_key(|pod| {
-        (total(pod).sort_key(by), meta::namespace(pod).to_owned(), meta::name(pod).to_owned())
+        (
+            total_pod_usage(pod).sort_key(by),
+            meta::namespace(pod).to_owned(),
+            meta::name(pod).to_owned(),
+        )
     });
     let mut rows = Vec::new();
     for pod in &found {
         let namespace_cell = || with_namespace.then(|| meta::namespace(pod).to_owned()).into_iter();
         let name = meta::name(pod).to_owned();
         if !by_container {
-            rows.push(namespace_cell().chain([name]).chain(total(pod).cells()).collect());
+            rows.push(
+                namespace_cell().chain([name]).chain(total_pod_usage(pod).table_cells()).collect(),
+            );
             continue;
         }
-        let mut containers = containers_of(pod);
+        let mut containers = usage_by_container(pod);
         containers.sort_by_cached_key(|(name, usage)| (usage.sort_key(by), name.clone()));
         for (container, usage) in containers {
             rows.push(
-                namespace_cell().chain([name.clone(), container]).chain(usage.cells()).collect(),
+                namespace_cell()
+                    .chain([name.clone(), container])
+                    .chain(usage.table_cells())
+                    .collect(),
             );
         }
     }
@@ -245,12 +260,12 @@ fn pods(
         header.insert(0, "NAMESPACE");
     }
     if with_sum {
-        let sum = found.iter().map(total).fold(Usage::default(), Usage::plus);
+        let sum = found.iter().map(total_pod_usage).fold(Usage::default(), Usage::plus);
         let padding = || std::iter::repeat_n(String::new(), header.len() - 2);
         rows.push(padding().chain(["________".to_owned(), "________".to_owned()]).collect());
-        rows.push(padding().chain(sum.cells()).collect());
+        rows.push(padding().chain(sum.table_cells()).collect());
     }
-    common.print(&header, rows)?;
+    common.print_table(&header, rows)?;
     Ok(0)
 }
 
@@ -264,7 +279,7 @@ mod tests {
         let pod = json!({"containers": [
             {"name": "a", "usage": {"cpu": "1500123n", "memory": "12092Ki"}},
             {"name": "b", "usage": {"cpu": "0", "memory": "1Mi"}}]});
-        assert_eq!(total(&pod).cells(), ["2m", "12Mi"]);
+        assert_eq!(total_pod_usage(&pod).table_cells(), ["2m", "12Mi"]);
         assert!(
             Usage { millis: 2, bytes: 0 }.sort_key(Some("cpu"))
                 < Usage::default().sort_key(Some("cpu"))

@@ -13,7 +13,7 @@ use crate::ctl::output;
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
-use crate::ctl::resource::{self, ObjectInfo, ResourceRef, Selection};
+use crate::ctl::resource::{self, ObjectInfo, ObjectSelectionArgs, ResourceRef};
 use crate::ctl::session::Session;
 use crate::object::jsonpath::{self, Template, relaxed};
 use crate::object::status::Status;
@@ -27,12 +27,12 @@ const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Args, Clone, Debug)]
 pub struct Wait {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Condition to wait for: condition=NAME[=VALUE], jsonpath={PATH}[=VALUE], create or delete
     #[arg(long = "for", value_name = "STATE")]
-    state: State,
+    state: WaitCondition,
     /// Maximum time to wait, such as 90s or 5m; 0 checks once, and a negative value waits for a week
     #[arg(long, default_value = "30s", value_parser = parse_timeout, allow_hyphen_values = true)]
     timeout: Duration,
@@ -53,7 +53,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 
 /// The value of `--for`.
 #[derive(Clone, Debug, PartialEq)]
-enum State {
+enum WaitCondition {
     Condition(String, String),
     /// A JSONPath and its expected value. `None` accepts any value.
     Path(Template, Option<String>),
@@ -61,7 +61,7 @@ enum State {
     Deleted,
 }
 
-impl std::str::FromStr for State {
+impl std::str::FromStr for WaitCondition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -105,7 +105,7 @@ fn condition_met(object: &Value, name: &str, value: &str) -> bool {
 }
 
 /// Returns whether `path` matches exactly one value, equal to `value` if that is given.
-fn path_met(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Result<bool> {
+fn jsonpath_matches(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Result<bool> {
     let found = path.find(object).map_err(anyhow::Error::msg)?;
     let [found] = found.as_slice() else {
         anyhow::ensure!(found.is_empty(), "given jsonpath expression matches more than one value");
@@ -120,9 +120,9 @@ fn path_met(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Res
 }
 
 /// Describes the current state of an object, for the progress line.
-fn progress(object: &Value, state: &State) -> String {
+fn progress_message(object: &Value, state: &WaitCondition) -> String {
     match state {
-        State::Condition(name, _) => {
+        WaitCondition::Condition(name, _) => {
             let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
             let mut conditions = conditions.into_iter().flatten();
             let found =
@@ -138,29 +138,29 @@ fn progress(object: &Value, state: &State) -> String {
                 }
             }
         }
-        State::Path(path, _) => {
+        WaitCondition::Path(path, _) => {
             let found = path.find(object).unwrap_or_default();
             match found.first() {
                 Some(value) => format!("is {}", jsonpath::to_text(value)),
                 None => "has no value at the JSONPath yet".to_owned(),
             }
         }
-        State::Created => "does not exist yet".to_owned(),
-        State::Deleted if meta::is_deleting(object) => {
+        WaitCondition::Created => "does not exist yet".to_owned(),
+        WaitCondition::Deleted if meta::is_deleting(object) => {
             let finalizers = meta::finalizers(object);
             match finalizers.is_empty() {
                 true => "is terminating".to_owned(),
                 false => format!("is terminating; finalizers: {}", finalizers.join(", ")),
             }
         }
-        State::Deleted => "still exists".to_owned(),
+        WaitCondition::Deleted => "still exists".to_owned(),
     }
 }
 
 impl Wait {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let deadline = Instant::now() + self.timeout;
-        let found = self.objects(session, deadline).await?;
+        let found = self.resolve_objects(session, deadline).await?;
         let mut code = 0;
         for (kind, namespace, name) in found {
             let once = self.timeout.is_zero();
@@ -188,7 +188,7 @@ impl Wait {
     }
 
     /// Returns the kind, namespace and name of each object to wait for. They need not exist yet.
-    async fn objects<'s>(
+    async fn resolve_objects<'s>(
         &self,
         session: &'s Session,
         deadline: Instant,
@@ -206,8 +206,8 @@ impl Wait {
                     let namespace = target.namespace.clone().unwrap_or_default();
                     let missing = session.get(&target).await.err();
                     match (missing, &self.state) {
-                        (Some(error), State::Deleted) if error.is_not_found() => {}
-                        (Some(error), State::Created) if error.is_not_found() => {
+                        (Some(error), WaitCondition::Deleted) if error.is_not_found() => {}
+                        (Some(error), WaitCondition::Created) if error.is_not_found() => {
                             all.push((kind, namespace, name));
                         }
                         (Some(error), _) => return Err(error.into()),
@@ -226,14 +226,15 @@ impl Wait {
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             let target = session.target(kind, namespace, "");
             let watcher = Watcher { session, kind, target, options: self.selection.options() };
-            let first =
-                watcher.run(collect(self.state == State::Deleted || self.timeout.is_zero()));
+            let first = watcher.run(initial_list_collector(
+                self.state == WaitCondition::Deleted || self.timeout.is_zero(),
+            ));
             if let Ok(found) = timeout_at(deadline, first).await {
                 all.extend(found?.into_iter().map(|(namespace, name)| (kind, namespace, name)));
             }
         }
         anyhow::ensure!(
-            !all.is_empty() || self.state == State::Deleted,
+            !all.is_empty() || self.state == WaitCondition::Deleted,
             "no matching resources found"
         );
         Ok(all)
@@ -242,7 +243,7 @@ impl Wait {
 
 /// Returns a watch event handler that collects the objects of the initial list. Unless `allow_empty` is
 /// set, the handler keeps watching until at least one object exists.
-fn collect(
+fn initial_list_collector(
     allow_empty: bool,
 ) -> impl FnMut(WatcherEvent) -> anyhow::Result<ControlFlow<Vec<(String, String)>>> {
     let mut keys = Vec::new();
@@ -268,7 +269,7 @@ async fn wait_for_state(
     kind: &Kind,
     namespace: &str,
     name: &str,
-    state: &State,
+    state: &WaitCondition,
     once: bool,
     uid: &str,
 ) -> anyhow::Result<()> {
@@ -277,19 +278,21 @@ async fn wait_for_state(
     let mut last_line = String::new();
     let check = |event: WatcherEvent| {
         let done = match (&event, state) {
-            (WatcherEvent::Deleted(_), State::Deleted) => true,
-            (WatcherEvent::InitDone, State::Deleted) => !exists,
-            (WatcherEvent::Applied(object), State::Deleted) => {
+            (WatcherEvent::Deleted(_), WaitCondition::Deleted) => true,
+            (WatcherEvent::InitDone, WaitCondition::Deleted) => !exists,
+            (WatcherEvent::Applied(object), WaitCondition::Deleted) => {
                 !uid.is_empty() && meta::uid(object) != uid
             }
-            (WatcherEvent::Applied(_), State::Created) => true,
-            (WatcherEvent::Applied(object), State::Condition(name, value)) => {
+            (WatcherEvent::Applied(_), WaitCondition::Created) => true,
+            (WatcherEvent::Applied(object), WaitCondition::Condition(name, value)) => {
                 condition_met(object, name, value)
             }
-            (WatcherEvent::Applied(object), State::Path(path, value)) => {
-                path_met(object, path, value.as_deref())?
+            (WatcherEvent::Applied(object), WaitCondition::Path(path, value)) => {
+                jsonpath_matches(object, path, value.as_deref())?
             }
-            (WatcherEvent::InitDone, State::Condition(..) | State::Path(..)) if !exists => {
+            (WatcherEvent::InitDone, WaitCondition::Condition(..) | WaitCondition::Path(..))
+                if !exists =>
+            {
                 return Err(Status::not_found(&kind.gvr, name).into());
             }
             _ => false,
@@ -300,7 +303,7 @@ async fn wait_for_state(
         match event {
             WatcherEvent::Applied(object) => {
                 exists = true;
-                let line = progress(&object, state);
+                let line = progress_message(&object, state);
                 if last_line != line {
                     eprintln!("{}: {line}", kind.display_name(name));
                     last_line = line;
@@ -318,13 +321,21 @@ async fn wait_for_state(
 
 /// Waits until the object is deleted, printing progress. An object with the same name but another UID
 /// counts as deleted.
-pub async fn until_deleted(
+pub async fn wait_until_deleted(
     session: &Session,
     found: &ObjectInfo<'_>,
     uid: &str,
 ) -> anyhow::Result<()> {
-    wait_for_state(session, found.kind, &found.namespace, &found.name, &State::Deleted, false, uid)
-        .await
+    wait_for_state(
+        session,
+        found.kind,
+        &found.namespace,
+        &found.name,
+        &WaitCondition::Deleted,
+        false,
+        uid,
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -344,20 +355,20 @@ mod tests {
 
     #[test]
     fn parses_for_flag_and_rejects_unsupported_values() {
-        let ready = State::Condition("Ready".into(), "true".into());
+        let ready = WaitCondition::Condition("Ready".into(), "true".into());
         assert_eq!("condition=Ready".parse(), Ok(ready));
-        assert_eq!("delete".parse(), Ok(State::Deleted));
+        assert_eq!("delete".parse(), Ok(WaitCondition::Deleted));
         for (text, value) in [("{.status.phase}=Running", Some("Running")), (".status.phase", None)]
         {
-            let Ok(State::Path(path, expected)) = format!("jsonpath={text}").parse() else {
+            let Ok(WaitCondition::Path(path, expected)) = format!("jsonpath={text}").parse() else {
                 panic!("{text}");
             };
             assert_eq!(expected.as_deref(), value);
             let object = json!({"status": {"phase": "Running"}});
-            assert!(path_met(&object, &path, value).unwrap());
-            assert!(!path_met(&object, &path, Some("Failed")).unwrap());
-            assert!(!path_met(&json!({}), &path, value).unwrap());
+            assert!(jsonpath_matches(&object, &path, value).unwrap());
+            assert!(!jsonpath_matches(&object, &path, Some("Failed")).unwrap());
+            assert!(!jsonpath_matches(&json!({}), &path, value).unwrap());
         }
-        assert!("field=x".parse::<State>().is_err());
+        assert!("field=x".parse::<WaitCondition>().is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::str::FromStr;
 
 use crate::ctl::output::go_template::GoTemplate;
-use crate::ctl::output::{Columns, OutputFormat};
+use crate::ctl::output::{ColumnWidths, OutputFormat};
 use crate::object::Value;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::patch::go_print;
@@ -90,11 +90,11 @@ pub fn table(
         };
         rows.push(columns.iter().map(cell).collect::<Result<Vec<_>, String>>()?);
     }
-    Ok(Columns::default().lines(&rows))
+    Ok(ColumnWidths::default().lines(&rows))
 }
 
 /// Sorts `items` by the value at `path` in each item's object. Items without a value come first.
-pub fn sort<T>(
+pub fn sort_by_jsonpath<T>(
     items: &mut [T],
     object: impl Fn(&T) -> &Value,
     path: &Template,
@@ -197,7 +197,7 @@ mod tests {
         let sorted = |keys: Vec<Value>| {
             let mut objects: Vec<Value> = keys.into_iter().map(|key| json!({ "k": key })).collect();
             objects.push(json!({}));
-            sort(&mut objects, |value| value, &relaxed(".k").unwrap()).unwrap();
+            sort_by_jsonpath(&mut objects, |value| value, &relaxed(".k").unwrap()).unwrap();
             objects
                 .into_iter()
                 .filter_map(|mut value| value.get_mut("k").map(Value::take))

@@ -28,7 +28,7 @@ impl std::fmt::Debug for GoTemplate {
 impl GoTemplate {
     pub fn parse(text: &str) -> Result<Self, String> {
         let template = gotmpl::Template::new(NAME)
-            .func("exists", |args| Ok(Go::Bool(exists(args))))
+            .func("exists", |args| Ok(Go::Bool(key_path_exists(args))))
             .func("base64decode", base64_decode)
             .parse(text)
             .map_err(|error| format!("error parsing template {text}, {error}"))?;
@@ -44,7 +44,7 @@ impl GoTemplate {
 }
 
 /// `exists VALUE KEY…`: returns whether indexing `VALUE` by the keys yields a non-nil value.
-fn exists(args: &[Go]) -> bool {
+fn key_path_exists(args: &[Go]) -> bool {
     let Some((root, keys)) = args.split_first() else { return false };
     let end = keys.iter().try_fold(root.clone(), |value, key| value.index(key).ok());
     end.is_some_and(|end| !matches!(end, Go::Nil))

@@ -95,13 +95,13 @@ pub fn list(items: Vec<Value>) -> Value {
 
 /// Pads table columns, remembering their widths across calls.
 #[derive(Default)]
-pub struct Columns {
+pub struct ColumnWidths {
     widths: Vec<usize>,
 }
 
-impl Columns {
+impl ColumnWidths {
     /// Widens the columns to fit `rows`.
-    pub fn fit(&mut self, rows: &[Vec<String>]) {
+    pub fn widen_to_fit(&mut self, rows: &[Vec<String>]) {
         for row in rows {
             self.widths.resize(self.widths.len().max(row.len()), 0);
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -111,7 +111,7 @@ impl Columns {
     }
 
     /// Formats one row. The last cell is not padded.
-    pub fn line(&self, row: &[String]) -> String {
+    pub fn format_row(&self, row: &[String]) -> String {
         let mut line = String::new();
         for (index, cell) in row.iter().enumerate() {
             line.push_str(cell);
@@ -126,8 +126,8 @@ impl Columns {
 
     /// Widens the columns to fit `rows`, then formats each row as a line.
     pub fn lines(&mut self, rows: &[Vec<String>]) -> String {
-        self.fit(rows);
-        rows.iter().map(|row| self.line(row)).collect()
+        self.widen_to_fit(rows);
+        rows.iter().map(|row| self.format_row(row)).collect()
     }
 }
 
@@ -146,12 +146,12 @@ pub struct TableOptions {
 
 /// The column definitions of a server-side Table.
 #[derive(Clone, Debug, Default)]
-pub struct Header {
+pub struct TableColumnDefinitions {
     /// The name of each column, and whether it is visible.
     columns: Vec<(String, bool)>,
 }
 
-impl Header {
+impl TableColumnDefinitions {
     /// Reads the column definitions. Returns `None` if there are none, as in watch events after the
     /// first.
     pub fn from_table(table: &Value, table_options: TableOptions) -> Option<Self> {
@@ -180,10 +180,10 @@ impl Header {
         table_options: TableOptions,
     ) -> Vec<Vec<String>> {
         let rows = table.get("rows").and_then(Value::as_array);
-        rows.into_iter().flatten().map(|row| self.row(row, kind, table_options)).collect()
+        rows.into_iter().flatten().map(|row| self.row_cells(row, kind, table_options)).collect()
     }
 
-    fn row(&self, row: &Value, kind: &Kind, table_options: TableOptions) -> Vec<String> {
+    fn row_cells(&self, row: &Value, kind: &Kind, table_options: TableOptions) -> Vec<String> {
         let object = row.get("object").unwrap_or(&Value::Null);
         let mut cells = Vec::new();
         if table_options.namespace {
@@ -191,7 +191,7 @@ impl Header {
         }
         let values = row.get("cells").and_then(Value::as_array).into_iter().flatten();
         for (index, (value, (_, visible))) in values.zip(&self.columns).enumerate() {
-            let text = cell(value);
+            let text = format_cell(value);
             match (visible, index == 0 && table_options.kind) {
                 (false, _) => {}
                 (true, true) => cells.push(kind.display_name(&text)),
@@ -199,13 +199,13 @@ impl Header {
             }
         }
         if table_options.labels {
-            cells.push(pairs(meta::at(object, &["metadata", "labels"])));
+            cells.push(format_label_pairs(meta::at(object, &["metadata", "labels"])));
         }
         cells
     }
 }
 
-fn cell(value: &Value) -> String {
+fn format_cell(value: &Value) -> String {
     let text = match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
@@ -218,7 +218,7 @@ fn cell(value: &Value) -> String {
 }
 
 /// Formats labels as `a=1,b=2`, or `<none>`.
-pub fn pairs(labels: Option<&Value>) -> String {
+pub fn format_label_pairs(labels: Option<&Value>) -> String {
     let labels = labels.and_then(Value::as_object).into_iter().flatten();
     let labels: Vec<String> =
         labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or(""))).collect();
@@ -231,7 +231,7 @@ mod tests {
     use crate::object::Gvr;
     use serde_json::json;
 
-    fn pods() -> Kind {
+    fn sample_pod_kind() -> Kind {
         Kind {
             gvr: Gvr::new("", "v1", "pods"),
             kind: "Pod".into(),
@@ -252,19 +252,19 @@ mod tests {
                       "object": {"metadata": {"namespace": "x", "labels": {"k": "v"}}}}],
         });
         let default_view = TableOptions { kind: true, ..TableOptions::default() };
-        let header = Header::from_table(&table, default_view).unwrap();
+        let header = TableColumnDefinitions::from_table(&table, default_view).unwrap();
         assert_eq!(header.cells(default_view), ["NAME"]);
-        assert_eq!(header.rows(&table, &pods(), default_view), [["pod/a"]]);
+        assert_eq!(header.rows(&table, &sample_pod_kind(), default_view), [["pod/a"]]);
         let all = TableOptions { wide: true, namespace: true, labels: true, kind: false };
-        let header = Header::from_table(&table, all).unwrap();
+        let header = TableColumnDefinitions::from_table(&table, all).unwrap();
         assert_eq!(header.cells(all), ["NAMESPACE", "NAME", "NODE", "LABELS"]);
-        assert_eq!(header.rows(&table, &pods(), all), [["x", "a", "n", "k=v"]]);
+        assert_eq!(header.rows(&table, &sample_pod_kind(), all), [["x", "a", "n", "k=v"]]);
     }
 
     #[test]
     fn column_widths_match_kubectl() {
         let rows = [["NAME".to_owned(), "AGE".to_owned()], ["a".to_owned(), "1s".to_owned()]];
-        let text = Columns::default().lines(&rows.map(|row| row.to_vec()));
+        let text = ColumnWidths::default().lines(&rows.map(|row| row.to_vec()));
         assert_eq!(text, "NAME   AGE\na      1s\n");
     }
 }

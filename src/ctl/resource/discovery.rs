@@ -62,29 +62,29 @@ pub async fn discover(session: &Session) -> Result<Vec<Kind>> {
     Ok([core, named].iter().flat_map(parse_discovery).collect())
 }
 
-fn list<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
+fn array_field_items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
     value.get(field).and_then(Value::as_array).into_iter().flatten()
 }
 
-fn strings(value: &Value, field: &str) -> Vec<String> {
-    list(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
+fn string_array_field(value: &Value, field: &str) -> Vec<String> {
+    array_field_items(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn parse_discovery(document: &Value) -> Vec<Kind> {
     let mut kinds = Vec::new();
-    for group in list(document, "items") {
-        for version in list(group, "versions") {
-            for resource in list(version, "resources") {
+    for group in array_field_items(document, "items") {
+        for version in array_field_items(group, "versions") {
+            for resource in array_field_items(version, "resources") {
                 let version = meta::text(version, &["version"]);
                 let name = meta::text(resource, &["resource"]);
-                let subresources = list(resource, "subresources");
+                let subresources = array_field_items(resource, "subresources");
                 kinds.push(Kind {
                     gvr: Gvr::new(meta::name(group), version, name),
                     kind: meta::text(resource, &["responseKind", "kind"]).to_owned(),
                     singular: meta::text(resource, &["singularResource"]).to_owned(),
-                    short_names: strings(resource, "shortNames"),
-                    categories: strings(resource, "categories"),
-                    verbs: strings(resource, "verbs"),
+                    short_names: string_array_field(resource, "shortNames"),
+                    categories: string_array_field(resource, "categories"),
+                    verbs: string_array_field(resource, "verbs"),
                     namespaced: meta::text(resource, &["scope"]) == "Namespaced",
                     subresources: subresources
                         .map(|sub| meta::text(sub, &["subresource"]).to_owned())

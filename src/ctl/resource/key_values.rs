@@ -1,7 +1,10 @@
 //! Parses the `KEY=VALUE` and `KEY-` arguments of `label`, `annotate` and `set`.
 
 /// Splits `args` into the leading resource arguments and the trailing `KEY=VALUE` or `KEY-` arguments.
-pub fn split(args: &[String], noun: &str) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+pub fn split_resources_and_pairs(
+    args: &[String],
+    noun: &str,
+) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let is_pair = |arg: &String| {
         (arg.contains('=') && !arg.starts_with('=')) || (arg.ends_with('-') && arg != "-")
     };
@@ -50,24 +53,26 @@ impl KeyValueChanges {
 mod tests {
     use super::*;
 
-    fn args(text: &str) -> Vec<String> {
+    fn args_from_text(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
     fn resources_must_precede_changes() {
-        let (objects, changes) = split(&args("pods a b x=1 y-"), "label").unwrap();
-        assert_eq!((objects, changes), (args("pods a b"), args("x=1 y-")));
-        let error = split(&args("pods x=1 a"), "label").unwrap_err();
+        let (objects, changes) =
+            split_resources_and_pairs(&args_from_text("pods a b x=1 y-"), "label").unwrap();
+        assert_eq!((objects, changes), (args_from_text("pods a b"), args_from_text("x=1 y-")));
+        let error = split_resources_and_pairs(&args_from_text("pods x=1 a"), "label").unwrap_err();
         assert_eq!(error.to_string(), "all resources must be specified before label changes: a");
     }
 
     #[test]
     fn parses_assignments_and_removals() {
-        let pairs = KeyValueChanges::parse(&args("a=1 b=x=y a=2 c- a-"), "annotation").unwrap();
+        let pairs =
+            KeyValueChanges::parse(&args_from_text("a=1 b=x=y a=2 c- a-"), "annotation").unwrap();
         let set = [("b", "x=y"), ("a", "2")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-        assert_eq!(pairs, KeyValueChanges { set: set.into(), remove: args("c a") });
+        assert_eq!(pairs, KeyValueChanges { set: set.into(), remove: args_from_text("c a") });
         assert_eq!(pairs.conflicts(), ["a"]);
-        assert!(KeyValueChanges::parse(&args("=1"), "annotation").is_err());
+        assert!(KeyValueChanges::parse(&args_from_text("=1"), "annotation").is_err());
     }
 }

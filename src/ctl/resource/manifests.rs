@@ -34,13 +34,13 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
                 let mut body = Vec::new();
                 std::io::stdin().read_to_end(&mut body).map(|_| body)
             });
-            parse_into("STDIN", &body.await??, &mut objects)?;
+            append_parsed_objects("STDIN", &body.await??, &mut objects)?;
             continue;
         }
         for path in manifest_paths(Path::new(name), files.recursive)? {
             let body = std::fs::read(&path)
                 .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
-            parse_into(&path.display().to_string(), &body, &mut objects)?;
+            append_parsed_objects(&path.display().to_string(), &body, &mut objects)?;
         }
     }
     anyhow::ensure!(!objects.is_empty(), "no objects passed");
@@ -70,7 +70,11 @@ fn manifest_paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> 
     Ok(found)
 }
 
-fn parse_into(name: &str, body: &[u8], objects: &mut Vec<(String, Value)>) -> anyhow::Result<()> {
+fn append_parsed_objects(
+    name: &str,
+    body: &[u8],
+    objects: &mut Vec<(String, Value)>,
+) -> anyhow::Result<()> {
     let documents = decode::yaml_documents(body)
         .map_err(|error| anyhow::anyhow!("error parsing {name}: {error}"))?;
     for mut document in documents {
@@ -94,7 +98,7 @@ mod tests {
     fn documents_and_lists_become_single_objects() {
         let text = b"kind: A\n---\n---\nkind: List\nitems: [{kind: B}, {kind: C}]\n";
         let mut objects = Vec::new();
-        parse_into("x", text, &mut objects).unwrap();
+        append_parsed_objects("x", text, &mut objects).unwrap();
         let kinds: Vec<_> = objects.iter().map(|(_, object)| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
     }

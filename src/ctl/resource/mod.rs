@@ -20,7 +20,7 @@ use manifests::Files;
 
 /// Positional arguments and selector flags that select objects.
 #[derive(Args, Clone, Debug, Default)]
-pub struct Selection {
+pub struct ObjectSelectionArgs {
     /// TYPE[,TYPE…], TYPE NAME…, or TYPE/NAME…
     #[arg(value_name = "TYPE[/NAME]")]
     pub args: Vec<String>,
@@ -54,7 +54,7 @@ pub struct ObjectInfo<'s> {
 }
 
 impl<'s> ObjectInfo<'s> {
-    fn read(kind: &'s Kind, object: Value) -> Self {
+    fn from_object(kind: &'s Kind, object: Value) -> Self {
         Self {
             kind,
             namespace: meta::namespace(&object).to_owned(),
@@ -115,7 +115,7 @@ pub async fn parse_args<'s>(
     Ok(refs)
 }
 
-impl Selection {
+impl ObjectSelectionArgs {
     /// Returns whether the arguments name individual objects, not just types.
     pub fn has_names(&self) -> bool {
         self.args.len() > 1 || self.args.iter().any(|arg| arg.contains('/'))
@@ -165,7 +165,7 @@ impl Selection {
                         "name cannot be provided when a selector or --all is specified"
                     );
                     let object = session.get(&session.target(kind, namespace, &name)).await?;
-                    found.push(ObjectInfo::read(kind, object));
+                    found.push(ObjectInfo::from_object(kind, object));
                 }
                 ResourceRef::All(kind) => {
                     anyhow::ensure!(
@@ -174,7 +174,9 @@ impl Selection {
                     );
                     let target = session.target(kind, namespace, "");
                     let (objects, _) = session.list(kind, &target, &self.options()).await?;
-                    found.extend(objects.into_iter().map(|object| ObjectInfo::read(kind, object)));
+                    found.extend(
+                        objects.into_iter().map(|object| ObjectInfo::from_object(kind, object)),
+                    );
                 }
             }
         }
@@ -190,9 +192,9 @@ pub async fn from_files<'s>(
     let mut found = Vec::new();
     let objects = manifests::read(files).await?;
     let kinds: Vec<Kind> =
-        objects.iter().flat_map(|(_, object)| pending_crds::kinds(object)).collect();
+        objects.iter().flat_map(|(_, object)| pending_crds::kinds_defined_by_crd(object)).collect();
     if !kinds.is_empty() {
-        session.discover_with(kinds).await?;
+        session.discover_with_extra_kinds(kinds).await?;
     }
     for (file, object) in objects {
         let kind = session.kind_of(&object).await.map_err(|error| {
@@ -202,7 +204,7 @@ pub async fn from_files<'s>(
                  {file:?}: {error}\nensure CRDs are installed first"
             )
         })?;
-        let mut info = ObjectInfo { file, ..ObjectInfo::read(kind, object) };
+        let mut info = ObjectInfo { file, ..ObjectInfo::from_object(kind, object) };
         if kind.namespaced {
             if info.namespace.is_empty() {
                 info.namespace = session.namespace.clone();

@@ -14,7 +14,7 @@ const ATTEMPTS: usize = 100;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the kinds that `object` defines if it is a CRD. Their `verbs` are empty.
-pub(super) fn kinds(object: &Value) -> Vec<Kind> {
+pub(super) fn kinds_defined_by_crd(object: &Value) -> Vec<Kind> {
     if object["kind"] != "CustomResourceDefinition" {
         return Vec::new();
     }
@@ -34,7 +34,7 @@ pub(super) fn kinds(object: &Value) -> Vec<Kind> {
     versions.filter(|version| version["served"] == true).map(kind).collect()
 }
 
-/// Returns whether `kind` comes from a CRD in the manifests (see [`kinds`]) instead of API discovery.
+/// Returns whether `kind` comes from a CRD in the manifests (see [`kinds_defined_by_crd`]) instead of API discovery.
 pub(super) fn is_pending(kind: &Kind) -> bool {
     kind.verbs.is_empty()
 }

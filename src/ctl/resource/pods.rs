@@ -31,7 +31,10 @@ pub fn selector(selector: &Value) -> String {
 
 /// Resolves "web-1" or "pod/web-1" to that pod, and "deploy/web" to all of its pods, running ones first.
 /// The result is never empty.
-pub async fn resolve(session: &Session, reference: &str) -> anyhow::Result<Vec<Value>> {
+pub async fn resolve_pod_reference(
+    session: &Session,
+    reference: &str,
+) -> anyhow::Result<Vec<Value>> {
     let (kind, name) = reference.split_once('/').unwrap_or(("pods", reference));
     let kind = session.kind(kind).await?;
     let object = session.get(&session.target(kind, &session.namespace, name)).await?;
@@ -46,13 +49,13 @@ pub async fn resolve(session: &Session, reference: &str) -> anyhow::Result<Vec<V
         _ => selector(spec),
     };
     anyhow::ensure!(!labels.is_empty(), "{} selects no pods", kind.display_name(name));
-    let pods = select(session, &labels).await?;
+    let pods = list_by_selector(session, &labels).await?;
     anyhow::ensure!(!pods.is_empty(), "{} has no pods", kind.display_name(name));
     Ok(pods)
 }
 
 /// Lists the pods that match a label selector, running ones first.
-pub async fn select(session: &Session, labels: &str) -> anyhow::Result<Vec<Value>> {
+pub async fn list_by_selector(session: &Session, labels: &str) -> anyhow::Result<Vec<Value>> {
     let pods = session.kind("pods").await?;
     let options = ListOptions { label_selector: labels.to_owned(), ..ListOptions::default() };
     let target = session.target(pods, &session.namespace, "");

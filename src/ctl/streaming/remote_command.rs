@@ -80,10 +80,10 @@ pub async fn connect(
     query.extend(command.into_iter().flatten().map(|arg| ("command", arg.as_str())));
     let query: Vec<String> =
         query.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
-    open(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
+    open_websocket(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
 }
 
-async fn open(session: &Session, path: &str) -> anyhow::Result<Socket> {
+async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket> {
     let key = generate_key();
     let request = Request::builder()
         .uri(path)
@@ -119,7 +119,7 @@ pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Res
 }
 
 /// Copies data in both directions until the server sends the final status of the process.
-pub async fn relay(socket: Socket, streams: Streams) -> anyhow::Result<Status> {
+pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Result<Status> {
     let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
     let (mut sink, mut stream) = socket.split();
     let send = async move {

@@ -83,10 +83,10 @@ impl Files {
         let (Some(pem), Some(_)) = (self.read("node.crt")?, self.read("ca.crt")?) else {
             return unusable("this machine has not joined yet".to_owned());
         };
-        let Some(info) = CertificateInfo::of(&pem) else {
+        let Some(info) = CertificateInfo::from_certificate_pem(&pem) else {
             return unusable("the stored certificate is corrupt".to_owned());
         };
-        if info.user != user_of(node) {
+        if info.user != node_user_name(node) {
             return unusable(format!("the stored certificate belongs to {}", info.user));
         }
         if now.as_second() >= info.end {
@@ -109,7 +109,7 @@ impl Files {
 }
 
 /// Returns the user name of a node.
-pub fn user_of(node: &str) -> String {
+pub fn node_user_name(node: &str) -> String {
     format!("system:node:{node}")
 }
 
@@ -121,7 +121,7 @@ pub(super) struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    pub(super) fn of(pem: &str) -> Option<Self> {
+    pub(super) fn from_certificate_pem(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let user = pki::common_name(parsed.subject())?.to_owned();
@@ -143,7 +143,7 @@ pub fn request(node: &str, key: &KeyPair) -> anyhow::Result<String> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
-    params.distinguished_name.push(DnType::CommonName, user_of(node));
+    params.distinguished_name.push(DnType::CommonName, node_user_name(node));
     Ok(params.serialize_request(key)?.pem()?)
 }
 
@@ -173,7 +173,7 @@ impl Identity {
     }
 
     /// Returns the CA and client certificate for TLS connections.
-    pub fn pinned(&self) -> ClientTlsOptions {
+    pub fn client_tls_options(&self) -> ClientTlsOptions {
         ClientTlsOptions {
             ca_pem: self.ca_pem.clone(),
             identity: Some(self.current.read().clone()),
@@ -181,7 +181,7 @@ impl Identity {
     }
 
     /// Returns the credentials for an API client, without a server address.
-    pub fn access(&self) -> Access {
+    pub fn api_client_credentials(&self) -> Access {
         let current = self.current.read().clone();
         Access {
             authority: self.ca_pem.clone().into_bytes(),
@@ -205,7 +205,7 @@ impl Identity {
                 loop {
                     match this.renew(&http, &clock).await {
                         Ok(next) => tokio::time::sleep(next).await,
-                        Err(error) if this.is_expired(&error, clock.now()) => {
+                        Err(error) if this.is_expired_cert_rejection(&error, clock.now()) => {
                             all.fail(EXPIRED.to_owned());
                             return Ok(());
                         }
@@ -218,30 +218,30 @@ impl Identity {
 
     /// Renews the certificate if it is due. Returns the time until the next check.
     async fn renew(&self, http: &Http, clock: &SharedClock) -> anyhow::Result<Duration> {
-        if let Some(left) = self.info()?.until_renewal(clock.now()) {
+        if let Some(left) = self.certificate_info()?.until_renewal(clock.now()) {
             return Ok(left.min(RENEWAL_CHECK_INTERVAL));
         }
         let pem = join::certificate(http, &self.node, &self.key).await?;
         self.files.store(&pem, &self.ca_pem)?;
         self.current.write().certificate_pem = pem;
-        http.set_credentials(&self.access())?;
+        http.set_credentials(&self.api_client_credentials())?;
         tracing::info!("renewed the node's client certificate");
-        let left = self.info()?.until_renewal(clock.now());
+        let left = self.certificate_info()?.until_renewal(clock.now());
         // If the certificate just issued is already due for renewal, a clock is wrong and retrying sooner
         // would not help.
         Ok(left.unwrap_or(RENEWAL_CHECK_INTERVAL).min(RENEWAL_CHECK_INTERVAL))
     }
 
-    fn info(&self) -> anyhow::Result<CertificateInfo> {
+    fn certificate_info(&self) -> anyhow::Result<CertificateInfo> {
         let current = self.current.read().certificate_pem.clone();
-        CertificateInfo::of(&current).context("the node's certificate is corrupt")
+        CertificateInfo::from_certificate_pem(&current).context("the node's certificate is corrupt")
     }
 
     /// Returns whether the request was rejected because the certificate has expired.
-    fn is_expired(&self, error: &anyhow::Error, now: Timestamp) -> bool {
+    fn is_expired_cert_rejection(&self, error: &anyhow::Error, now: Timestamp) -> bool {
         let is_unauthorized =
             error.downcast_ref::<Status>().is_some_and(|status| status.code == 401);
-        is_unauthorized && self.info().is_ok_and(|info| now.as_second() >= info.end)
+        is_unauthorized && self.certificate_info().is_ok_and(|info| now.as_second() >= info.end)
     }
 }
 
@@ -250,10 +250,10 @@ impl Identity {
 pub fn read_token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     match file {
         Some(path) if path == Path::new("-") => {
-            Ok(Some(crate::stdx::text::read(std::io::stdin())?))
+            Ok(Some(crate::stdx::text::read_utf8_or_utf16(std::io::stdin())?))
         }
         Some(path) => {
-            let read = std::fs::File::open(path).and_then(crate::stdx::text::read);
+            let read = std::fs::File::open(path).and_then(crate::stdx::text::read_utf8_or_utf16);
             Ok(Some(read.with_context(|| format!("cannot read --token-file {}", path.display()))?))
         }
         None => Ok(std::env::var("CLUSTERD_TOKEN").ok().filter(|text| !text.is_empty())),
@@ -277,7 +277,7 @@ mod tests {
         let mode = std::fs::metadata(files.path("node.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, user_of("a"));
+        params.distinguished_name.push(DnType::CommonName, node_user_name("a"));
         params.not_after = time::OffsetDateTime::now_utc() + time::Duration::hours(1);
         let pem = params.self_signed(&key).unwrap().pem();
         files.store(&pem, &pem).unwrap();

@@ -21,9 +21,9 @@ use crate::api::pki::ca_hash::PinnedAuthority;
 use crate::api::pki::request::pem;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
-use crate::client::servers::{Server, hedge};
+use crate::client::servers::{Server, run_hedged_attempts};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
-use crate::membership::outage::Outage;
+use crate::membership::outage::MasterOutageTracker;
 use crate::membership::token::JoinToken;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::backoff::Backoff;
@@ -57,7 +57,7 @@ impl From<anyhow::Error> for JoinError {
 }
 
 /// The result of a successful bootstrap.
-pub struct Joined {
+pub struct BootstrapResult {
     pub certificate_pem: String,
     pub ca_pem: String,
 }
@@ -68,11 +68,11 @@ pub async fn join(
     token: &JoinToken,
     node: &str,
     key: &KeyPair,
-) -> anyhow::Result<Joined> {
+) -> anyhow::Result<BootstrapResult> {
     let result =
         with_token_client(servers, token, async |http| certificate(http, node, key).await).await?;
     let (certificate_pem, ca_pem) = result;
-    Ok(Joined { certificate_pem, ca_pem })
+    Ok(BootstrapResult { certificate_pem, ca_pem })
 }
 
 /// Authenticates a master by the token's CA hash, then calls `what` with a client that uses the token.
@@ -82,9 +82,9 @@ pub async fn with_token_client<T>(
     token: &JoinToken,
     what: impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, String)> {
-    let (mut failures, mut outage) = (0, Outage::default());
+    let (mut failures, mut outage) = (0, MasterOutageTracker::default());
     loop {
-        match attempt(servers, token, &what).await {
+        match attempt_with_pinned_ca(servers, token, &what).await {
             Ok(response) => return Ok(response),
             Err(JoinError::Permanent(error)) => return Err(error),
             Err(JoinError::Transient(error)) => {
@@ -96,12 +96,12 @@ pub async fn with_token_client<T>(
     }
 }
 
-async fn attempt<T>(
+async fn attempt_with_pinned_ca<T>(
     servers: &[String],
     token: &JoinToken,
     what: &impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> Result<(T, String), JoinError> {
-    let probing = hedge(servers.to_vec(), FAILOVER_DELAY, |server| async move {
+    let probing = run_hedged_attempts(servers.to_vec(), FAILOVER_DELAY, |server| async move {
         fetch_pinned_ca(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
     });
     let (server, ca_pem) = probing.await.map_err(combine_errors)?;
@@ -217,7 +217,7 @@ async fn check_clock_skew(http: &Http) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn requests() -> Gvr {
+pub(super) fn csr_gvr() -> Gvr {
     Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests")
 }
 
@@ -235,7 +235,7 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
             "usages": ["digital signature", "client auth"],
         },
     });
-    let all = Target::all(&requests(), "");
+    let all = Target::all(&csr_gvr(), "");
     let result = http.create(&all, body, &WriteOptions::default()).await?;
     wait_for_certificate(http, meta::name(&result), meta::resource_version(&result).to_owned())
         .await
@@ -247,7 +247,7 @@ pub(super) async fn wait_for_certificate(
     name: &str,
     revision: String,
 ) -> anyhow::Result<String> {
-    let waiting = watch_request(http, name, revision);
+    let waiting = wait_for_csr_result(http, name, revision);
     tokio::pin!(waiting);
     tokio::select! {
         decided = &mut waiting => return decided,
@@ -260,8 +260,12 @@ pub(super) async fn wait_for_certificate(
 }
 
 /// Watches a CertificateSigningRequest until it is issued, denied, failed or deleted.
-async fn watch_request(http: &Http, name: &str, mut revision: String) -> anyhow::Result<String> {
-    let all = Target::all(&requests(), "");
+async fn wait_for_csr_result(
+    http: &Http,
+    name: &str,
+    mut revision: String,
+) -> anyhow::Result<String> {
+    let all = Target::all(&csr_gvr(), "");
     loop {
         let options = ListOptions {
             field_selector: format!("metadata.name={name}"),

@@ -88,7 +88,7 @@ impl MasterList {
     }
 }
 
-async fn addresses(url: &str) -> HashSet<SocketAddr> {
+async fn resolve_url_addresses(url: &str) -> HashSet<SocketAddr> {
     let Ok(server) = Server::parse(url, None) else { return HashSet::new() };
     let found = tokio::net::lookup_host((server.host.as_str(), server.port)).await;
     found.into_iter().flatten().collect()
@@ -99,11 +99,11 @@ async fn addresses(url: &str) -> HashSet<SocketAddr> {
 async fn unlisted_join_urls(masters: &[String], join: &[String]) -> Vec<String> {
     let mut known = HashSet::new();
     for url in masters {
-        known.extend(addresses(url).await);
+        known.extend(resolve_url_addresses(url).await);
     }
     let mut others = Vec::new();
     for url in join {
-        let own = addresses(url).await;
+        let own = resolve_url_addresses(url).await;
         if !own.is_empty() && own.is_disjoint(&known) {
             others.push(url.clone());
         }
@@ -116,14 +116,15 @@ mod tests {
     use super::*;
     use crate::client::kubeconfig::Access;
 
-    fn urls(urls: &[&str]) -> Vec<String> {
+    fn to_url_strings(urls: &[&str]) -> Vec<String> {
         urls.iter().map(|url| (*url).to_owned()).collect()
     }
 
     #[tokio::test]
     async fn discovered_masters_are_used_and_persisted() {
         let dir = tempfile::tempdir().unwrap();
-        let join = urls(&["https://127.0.0.1:1", "https://localhost:2", "https://127.0.0.9:3"]);
+        let join =
+            to_url_strings(&["https://127.0.0.1:1", "https://localhost:2", "https://127.0.0.9:3"]);
         let masters = MasterList::open(dir.path(), &join).unwrap();
         assert_eq!(masters.all().unwrap(), join);
 
@@ -133,7 +134,7 @@ mod tests {
         let (sender, known) = watch::channel(Vec::new());
         let mut tunnels = masters.clone().spawn_updater(known, http.clone(), &tasks);
         assert_eq!(*tunnels.borrow(), join);
-        let discovered = urls(&["https://127.0.0.1:1", "https://127.0.0.1:2"]);
+        let discovered = to_url_strings(&["https://127.0.0.1:1", "https://127.0.0.1:2"]);
         sender.send_replace(discovered.clone());
         let named = tunnels.wait_for(|now| *now != join).await.unwrap().clone();
         assert_eq!(
@@ -150,7 +151,7 @@ mod tests {
         while !file.exists() {
             tokio::task::yield_now().await;
         }
-        let new = MasterList::open(dir.path(), &urls(&["https://new"])).unwrap();
+        let new = MasterList::open(dir.path(), &to_url_strings(&["https://new"])).unwrap();
         let mut again = new.all().unwrap();
         assert_eq!(again.pop().unwrap(), "https://new:443");
         again.sort();

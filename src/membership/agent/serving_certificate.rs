@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::identity::{CertificateInfo, RENEWAL_CHECK_INTERVAL, user_of};
+use super::identity::{CertificateInfo, RENEWAL_CHECK_INTERVAL, node_user_name};
 use super::join;
 use crate::api::pki::{self, SwapCertificate};
 use crate::client::http::Http;
@@ -58,28 +58,30 @@ impl ServingCertificate {
         let request = format!("kubelet-serving-{digest:.16}");
         let file = directory.join("kubelet.crt");
         let serving = Self { owner, key, request, file, current: Arc::default() };
-        match serving.stored() {
-            Some((pem, _)) => serving.serve(pem)?,
-            None => serving.serve(serving.params()?.self_signed(&serving.key)?.pem())?,
+        match serving.load_stored_certificate() {
+            Some((pem, _)) => serving.install_certificate(pem)?,
+            None => serving.install_certificate(
+                serving.certificate_params()?.self_signed(&serving.key)?.pem(),
+            )?,
         }
         Ok(serving)
     }
 
-    fn params(&self) -> anyhow::Result<CertificateParams> {
+    fn certificate_params(&self) -> anyhow::Result<CertificateParams> {
         let mut params = CertificateParams::new([self.owner.ip.to_string()])?;
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
-        params.distinguished_name.push(DnType::CommonName, user_of(&self.owner.name));
+        params.distinguished_name.push(DnType::CommonName, node_user_name(&self.owner.name));
         Ok(params)
     }
 
     /// Returns the stored certificate, unless it is corrupt or for another name, address, key or cluster.
-    fn stored(&self) -> Option<(String, CertificateInfo)> {
+    fn load_stored_certificate(&self) -> Option<(String, CertificateInfo)> {
         let text = pki::read_secret(&self.file).ok()??;
         let pem = text.strip_prefix(&self.request)?.trim_start();
-        Some((pem.to_owned(), CertificateInfo::of(pem)?))
+        Some((pem.to_owned(), CertificateInfo::from_certificate_pem(pem)?))
     }
 
-    fn serve(&self, certificate_pem: String) -> anyhow::Result<()> {
+    fn install_certificate(&self, certificate_pem: String) -> anyhow::Result<()> {
         let identity = pki::Identity { certificate_pem, key_pem: self.key.serialize_pem() };
         Ok(self.current.set(&identity)?)
     }
@@ -88,9 +90,13 @@ impl ServingCertificate {
     pub async fn renew(self: Arc<Self>) -> anyhow::Result<()> {
         loop {
             let now = self.owner.clock.now();
-            if self.stored().and_then(|(_, info)| info.until_renewal(now)).is_none() {
-                let pem = self.obtain().await.with_context(|| self.request.clone())?;
-                self.serve(pem.clone())?;
+            if self
+                .load_stored_certificate()
+                .and_then(|(_, info)| info.until_renewal(now))
+                .is_none()
+            {
+                let pem = self.request_certificate().await.with_context(|| self.request.clone())?;
+                self.install_certificate(pem.clone())?;
                 pki::write_secret(&self.file, &format!("{}\n{pem}", self.request))?;
                 tracing::info!("the kubelet port serves a certificate signed by the cluster CA");
             }
@@ -98,9 +104,9 @@ impl ServingCertificate {
         }
     }
 
-    async fn obtain(&self) -> anyhow::Result<String> {
-        let (http, name, requests) = (&self.owner.http, &self.request, join::requests());
-        let pem = self.params()?.serialize_request(&self.key)?.pem()?;
+    async fn request_certificate(&self) -> anyhow::Result<String> {
+        let (http, name, requests) = (&self.owner.http, &self.request, join::csr_gvr());
+        let pem = self.certificate_params()?.serialize_request(&self.key)?.pem()?;
         let body = json!({
             "apiVersion": "certificates.k8s.io/v1",
             "kind": "CertificateSigningRequest",

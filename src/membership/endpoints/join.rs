@@ -71,8 +71,11 @@ impl Endpoint for JoinEndpoint {
         let masters = &*self.0;
         // Do a linearizable read first, so that the checks below see the current membership.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
-        masters.check(id, &record)?;
-        masters.store.admit_version(supports.unwrap_or(format::INITIAL)).map_err(forbidden)?;
+        masters.check_join_allowed(id, &record)?;
+        masters
+            .store
+            .check_member_version(supports.unwrap_or(format::INITIAL))
+            .map_err(forbidden)?;
         masters.store.add_learner(id).await.map_err(failure)?;
         // Add the learner before writing its record: the leader marks records of non-members as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
@@ -94,7 +97,7 @@ fn forbidden(reason: impl Into<String>) -> Status {
 
 impl EndpointState {
     /// Checks that a master may join with this ID, name and URL.
-    fn check(&self, id: u64, record: &MemberRecord) -> Result<()> {
+    fn check_join_allowed(&self, id: u64, record: &MemberRecord) -> Result<()> {
         let port = |record: &MemberRecord| record.host_port().map(|(_, port)| port);
         let own_port = port(&self.own);
         if port(record).is_none() || port(record) != own_port {
@@ -136,19 +139,20 @@ impl EndpointState {
 
 #[cfg(test)]
 mod tests {
-    use crate::api::pki::tests::temporary;
-    use crate::membership::endpoints::tests::{masters, record};
+    use crate::api::pki::tests::temporary_pki;
+    use crate::membership::endpoints::tests::{sample_member_record, test_endpoint_state};
     use crate::stdx::tasks::Tasks;
     use crate::store::{Config, Store};
 
     #[tokio::test]
     async fn a_learner_may_join_again_but_a_voter_may_not() {
-        let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
+        let ((dir, _, pki), tasks) = (temporary_pki(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         store.add_learner(8).await.unwrap();
-        let masters = masters(&store, pki);
-        masters.check(8, &record("b")).unwrap();
-        let rejected = masters.check(1, &record("a")).unwrap_err().message;
+        let masters = test_endpoint_state(&store, pki);
+        masters.check_join_allowed(8, &sample_member_record("b")).unwrap();
+        let rejected =
+            masters.check_join_allowed(1, &sample_member_record("a")).unwrap_err().message;
         assert!(rejected.contains("member remove"), "{rejected}");
         tasks.shutdown().await;
     }

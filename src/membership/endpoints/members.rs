@@ -36,7 +36,7 @@ const FORWARDED: &str = "passed";
 
 impl EndpointState {
     /// Returns the member list as this master sees it.
-    fn list(&self) -> Value {
+    fn list_members(&self) -> Value {
         let (members, records) = (self.store.members(), records::list(&self.store));
         let leader = self.store.leadership().borrow().leader_id;
         let (progress, consistency) = (self.store.progress(), self.store.consistency());
@@ -66,7 +66,7 @@ impl EndpointState {
     }
 
     /// Resolves a name or ID to a member ID.
-    fn find(&self, text: &str) -> Result<u64> {
+    fn resolve_member_id(&self, text: &str) -> Result<u64> {
         if let Some(id) = parse_id(text).filter(|id| self.store.members().contains(*id)) {
             return Ok(id);
         }
@@ -88,8 +88,8 @@ impl EndpointState {
         }
     }
 
-    async fn change(&self, request: &EndpointRequest) -> Result<Value> {
-        let member = |field: &str| self.find(meta::text(&request.body, &[field]));
+    async fn promote_or_remove_member(&self, request: &EndpointRequest) -> Result<Value> {
+        let member = |field: &str| self.resolve_member_id(meta::text(&request.body, &[field]));
         if request.method == Method::DELETE {
             let id = member("member")?;
             if id == self.store.member_id() && self.store.members().voters.len() > 1 {
@@ -106,7 +106,7 @@ impl EndpointState {
         } else {
             self.store.promote(member("promote")?).await.map_err(failure)?;
         }
-        Ok(self.list())
+        Ok(self.list_members())
     }
 
     /// Transfers leadership and returns the ID of the new leader.
@@ -173,11 +173,11 @@ impl Endpoint for MembersEndpoint {
         let leader = masters.store.leadership().borrow().leader_id;
         let leader = leader.filter(|id| *id != masters.store.member_id());
         match leader.filter(|_| !request.query.flag(FORWARDED)) {
-            None if is_read => Ok(masters.list()),
-            None => masters.change(&request).await,
+            None if is_read => Ok(masters.list_members()),
+            None => masters.promote_or_remove_member(&request).await,
             Some(leader) => match masters.forward_to_leader(leader, &request).await {
                 // Fall back to the local view if the leader is unreachable.
-                Err(status) if is_read && status.code >= 500 => Ok(masters.list()),
+                Err(status) if is_read && status.code >= 500 => Ok(masters.list_members()),
                 other => other,
             },
         }
@@ -187,23 +187,23 @@ impl Endpoint for MembersEndpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::tests::temporary;
-    use crate::membership::endpoints::tests::{masters, record};
+    use crate::api::pki::tests::temporary_pki;
+    use crate::membership::endpoints::tests::{sample_member_record, test_endpoint_state};
     use crate::store::{Config, Store};
 
     #[tokio::test]
     async fn an_ambiguous_name_is_rejected() {
-        let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
+        let ((dir, _, pki), tasks) = (temporary_pki(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         for (id, name) in [(1, "a"), (8, "b"), (9, "b")] {
             store.add_learner(id).await.unwrap();
-            records::put(&store, id, &record(name)).await.unwrap();
+            records::put(&store, id, &sample_member_record(name)).await.unwrap();
         }
-        let masters = masters(&store, pki);
-        assert_eq!(masters.find("a").unwrap(), 1);
-        assert_eq!(masters.find(&id_text(8)).unwrap(), 8);
-        assert_eq!(masters.find("c").unwrap_err().code, 404);
-        let rejected = masters.find("b").unwrap_err().message;
+        let masters = test_endpoint_state(&store, pki);
+        assert_eq!(masters.resolve_member_id("a").unwrap(), 1);
+        assert_eq!(masters.resolve_member_id(&id_text(8)).unwrap(), 8);
+        assert_eq!(masters.resolve_member_id("c").unwrap_err().code, 404);
+        let rejected = masters.resolve_member_id("b").unwrap_err().message;
         assert!(rejected.contains(&id_text(8)) && rejected.contains(&id_text(9)), "{rejected}");
         tasks.shutdown().await;
     }

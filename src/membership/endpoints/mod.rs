@@ -29,17 +29,17 @@ mod tests {
     use super::*;
     use crate::api::objects::StoreObjects;
 
-    pub(super) fn masters(store: &Store, pki: Pki) -> EndpointState {
+    pub(super) fn test_endpoint_state(store: &Store, pki: Pki) -> EndpointState {
         EndpointState {
             store: store.clone(),
             pki: Arc::new(pki),
             objects: Arc::new(StoreObjects::new(store.clone())),
             settings: Value::Null,
-            own: record("a"),
+            own: sample_member_record("a"),
         }
     }
 
-    pub(super) fn record(name: &str) -> MemberRecord {
+    pub(super) fn sample_member_record(name: &str) -> MemberRecord {
         let url = "https://192.0.2.1:6443".to_owned();
         MemberRecord { name: name.to_owned(), url, ..MemberRecord::default() }
     }

@@ -77,7 +77,7 @@ pub(super) struct ClusterMismatch {
 }
 
 impl Peers {
-    fn hello(&self) -> Hello {
+    fn build_hello(&self) -> Hello {
         let is_serving = self.serving.load(Ordering::Acquire);
         let (cluster, record) = (self.own.cluster.clone(), self.own.record.clone());
         Hello { cluster, is_serving, supports: Some(format::SUPPORTED), record }
@@ -86,7 +86,7 @@ impl Peers {
     /// Rejects a peer whose release could not read the cluster's data.
     fn check_version(&self, peer: &Hello) -> Result<(), String> {
         let supports = peer.supports.unwrap_or(format::INITIAL);
-        self.started.get().map_or(Ok(()), |(store, _)| store.admit_version(supports))
+        self.started.get().map_or(Ok(()), |(store, _)| store.check_member_version(supports))
     }
 
     /// Connects to a peer and performs the handshake. `id` is the expected member ID, or `None` for any.
@@ -114,7 +114,7 @@ impl Peers {
             let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let other = presented.and_then(member::of_certificate);
             let other = other.context("the server did not present a member certificate")?;
-            wire::write(&mut stream, &serde_json::to_vec(&self.hello())?).await?;
+            wire::write(&mut stream, &serde_json::to_vec(&self.build_hello())?).await?;
             let response = wire::read(&mut stream, &AtomicBool::default()).await?;
             match serde_json::from_slice(&response)? {
                 HelloResponse::Rejected(reason) => anyhow::bail!(reason),
@@ -161,7 +161,7 @@ impl Peers {
     }
 
     /// Returns the response to a peer's handshake, including the reason for a rejection.
-    pub(super) fn respond(
+    pub(super) fn respond_to_hello(
         &self,
         id: u64,
         hello: Result<&Hello, &serde_json::Error>,
@@ -185,7 +185,7 @@ impl Peers {
         if let Err(reason) = self.check_version(hello) {
             return HelloResponse::Rejected(reason);
         }
-        HelloResponse::Hello(self.hello())
+        HelloResponse::Hello(self.build_hello())
     }
 }
 

@@ -49,10 +49,10 @@ impl Peers {
         let mut failures = 0;
         // The write needs a leader.
         while leadership.wait_for(|now| now.leader_id.is_some()).await.is_ok() {
-            match addresses::store_url(store, id, url).await {
+            match addresses::store_peer_url(store, id, url).await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::debug!(master = %self.name(id), %error, "failed to store the peer's address");
+                    tracing::debug!(master = %self.member_display_name(id), %error, "failed to store the peer's address");
                 }
             }
             failures += 1;
@@ -75,7 +75,7 @@ impl Protocol for Peers {
         let handshake = async {
             let hello = wire::read(&mut stream, &AtomicBool::default()).await?;
             let hello = serde_json::from_slice::<Hello>(&hello);
-            let response = self.respond(id, hello.as_ref());
+            let response = self.respond_to_hello(id, hello.as_ref());
             wire::write(&mut stream, &serde_json::to_vec(&response)?).await?;
             match response {
                 HelloResponse::Hello(_) => Ok(hello?.record),
@@ -88,7 +88,7 @@ impl Protocol for Peers {
         };
         let record = match handshake.await {
             Ok(record) => record,
-            Err(error) => return error.log(&self.name(id), from),
+            Err(error) => return error.log(&self.member_display_name(id), from),
         };
         if let Some(link) = self.links.read().get(&id) {
             link.inbound_connected.notify_waiters();
@@ -98,7 +98,7 @@ impl Protocol for Peers {
                 crate::store::Error::Closed => Err(std::io::Error::other(error)),
                 // Drop the invalid message but keep the connection.
                 error => {
-                    tracing::warn!(master = %self.name(id), %error, "dropped invalid Raft message");
+                    tracing::warn!(master = %self.member_display_name(id), %error, "dropped invalid Raft message");
                     Ok(())
                 }
             })
@@ -113,7 +113,7 @@ impl Protocol for Peers {
         tokio::select! {
             () = store_url => {}
             end = wire::receive_frames(stream, deliver) => {
-                tracing::debug!(master = %self.name(id), result = ?end, "inbound peer connection closed");
+                tracing::debug!(master = %self.member_display_name(id), result = ?end, "inbound peer connection closed");
             }
             // Disconnect a removed peer. It will reconnect and learn of its removal in the handshake.
             _ = known.wait_for(|all| all.get(&id).is_some_and(|one| one.removed)) => {}

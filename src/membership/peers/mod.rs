@@ -30,7 +30,7 @@ use crate::api::masters::records::MemberRecord;
 use crate::api::pki::Pki;
 use crate::api::pki::member::id_text;
 use crate::membership::addresses::{self, AddressBook};
-use crate::membership::outage::Outage;
+use crate::membership::outage::MasterOutageTracker;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Store, Transport};
@@ -56,7 +56,7 @@ pub struct LocalMember {
 }
 
 /// The outbound queue and connection state of one peer.
-struct Link {
+struct PeerConnection {
     queue: mpsc::Sender<Vec<u8>>,
     queued: AtomicUsize,
     up: AtomicBool,
@@ -69,7 +69,7 @@ struct Link {
 pub struct Peers {
     own: LocalMember,
     book: Arc<AddressBook>,
-    links: RwLock<HashMap<u64, Arc<Link>>>,
+    links: RwLock<HashMap<u64, Arc<PeerConnection>>>,
     connected_peers: watch::Sender<BTreeSet<u64>>,
     started: OnceLock<(Store, Arc<Pki>)>,
     /// This master has finished startup and is a voter.
@@ -152,7 +152,7 @@ impl Peers {
                             wanted.insert(id);
                         }
                     }
-                    this.sync_links(&wanted);
+                    this.sync_peer_connections(&wanted);
                     tokio::select! {
                         changed = members.changed() => changed?,
                         changed = known.changed() => changed?,
@@ -163,7 +163,7 @@ impl Peers {
     }
 
     /// Opens and closes outbound connections so that there is exactly one to each member in `wanted`.
-    fn sync_links(self: &Arc<Self>, wanted: &BTreeSet<u64>) {
+    fn sync_peer_connections(self: &Arc<Self>, wanted: &BTreeSet<u64>) {
         let mut links = self.links.write();
         links.retain(|id, link| {
             let is_wanted = wanted.contains(id);
@@ -173,13 +173,13 @@ impl Peers {
             is_wanted
         });
         for id in wanted {
-            links.entry(*id).or_insert_with(|| self.open(*id));
+            links.entry(*id).or_insert_with(|| self.open_peer_connection(*id));
         }
     }
 
-    fn open(self: &Arc<Self>, id: u64) -> Arc<Link> {
+    fn open_peer_connection(self: &Arc<Self>, id: u64) -> Arc<PeerConnection> {
         let (queue, mut waiting) = mpsc::channel(QUEUE_MESSAGES_MAX);
-        let link = Arc::new(Link {
+        let link = Arc::new(PeerConnection {
             queue,
             queued: AtomicUsize::new(0),
             up: AtomicBool::new(false),
@@ -190,7 +190,7 @@ impl Peers {
         self.tasks.spawn_once(format!("connection to master {}", id_text(id)), async move {
             let stop = task_link.stop.clone();
             tokio::select! {
-                () = this.run_link(id, &task_link, &mut waiting) => {}
+                () = this.maintain_peer_connection(id, &task_link, &mut waiting) => {}
                 () = stop.cancelled() => {}
             }
             this.set_connected(id, &task_link, false);
@@ -198,16 +198,21 @@ impl Peers {
         link
     }
 
-    fn set_connected(&self, id: u64, link: &Link, up: bool) {
+    fn set_connected(&self, id: u64, link: &PeerConnection, up: bool) {
         link.up.store(up, Ordering::Release);
         self.connected_peers
             .send_if_modified(|all| if up { all.insert(id) } else { all.remove(&id) });
     }
 
     /// Connects to one peer and reconnects with backoff. Never returns.
-    async fn run_link(&self, id: u64, link: &Link, queue: &mut mpsc::Receiver<Vec<u8>>) {
+    async fn maintain_peer_connection(
+        &self,
+        id: u64,
+        link: &PeerConnection,
+        queue: &mut mpsc::Receiver<Vec<u8>>,
+    ) {
         let mut known = self.book.watch();
-        let (mut failures, mut outage) = (0, Outage::default());
+        let (mut failures, mut outage) = (0, MasterOutageTracker::default());
         let (mut was_connected, mut was_mismatch) = (false, false);
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
@@ -218,12 +223,12 @@ impl Peers {
             };
             match connected {
                 Ok((stream, _)) => {
-                    (failures, outage) = (0, Outage::default());
+                    (failures, outage) = (0, MasterOutageTracker::default());
                     // Discard stale messages from the previous connection.
                     while let Ok(old) = queue.try_recv() {
                         link.queued.fetch_sub(old.len(), Ordering::AcqRel);
                     }
-                    tracing::info!(master = %self.name(id), "connected to peer");
+                    tracing::info!(master = %self.member_display_name(id), "connected to peer");
                     self.set_connected(id, link, true);
                     let on_dequeue = |bytes: usize| {
                         link.queued.fetch_sub(bytes, Ordering::AcqRel);
@@ -233,7 +238,7 @@ impl Peers {
                     was_connected = true;
                     let reason =
                         end.err().map_or_else(|| "closed".to_owned(), |reason| reason.to_string());
-                    tracing::info!(master = %self.name(id), %reason, "lost connection to peer");
+                    tracing::info!(master = %self.member_display_name(id), %reason, "lost connection to peer");
                 }
                 Err(error) => {
                     if std::mem::take(&mut was_connected) && is_connection_refused(&error) {
@@ -245,9 +250,13 @@ impl Peers {
                     }
                     let is_mismatch = error.is::<ClusterMismatch>();
                     if is_mismatch && !was_mismatch {
-                        tracing::warn!(master = %self.name(id), %error, "peer belongs to another cluster");
+                        tracing::warn!(master = %self.member_display_name(id), %error, "peer belongs to another cluster");
                     } else {
-                        outage.log("peer is unreachable, retrying", &self.name(id), &error);
+                        outage.log(
+                            "peer is unreachable, retrying",
+                            &self.member_display_name(id),
+                            &error,
+                        );
                     }
                     was_mismatch = is_mismatch;
                 }
@@ -263,7 +272,7 @@ impl Peers {
         }
     }
 
-    fn name(&self, id: u64) -> String {
+    fn member_display_name(&self, id: u64) -> String {
         let known = self.book.watch();
         let name = known.borrow().get(&id).map(|record| record.name.clone());
         name.unwrap_or_else(|| id_text(id))
@@ -316,7 +325,10 @@ impl Peers {
     }
 
     /// Publishes the IP addresses of this master and of the voters that it is connected to.
-    pub fn watch_reachable(&self, tasks: &Tasks) -> anyhow::Result<watch::Receiver<Vec<IpAddr>>> {
+    pub fn watch_reachable_voter_ips(
+        &self,
+        tasks: &Tasks,
+    ) -> anyhow::Result<watch::Receiver<Vec<IpAddr>>> {
         let (store, _) = self.started.get().context("peer transport is not started")?;
         let (own, members) = (self.own.id, store.watch_members());
         let (connected_peers, known) = (self.connected_peers.subscribe(), self.book.watch());

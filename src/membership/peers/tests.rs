@@ -87,7 +87,7 @@ fn accept_peers(socket: TcpListener, peers: Arc<Peers>, pki: &Pki, tasks: &Tasks
 }
 
 /// Starts a cluster of two voters.
-async fn pair(dirs: &[tempfile::TempDir; 2]) -> (Master, Master) {
+async fn start_two_voter_cluster(dirs: &[tempfile::TempDir; 2]) -> (Master, Master) {
     let first = Master::start(dirs[0].path(), 1, None).await;
     let second = Master::start(dirs[1].path(), 2, Some((&first, 1))).await;
     first.store.add_learner(2).await.unwrap();
@@ -108,7 +108,7 @@ async fn pair(dirs: &[tempfile::TempDir; 2]) -> (Master, Master) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_joins_over_tls_and_stops_when_removed() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (first, second) = pair(&dirs).await;
+    let (first, second) = start_two_voter_cluster(&dirs).await;
     let put = Txn::new(Keyspace::Kubernetes).then(Op::put("k", "v"));
     second.store.txn(put).await.unwrap();
     let view = first.store.linearizable_view(Keyspace::Kubernetes).await.unwrap();
@@ -202,7 +202,7 @@ async fn a_restored_copy_does_not_stop_a_member_of_a_live_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_stores_the_address_announced_in_the_handshake() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (first, second) = pair(&dirs).await;
+    let (first, second) = start_two_voter_cluster(&dirs).await;
     second.tasks.shutdown().await;
     drop(second);
     let mut changes = first.store.watch(Keyspace::Internal, KeyRange::all(), 0).unwrap();

@@ -23,7 +23,7 @@ const FRAME_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 /// Size of read and write batches.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-fn timed_out(_: tokio::time::error::Elapsed) -> std::io::Error {
+fn timeout_io_error(_: tokio::time::error::Elapsed) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::TimedOut, "no heartbeat from the peer")
 }
 
@@ -31,7 +31,7 @@ fn invalid_data(what: String) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, what)
 }
 
-fn append(buffer: &mut BytesMut, frame: &[u8]) {
+fn append_frame(buffer: &mut BytesMut, frame: &[u8]) {
     buffer.put_u32(frame.len() as u32);
     buffer.extend_from_slice(frame);
 }
@@ -39,7 +39,7 @@ fn append(buffer: &mut BytesMut, frame: &[u8]) {
 /// Writes one frame.
 pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> std::io::Result<()> {
     let mut buffer = BytesMut::with_capacity(frame.len() + 4);
-    append(&mut buffer, frame);
+    append_frame(&mut buffer, frame);
     to.write_all(&buffer).await?;
     to.flush().await
 }
@@ -49,7 +49,7 @@ pub async fn read(
     from: &mut (impl AsyncRead + Unpin),
     received: &AtomicBool,
 ) -> std::io::Result<Vec<u8>> {
-    let length = timeout(IDLE_TIMEOUT, from.read_u32()).await.map_err(timed_out)?? as usize;
+    let length = timeout(IDLE_TIMEOUT, from.read_u32()).await.map_err(timeout_io_error)?? as usize;
     received.store(true, Ordering::Relaxed);
     if length > FRAME_BYTES_MAX {
         return Err(invalid_data(format!("frame of {length} bytes exceeds the limit")));
@@ -57,7 +57,7 @@ pub async fn read(
     let mut frame = Vec::with_capacity(length.min(CHUNK_BYTES));
     while frame.len() < length {
         let mut rest = (&mut *from).take((length - frame.len()).min(CHUNK_BYTES) as u64);
-        if timeout(IDLE_TIMEOUT, rest.read_buf(&mut frame)).await.map_err(timed_out)?? == 0 {
+        if timeout(IDLE_TIMEOUT, rest.read_buf(&mut frame)).await.map_err(timeout_io_error)?? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
         received.store(true, Ordering::Relaxed);
@@ -80,13 +80,13 @@ pub async fn send_frames(
                 Ok(Some(frame)) => Some(frame),
                 Ok(None) => return Ok(()),
                 Err(_) => {
-                    append(&mut buffer, &[]);
+                    append_frame(&mut buffer, &[]);
                     None
                 }
             };
             while let Some(frame) = next {
                 on_dequeue(frame.len());
-                append(&mut buffer, &frame);
+                append_frame(&mut buffer, &frame);
                 next = if buffer.len() < CHUNK_BYTES { queue.try_recv().ok() } else { None };
             }
             writer.write_all(&buffer).await?;

@@ -25,7 +25,7 @@ pub const FILE: &str = "token";
 const LABEL: &str = "clusterd.io/join-token";
 
 /// Returns list options that select the default token.
-pub fn selection() -> ListOptions {
+pub fn default_token_list_options() -> ListOptions {
     ListOptions { label_selector: format!("{LABEL}=cluster"), ..ListOptions::default() }
 }
 
@@ -36,7 +36,7 @@ pub fn secret(token: &JoinToken) -> Value {
 
 /// A reconcile step that runs whenever the default join token changes.
 #[async_trait]
-trait Action: Send + Sync + 'static {
+trait DefaultTokenReconciler: Send + Sync + 'static {
     async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()>;
 }
 
@@ -48,13 +48,14 @@ struct DefaultToken {
 
 impl DefaultToken {
     async fn from_informer(informers: &Informers, pin: &str) -> Self {
-        let informer = informers.selected::<Secret>(&selection().label_selector, "");
+        let informer =
+            informers.selected::<Secret>(&default_token_list_options().label_selector, "");
         informer.synced().await;
         Self { informer, pin: pin.to_owned() }
     }
 
     /// Returns the newest token. Ties are broken by name, so all masters choose the same one.
-    fn token(&self) -> Option<JoinToken> {
+    fn newest_token(&self) -> Option<JoinToken> {
         let mut tokens = self.informer.list(NAMESPACE);
         tokens.retain(|secret| !secret.is_deleting());
         tokens.sort_by_key(|secret| {
@@ -65,7 +66,12 @@ impl DefaultToken {
     }
 
     /// Runs `sync` now and after each change, until `tasks` stop.
-    fn spawn(self, name: &'static str, sync: impl Action, tasks: &Tasks) {
+    fn spawn_reconciler(
+        self,
+        name: &'static str,
+        sync: impl DefaultTokenReconciler,
+        tasks: &Tasks,
+    ) {
         let (this, sync) = (Arc::new(self), Arc::new(sync));
         tasks.spawn_loop(name, RESTART, move || {
             let (this, sync) = (this.clone(), sync.clone());
@@ -88,12 +94,12 @@ pub async fn ensure_exists(
     pin: &str,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    struct Creator(SharedClient);
+    struct DefaultTokenCreator(SharedClient);
 
     #[async_trait]
-    impl Action for Creator {
+    impl DefaultTokenReconciler for DefaultTokenCreator {
         async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()> {
-            if default_token.token().is_some() {
+            if default_token.newest_token().is_some() {
                 return Ok(());
             }
             let secret = secret(&JoinToken::generate(&default_token.pin));
@@ -109,9 +115,9 @@ pub async fn ensure_exists(
     }
 
     let (default_token, creator) =
-        (DefaultToken::from_informer(informers, pin).await, Creator(client));
+        (DefaultToken::from_informer(informers, pin).await, DefaultTokenCreator(client));
     creator.sync(&default_token).await?;
-    default_token.spawn("join token", creator, tasks);
+    default_token.spawn_reconciler("join token", creator, tasks);
     Ok(())
 }
 
@@ -122,13 +128,13 @@ pub async fn mirror_to_file(
     pin: &str,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    struct FileMirror(PathBuf);
+    struct TokenFileWriter(PathBuf);
 
     #[async_trait]
-    impl Action for FileMirror {
+    impl DefaultTokenReconciler for TokenFileWriter {
         async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()> {
-            let Some(token) = default_token.token() else { return Ok(()) };
-            let text = format!("{}\n", token.reveal());
+            let Some(token) = default_token.newest_token() else { return Ok(()) };
+            let text = format!("{}\n", token.text_with_secret());
             if std::fs::read_to_string(&self.0).ok().as_deref() != Some(&text) {
                 write_secret(&self.0, &text)?;
             }
@@ -137,10 +143,10 @@ pub async fn mirror_to_file(
     }
 
     let (default_token, mirror) =
-        (DefaultToken::from_informer(informers, pin).await, FileMirror(data_dir.join(FILE)));
+        (DefaultToken::from_informer(informers, pin).await, TokenFileWriter(data_dir.join(FILE)));
     let mut changes = default_token.informer.changes();
-    changes.wait_for(|_| default_token.token().is_some()).await?;
+    changes.wait_for(|_| default_token.newest_token().is_some()).await?;
     mirror.sync(&default_token).await?;
-    default_token.spawn("join token file", mirror, tasks);
+    default_token.spawn_reconciler("join token file", mirror, tasks);
     Ok(())
 }

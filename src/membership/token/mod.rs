@@ -47,7 +47,7 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-fn random(length: usize) -> String {
+fn random_alphanumeric(length: usize) -> String {
     const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
     let mut random = rand::rng();
     (0..length).map(|_| ALPHABET[random.random_range(0..ALPHABET.len())] as char).collect()
@@ -56,7 +56,11 @@ fn random(length: usize) -> String {
 impl JoinToken {
     /// Generates a token for the cluster whose CA has the hash `pin`.
     pub fn generate(pin: &str) -> Self {
-        Self { pin: pin.to_owned(), id: random(ID_LENGTH), secret: random(SECRET_LENGTH) }
+        Self {
+            pin: pin.to_owned(),
+            id: random_alphanumeric(ID_LENGTH),
+            secret: random_alphanumeric(SECRET_LENGTH),
+        }
     }
 
     /// Parses the text format. The error never contains the input.
@@ -78,7 +82,7 @@ impl JoinToken {
     }
 
     /// Returns the full token text, including the secret.
-    pub fn reveal(&self) -> String {
+    pub fn text_with_secret(&self) -> String {
         format!("{PREFIX}{}{SEPARATOR}{}", self.pin, self.bearer())
     }
 
@@ -121,7 +125,7 @@ impl JoinToken {
             id: field(secret, "token-id")?,
             secret: field(secret, "token-secret")?,
         };
-        Self::parse(&token.reveal()).ok()
+        Self::parse(&token.text_with_secret()).ok()
     }
 }
 
@@ -135,7 +139,7 @@ pub fn secrets() -> Gvr {
     Gvr::new("", "v1", "secrets")
 }
 
-pub fn secret_of(id: &str) -> Target {
+pub fn token_secret_target(id: &str) -> Target {
     Target::object(&secrets(), NAMESPACE, &format!("{SECRET_PREFIX}{id}"))
 }
 
@@ -146,7 +150,7 @@ mod tests {
     #[test]
     fn the_text_format_round_trips_and_errors_omit_the_secret() {
         let token = JoinToken::generate(&"ab".repeat(32));
-        assert_eq!(JoinToken::parse(&format!("{}\n", token.reveal())).unwrap(), token);
+        assert_eq!(JoinToken::parse(&format!("{}\n", token.text_with_secret())).unwrap(), token);
         assert!(!format!("{token:?}").contains(&token.secret));
         for invalid in ["", "abcdef.0123456789abcdef", "K10ab::abcdef.0123456789abcdef"] {
             let error = JoinToken::parse(invalid).unwrap_err();

@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use super::registry::NodeRegistry;
 use super::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
-    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, splice,
+    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::api::authz::node::node_of;
 use crate::api::server::Protocol;
@@ -28,12 +28,12 @@ use crate::stdx::tasks::Tasks;
 const ERROR_BYTES_MAX: usize = 1024 * 1024;
 
 /// Accepts tunnel connections from nodes.
-pub struct Tunnels {
+pub struct TunnelAcceptor {
     nodes: Arc<NodeRegistry>,
     tasks: Tasks,
 }
 
-impl Tunnels {
+impl TunnelAcceptor {
     /// Creates the tunnel handler, which registers each connected node in `nodes`.
     pub fn new(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
         Self { nodes, tasks }
@@ -41,7 +41,7 @@ impl Tunnels {
 }
 
 #[async_trait]
-impl Protocol for Tunnels {
+impl Protocol for TunnelAcceptor {
     fn name(&self) -> &'static [u8] {
         ALPN
     }
@@ -99,7 +99,7 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
 }
 
 impl TunnelledNode {
-    async fn open(&self, to: &str) -> std::result::Result<Upgraded, String> {
+    async fn open_connect_stream(&self, to: &str) -> std::result::Result<Upgraded, String> {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = to.parse().map_err(|error| format!("{to}: {error}"))?;
@@ -128,7 +128,7 @@ impl TunnelledNode {
     /// Sends the request as HTTP/1.1 inside a CONNECT stream, so that it can be upgraded.
     async fn send_upgrade(&self, mut request: Request<NodeBody>) -> Result<Response<Incoming>> {
         let client = request.extensions_mut().remove::<OnUpgrade>();
-        let stream = self.open(KUBELET).await.map_err(connection_failed)?;
+        let stream = self.open_connect_stream(KUBELET).await.map_err(connection_failed)?;
         let (mut sender, connection) = http1::handshake(stream).await.map_err(connection_failed)?;
         self.tasks.spawn_once("node stream", async move {
             if let Err(error) = connection.with_upgrades().await {
@@ -149,7 +149,7 @@ impl TunnelledNode {
             let node = hyper::upgrade::on(&mut response);
             self.tasks.spawn_once("upgraded node stream", async move {
                 let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
-                splice(TokioIo::new(client), TokioIo::new(node)).await;
+                copy_both_directions(TokioIo::new(client), TokioIo::new(node)).await;
             });
         }
         Ok(response)
@@ -173,7 +173,8 @@ impl NodeStreams for TunnelledNode {
     }
 
     async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        let stream = self.open(&to.to_string()).await.map_err(std::io::Error::other)?;
+        let stream =
+            self.open_connect_stream(&to.to_string()).await.map_err(std::io::Error::other)?;
         Ok(Box::new(TokioIo::new(stream)))
     }
 }

@@ -31,7 +31,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// block the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// Copies bytes in both directions until the streams close or fail.
-pub async fn splice(
+pub async fn copy_both_directions(
     mut one: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
     mut other: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 ) {

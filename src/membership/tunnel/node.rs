@@ -24,10 +24,10 @@ use tokio_rustls::client::TlsStream;
 use crate::api::pki::{self, ClientTlsOptions};
 use crate::client::node::{ByteStream, NodeBody, SharedNodeStreams, full_body};
 use crate::client::servers::Server;
-use crate::membership::outage::Outage;
+use crate::membership::outage::MasterOutageTracker;
 use crate::membership::tunnel::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
-    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, splice,
+    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::object::Status;
 use crate::stdx::backoff::Backoff;
@@ -46,7 +46,7 @@ const STREAMS_MAX: u32 = 1000;
 
 /// Handles the requests that arrive on a tunnel.
 #[derive(Clone)]
-struct Service {
+struct TunnelRequestHandler {
     node: Arc<str>,
     streams: SharedNodeStreams,
     tasks: Tasks,
@@ -63,7 +63,7 @@ pub fn start(
     masters: watch::Receiver<Vec<String>>,
     tasks: &Tasks,
 ) {
-    let service = Service { node: node.into(), streams, tasks: tasks.clone() };
+    let service = TunnelRequestHandler { node: node.into(), streams, tasks: tasks.clone() };
     let parent = tasks.clone();
     tasks.spawn("tunnels to the masters", RESTART, move |stop| {
         let (service, credentials) = (service.clone(), credentials.clone());
@@ -100,12 +100,17 @@ pub fn start(
 }
 
 /// Maintains the tunnel to one master.
-fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: &Tasks) {
+fn spawn_tunnel(
+    url: &str,
+    service: &TunnelRequestHandler,
+    credentials: &Credentials,
+    tasks: &Tasks,
+) {
     let (url, service, credentials) = (url.to_owned(), service.clone(), credentials.clone());
     tasks.spawn(format!("tunnel to {url}"), RESTART, move |stop| {
         let (url, service, credentials) = (url.clone(), service.clone(), credentials.clone());
         async move {
-            let (mut failures, mut outage) = (0, Outage::default());
+            let (mut failures, mut outage) = (0, MasterOutageTracker::default());
             loop {
                 let mut connected_at = None;
                 let end = tokio::select! {
@@ -117,7 +122,7 @@ fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: 
                     connected_at.is_some_and(|since: Instant| since.elapsed() > STABLE_AFTER);
                 failures = if was_stable { 1 } else { failures + 1 };
                 if was_stable {
-                    outage = Outage::default();
+                    outage = MasterOutageTracker::default();
                 }
                 outage.log("tunnel to master is down, retrying", &url, &reason);
                 tokio::select! {
@@ -131,19 +136,21 @@ fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: 
 
 /// Opens a tunnel and serves it until it closes. Sets `connected_at` when the connection is established.
 async fn run(
-    service: Service,
+    service: TunnelRequestHandler,
     url: &str,
     credentials: &Credentials,
     connected_at: &mut Option<Instant>,
 ) -> anyhow::Result<()> {
-    let stream = tokio::time::timeout(MASTER_CONNECT_TIMEOUT, open(url, &credentials()?)).await??;
+    let stream =
+        tokio::time::timeout(MASTER_CONNECT_TIMEOUT, connect_to_master(url, &credentials()?))
+            .await??;
     tracing::info!(master = url, "tunnel to master established");
     *connected_at = Some(Instant::now());
-    Ok(serve(service, stream).await?)
+    Ok(serve_http2(service, stream).await?)
 }
 
 /// Serves HTTP/2 on the connection until it closes.
-async fn serve(service: Service, stream: impl ByteStream) -> hyper::Result<()> {
+async fn serve_http2(service: TunnelRequestHandler, stream: impl ByteStream) -> hyper::Result<()> {
     let handler = service_fn(move |request| {
         let service = service.clone();
         async move { Ok::<_, Infallible>(service.handle(request).await) }
@@ -159,23 +166,26 @@ async fn serve(service: Service, stream: impl ByteStream) -> hyper::Result<()> {
         .await
 }
 
-async fn open(url: &str, credentials: &ClientTlsOptions) -> anyhow::Result<TlsStream<TcpStream>> {
+async fn connect_to_master(
+    url: &str,
+    credentials: &ClientTlsOptions,
+) -> anyhow::Result<TlsStream<TcpStream>> {
     let master = Server::parse(url, None)?;
     let config = pki::client_config(credentials, &[ALPN])?;
     let tcp = master.connect().await?;
     Ok(TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp).await?)
 }
 
-impl Service {
+impl TunnelRequestHandler {
     async fn handle(&self, request: Request<Incoming>) -> Response<NodeBody> {
         if request.method() != Method::CONNECT {
-            return self.call(request).await;
+            return self.forward_to_stream_server(request).await;
         }
         let to = request.uri().authority().map(ToString::to_string);
         match to.as_deref() {
             Some(KUBELET) => self.serve_http1(request),
             Some(to) => match to.parse::<SocketAddr>() {
-                Ok(to) => self.dial(request, to).await,
+                Ok(to) => self.proxy_tcp_connect(request, to).await,
                 Err(_) => text_response(StatusCode::BAD_REQUEST, format!("invalid address {to}")),
             },
             None => {
@@ -185,7 +195,7 @@ impl Service {
     }
 
     /// Forwards a request to the node's streaming server.
-    async fn call(&self, request: Request<Incoming>) -> Response<NodeBody> {
+    async fn forward_to_stream_server(&self, request: Request<Incoming>) -> Response<NodeBody> {
         let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
         match self.streams.call(&self.node, request).await {
             Ok(response) => response,
@@ -201,7 +211,7 @@ impl Service {
             let Ok(stream) = upgrade.await else { return };
             let handler = service_fn(move |request| {
                 let service = service.clone();
-                async move { Ok::<_, Infallible>(service.call(request).await) }
+                async move { Ok::<_, Infallible>(service.forward_to_stream_server(request).await) }
             });
             let connection = http1::Builder::new().serve_connection(stream, handler);
             if let Err(error) = connection.with_upgrades().await {
@@ -212,7 +222,11 @@ impl Service {
     }
 
     /// Proxies a CONNECT stream to a TCP address that this node can reach.
-    async fn dial(&self, mut request: Request<Incoming>, to: SocketAddr) -> Response<NodeBody> {
+    async fn proxy_tcp_connect(
+        &self,
+        mut request: Request<Incoming>,
+        to: SocketAddr,
+    ) -> Response<NodeBody> {
         let remote = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
             Ok(Ok(remote)) => remote,
             Ok(Err(error)) => {
@@ -229,7 +243,7 @@ impl Service {
         let upgrade = hyper::upgrade::on(&mut request);
         self.tasks.spawn_once("tunnelled connection", async move {
             if let Ok(local) = upgrade.await {
-                splice(TokioIo::new(local), remote).await;
+                copy_both_directions(TokioIo::new(local), remote).await;
             }
         });
         Response::new(full_body(""))
@@ -259,7 +273,7 @@ mod tests {
     use crate::api::server::Protocol;
     use crate::client::User;
     use crate::client::node::NodeStreams;
-    use crate::membership::tunnel::master::Tunnels;
+    use crate::membership::tunnel::master::TunnelAcceptor;
     use crate::membership::tunnel::registry::NodeRegistry;
     use crate::object::status::Result;
     use async_trait::async_trait;
@@ -301,13 +315,16 @@ mod tests {
     }
 
     /// Returns a master's registry with one node connected through a tunnel.
-    async fn tunnelled(tasks: &Tasks) -> Arc<NodeRegistry> {
+    async fn registry_with_tunnelled_node(tasks: &Tasks) -> Arc<NodeRegistry> {
         let nodes = Arc::new(NodeRegistry::default());
         let (local, remote) = tokio::io::duplex(64 * 1024);
         let streams = Arc::new(EchoNode(tasks.clone()));
-        let service = Service { node: "a".into(), streams, tasks: tasks.clone() };
-        tasks.spawn_once("agent", async move { serve(service, remote).await.unwrap_or_default() });
-        let tunnels = Tunnels::new(nodes.clone(), tasks.clone());
+        let service = TunnelRequestHandler { node: "a".into(), streams, tasks: tasks.clone() };
+        tasks.spawn_once(
+            "agent",
+            async move { serve_http2(service, remote).await.unwrap_or_default() },
+        );
+        let tunnels = TunnelAcceptor::new(nodes.clone(), tasks.clone());
         let groups = vec!["system:nodes".to_owned()];
         let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
         let from = "192.0.2.1:1".parse().unwrap();
@@ -325,7 +342,7 @@ mod tests {
     #[tokio::test]
     async fn requests_errors_and_tcp_connections_are_forwarded() {
         let tasks = Tasks::new();
-        let nodes = tunnelled(&tasks).await;
+        let nodes = registry_with_tunnelled_node(&tasks).await;
         let response = nodes.call("a", get("/stats/summary")).await.unwrap();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, "a /stats/summary");
@@ -351,7 +368,7 @@ mod tests {
     #[tokio::test]
     async fn an_upgraded_connection_carries_more_than_any_window_both_ways() {
         let tasks = Tasks::new();
-        let nodes = tunnelled(&tasks).await;
+        let nodes = registry_with_tunnelled_node(&tasks).await;
         let (client, server) = tokio::io::duplex(64 * 1024);
         tasks.spawn_once("api", async move {
             let forward = service_fn(move |request: Request<Incoming>| {
@@ -388,11 +405,14 @@ mod tests {
     }
 
     /// Starts a master on loopback and returns its URL and node registry.
-    async fn master(tls: &tokio_rustls::TlsAcceptor, tasks: &Tasks) -> (String, Arc<NodeRegistry>) {
+    async fn start_test_master(
+        tls: &tokio_rustls::TlsAcceptor,
+        tasks: &Tasks,
+    ) -> (String, Arc<NodeRegistry>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let nodes = Arc::new(NodeRegistry::default());
-        let (tunnels, tls) = (Tunnels::new(nodes.clone(), tasks.clone()), tls.clone());
+        let (tunnels, tls) = (TunnelAcceptor::new(nodes.clone(), tasks.clone()), tls.clone());
         tasks.spawn_once("master", async move {
             let groups = vec!["system:nodes".to_owned()];
             let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
@@ -421,8 +441,8 @@ mod tests {
         let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
 
         let tasks = Tasks::new();
-        let (first, of_first) = master(&tls, &tasks).await;
-        let (second, of_second) = master(&tls, &tasks).await;
+        let (first, of_first) = start_test_master(&tls, &tasks).await;
+        let (second, of_second) = start_test_master(&tls, &tasks).await;
         let (sender, masters) =
             watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
         let credentials: Credentials =

@@ -85,7 +85,7 @@ impl NodeRegistry {
 }
 
 /// Returns a retryable error: another master may have a tunnel, or this one may have one soon.
-fn not_connected(node: &str) -> Status {
+fn not_connected_error(node: &str) -> Status {
     let mut status = Status::unavailable(format!("node {node:?} is not connected"));
     status.details = Some(Box::new(Details { retry_after_seconds: 1, ..Details::default() }));
     status
@@ -96,7 +96,7 @@ impl NodeStreams for NodeRegistry {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
         match self.wait_for(node).await {
             Some(streams) => streams.call(node, request).await,
-            None => Err(not_connected(node)),
+            None => Err(not_connected_error(node)),
         }
     }
 
@@ -115,10 +115,10 @@ mod tests {
     use crate::client::node::full_body;
     use std::sync::Arc;
 
-    struct Named(&'static str);
+    struct NamedMockNode(&'static str);
 
     #[async_trait]
-    impl NodeStreams for Named {
+    impl NodeStreams for NamedMockNode {
         async fn call(&self, _: &str, _: Request<NodeBody>) -> Result<Response<NodeBody>> {
             Err(Status::bad_request(self.0))
         }
@@ -127,8 +127,8 @@ mod tests {
     #[tokio::test]
     async fn the_newest_connection_is_used_with_fallback_to_older_ones() {
         let nodes = NodeRegistry::default();
-        let connections =
-            ["first", "second", "third"].map(|name| nodes.register("a", Arc::new(Named(name))));
+        let connections = ["first", "second", "third"]
+            .map(|name| nodes.register("a", Arc::new(NamedMockNode(name))));
         let call_node =
             || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
         assert_eq!(call_node().await.message, "third");
@@ -146,8 +146,8 @@ mod tests {
             || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
         let later = async {
             tokio::time::sleep(STARTUP_GRACE / 2).await;
-            nodes.register("b", Arc::new(Named("another")));
-            nodes.register("a", Arc::new(Named("here")))
+            nodes.register("b", Arc::new(NamedMockNode("another")));
+            nodes.register("a", Arc::new(NamedMockNode("here")))
         };
         let (response, id) = tokio::join!(call_node(), later);
         assert_eq!(response.message, "here");

@@ -167,7 +167,7 @@ impl Forwarder {
             tracing::warn!(limit = IN_FLIGHT_MAX, "too many in-flight upstream DNS queries");
             return None;
         };
-        let servers = self.servers();
+        let servers = self.upstream_servers();
         for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
             match timeout(ATTEMPT_TIMEOUT, query_server(*server, request, question, transport))
                 .await
@@ -217,7 +217,7 @@ impl Forwarder {
         cache.answers.insert(key, CacheEntry { response: response.into(), at: now, expires_at });
     }
 
-    fn servers(&self) -> Vec<SocketAddr> {
+    fn upstream_servers(&self) -> Vec<SocketAddr> {
         let now = self.clock.monotonic();
         let mut servers = self.servers.lock();
         if servers.checked.is_some_and(|checked| now < checked + CONFIG_CHECK_INTERVAL) {
@@ -228,7 +228,7 @@ impl Forwarder {
         if modified.is_none() || modified != servers.modified {
             servers.modified = modified;
             let text = std::fs::read_to_string(&self.config).unwrap_or_default();
-            servers.list = name_servers(&text, self.own_address);
+            servers.list = parse_name_servers(&text, self.own_address);
             let path = self.config.display();
             tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
         }
@@ -237,7 +237,7 @@ impl Forwarder {
 }
 
 /// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
-fn name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
+fn parse_name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
     const PORT: u16 = 53;
     let server = |line: &str| {
         let mut words = line.split_whitespace();
@@ -308,11 +308,11 @@ fn is_response_to(message: &[u8], sent: &[u8], question: &Question) -> bool {
 
 /// Returns the offsets of all TTL fields in a response, except that of the OPT record.
 fn ttl_offsets(response: &[u8]) -> Option<Vec<usize>> {
-    Some(records(response)?.iter().map(|(_, _, at)| *at).collect())
+    Some(parse_record_ttls(response)?.iter().map(|(_, _, at)| *at).collect())
 }
 
 /// Returns the type, TTL and TTL offset of each record.
-fn records(response: &[u8]) -> Option<Vec<(u16, u32, usize)>> {
+fn parse_record_ttls(response: &[u8]) -> Option<Vec<(u16, u32, usize)>> {
     let header = response.first_chunk::<HEADER>()?;
     let count = |at: usize| usize::from(u16::from_be_bytes([header[at], header[at + 1]]));
     let mut at = HEADER;
@@ -340,7 +340,7 @@ fn cache_ttl(response: &[u8], question_end: usize) -> Option<Duration> {
     if header[2] & TRUNCATED != 0 || !matches!(code, 0 | 3) {
         return None;
     }
-    let shortest = records(response)?.into_iter().map(|(_, ttl, _)| ttl).min();
+    let shortest = parse_record_ttls(response)?.into_iter().map(|(_, ttl, _)| ttl).min();
     shortest.map(|seconds| Duration::from_secs(u64::from(seconds)))
 }
 
@@ -356,11 +356,11 @@ mod tests {
         let text = "# made by hand\nnameserver 10.43.0.10\nnameserver 1.1.1.1 # one\n\
             search x\nnameserver fd00::1\nnameserver 127.0.0.1:5353\nnameserver 9.9.9.9\n";
         let found: Vec<String> =
-            name_servers(text, OWN).iter().map(SocketAddr::to_string).collect();
+            parse_name_servers(text, OWN).iter().map(SocketAddr::to_string).collect();
         assert_eq!(found, ["1.1.1.1:53", "[fd00::1]:53", "127.0.0.1:5353"]);
     }
 
-    fn response(name: &str, ttl: u32) -> (CacheKey, Vec<u8>, usize) {
+    fn cacheable_test_response(name: &str, ttl: u32) -> (CacheKey, Vec<u8>, usize) {
         let name = super::super::wire::name(name).unwrap();
         let mut bytes = vec![0, 0, 0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
         bytes.extend_from_slice(&name);
@@ -374,19 +374,19 @@ mod tests {
     fn cache_entries_expire_and_the_cache_is_bounded() {
         let clock = ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
         let forwarder = Forwarder::new(PathBuf::from("/nowhere"), OWN, clock.clone());
-        let (key, bytes, end) = response("example.org", 20);
+        let (key, bytes, end) = cacheable_test_response("example.org", 20);
         forwarder.cache_insert(key.clone(), &bytes, end);
         clock.advance(Duration::from_secs(5));
         let aged = forwarder.cache_get(&key).unwrap();
-        assert_eq!(records(&aged).unwrap()[0].1, 15);
+        assert_eq!(parse_record_ttls(&aged).unwrap()[0].1, 15);
         clock.advance(Duration::from_secs(15));
         assert!(forwarder.cache_get(&key).is_none());
         for n in 0..CACHE_ENTRIES_MAX + 10 {
-            let (key, bytes, end) = response(&format!("n{n}.example.org"), 20);
+            let (key, bytes, end) = cacheable_test_response(&format!("n{n}.example.org"), 20);
             forwarder.cache_insert(key, &bytes, end);
         }
         assert_eq!(forwarder.cache.lock().answers.len(), CACHE_ENTRIES_MAX);
-        let (key, mut bytes, end) = response("failed.example.org", 20);
+        let (key, mut bytes, end) = cacheable_test_response("failed.example.org", 20);
         bytes[3] |= 2;
         forwarder.cache_insert(key.clone(), &bytes, end);
         assert!(forwarder.cache_get(&key).is_none(), "errors must not be cached");

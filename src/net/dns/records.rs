@@ -66,7 +66,7 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
     }
     for address in &addresses {
         records.add(&fqdn, Some(Record::A(*address)));
-        records.add_at(reverse(*address), name(&fqdn).map(Record::Ptr));
+        records.add_for_owner_name(reverse(*address), name(&fqdn).map(Record::Ptr));
         for port in service_ports(spec) {
             records.add_srv(&fqdn, &fqdn, *address, &port, addresses.len());
         }
@@ -89,7 +89,7 @@ fn ipv4_slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> {
 
 /// Returns the address and optional hostname of each ready endpoint.
 fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (Ipv4Addr, Option<&String>)> {
-    let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| ready(endpoint));
+    let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| is_endpoint_ready(endpoint));
     endpoints.flat_map(|endpoint| {
         let host = endpoint.hostname.as_ref().filter(|host| !host.is_empty());
         let addresses = endpoint.addresses.iter().filter_map(|text| text.parse::<Ipv4Addr>().ok());
@@ -128,7 +128,7 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
         let target = format!("{host}.{fqdn}");
         records.add(fqdn, Some(Record::A(address)));
         records.add(&target, Some(Record::A(address)));
-        records.add_at(reverse(address), name(&target).map(Record::Ptr));
+        records.add_for_owner_name(reverse(address), name(&target).map(Record::Ptr));
         for port in &ports {
             records.add_srv(fqdn, &target, address, port, among);
         }
@@ -140,7 +140,7 @@ fn dashed_hostname(address: Ipv4Addr) -> String {
     address.to_string().replace('.', "-")
 }
 
-fn ready(endpoint: &Endpoint) -> bool {
+fn is_endpoint_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
 }
 
@@ -151,11 +151,11 @@ struct RecordsBuilder {
 impl RecordsBuilder {
     fn add(&mut self, owner: &str, record: Option<Record>) {
         if let Some(owner) = name(owner) {
-            self.add_at(owner, record);
+            self.add_for_owner_name(owner, record);
         }
     }
 
-    fn add_at(&mut self, owner: Name, record: Option<Record>) {
+    fn add_for_owner_name(&mut self, owner: Name, record: Option<Record>) {
         self.records.entry(owner).or_default().extend(record);
     }
 
@@ -189,7 +189,7 @@ pub(super) mod tests {
         }
     }
 
-    fn owners(records: &Records) -> Vec<String> {
+    fn owner_names(records: &Records) -> Vec<String> {
         let text = |label: &[u8]| String::from_utf8_lossy(label).into_owned();
         let join = |name: &Name| super::super::wire::labels(name).map(text).collect::<Vec<_>>();
         records.keys().map(|name| join(name).join(".")).collect()
@@ -199,7 +199,7 @@ pub(super) mod tests {
     fn cluster_ip_service_has_a_srv_and_ptr_records() {
         let spec = json!({"clusterIP": "10.43.1.1", "ports": [{"name": "http", "port": 80}]});
         let records = plan(&service(spec, json!([{"addresses": ["10.42.0.2"]}])), "cluster.local");
-        let mut names = owners(&records);
+        let mut names = owner_names(&records);
         names.sort();
         assert_eq!(
             names,

@@ -47,10 +47,10 @@ impl Server {
     /// Returns the response to a request, or `None` if the request should be dropped.
     pub async fn respond(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let outcome = answer(request, &self.snapshot.load(), transport);
-        self.finish(request, transport, outcome).await
+        self.response_for_outcome(request, transport, outcome).await
     }
 
-    async fn finish(
+    async fn response_for_outcome(
         &self,
         request: &[u8],
         transport: Transport,
@@ -95,7 +95,7 @@ pub fn start(
     Ok(bound)
 }
 
-fn open(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::fd::OwnedFd> {
+fn bind_socket(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::fd::OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::INET, kind, flags, None)?;
     match kind {
@@ -107,11 +107,11 @@ fn open(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::fd::Owne
 }
 
 fn udp_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
-    UdpSocket::from_std(open(address, SocketType::DGRAM)?.into())
+    UdpSocket::from_std(bind_socket(address, SocketType::DGRAM)?.into())
 }
 
 fn tcp_listener(address: SocketAddrV4) -> io::Result<TcpListener> {
-    let socket = open(address, SocketType::STREAM)?;
+    let socket = bind_socket(address, SocketType::STREAM)?;
     rustix::net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
@@ -143,13 +143,14 @@ async fn serve_udp(
         let outcome = answer(request, &server.snapshot.load(), Transport::Udp);
         match outcome {
             Outcome::Drop => {}
-            Outcome::Send(response) => send(&socket, &response, client).await,
+            Outcome::Send(response) => send_udp_response(&socket, &response, client).await,
             outcome if pending.len() < PENDING_MAX => {
                 let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
                 pending.push(Box::pin(async move {
-                    let result = server.finish(&request, Transport::Udp, outcome).await;
+                    let result =
+                        server.response_for_outcome(&request, Transport::Udp, outcome).await;
                     if let Some(response) = result {
-                        send(&socket, &response, client).await;
+                        send_udp_response(&socket, &response, client).await;
                     }
                 }));
             }
@@ -158,7 +159,7 @@ async fn serve_udp(
     }
 }
 
-async fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
+async fn send_udp_response(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
     if let Err(error) = socket.send_to(response, client).await {
         tracing::debug!(%client, %error, "failed to send DNS response");
     }

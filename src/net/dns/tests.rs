@@ -23,7 +23,7 @@ use crate::stdx::tasks::Tasks;
 
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
-fn zone() -> Zone {
+fn test_zone() -> Zone {
     let config = ZoneConfig {
         domain: "cluster.local".into(),
         address: OWN,
@@ -49,15 +49,15 @@ fn zone() -> Zone {
     zone
 }
 
-fn server(resolv: PathBuf) -> Arc<Server> {
-    let mut zone = zone();
+fn test_server(resolv: PathBuf) -> Arc<Server> {
+    let mut zone = test_zone();
     zone.complete();
     let snapshot = ArcSwap::from_pointee(zone.snapshot());
     let forwarder = Forwarder::new(resolv, OWN.into(), SystemClock::shared());
     Arc::new(Server { snapshot, forwarder })
 }
 
-fn query(name: &str, kind: RecordType, size: Option<u16>) -> Vec<u8> {
+fn encode_query(name: &str, kind: RecordType, size: Option<u16>) -> Vec<u8> {
     let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.queries.push(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -70,8 +70,9 @@ fn query(name: &str, kind: RecordType, size: Option<u16>) -> Vec<u8> {
 }
 
 async fn resolve(name: &str, kind: RecordType) -> Message {
-    let server = server(PathBuf::from("/nowhere"));
-    let response = server.respond(&query(name, kind, Some(1232)), Transport::Udp).await.unwrap();
+    let server = test_server(PathBuf::from("/nowhere"));
+    let response =
+        server.respond(&encode_query(name, kind, Some(1232)), Transport::Udp).await.unwrap();
     Message::from_vec(&response).unwrap()
 }
 
@@ -137,12 +138,12 @@ async fn follows_cnames_and_fails_on_a_loop() {
 
 #[tokio::test]
 async fn unknown_names_get_servfail_before_the_first_sync() {
-    let server = server(PathBuf::from("/nowhere"));
+    let server = test_server(PathBuf::from("/nowhere"));
     let mut unsynced = Arc::unwrap_or_clone(server.snapshot.load_full());
     unsynced.complete = false;
     server.snapshot.store(Arc::new(unsynced));
     for name in ["none.default.svc.cluster.local.", "9.0.43.10.in-addr.arpa."] {
-        let request = query(name, RecordType::A, None);
+        let request = encode_query(name, RecordType::A, None);
         let response = server.respond(&request, Transport::Udp).await.unwrap();
         let code = Message::from_vec(&response).unwrap().metadata.response_code;
         assert_eq!(code, ResponseCode::ServFail);
@@ -151,8 +152,8 @@ async fn unknown_names_get_servfail_before_the_first_sync() {
 
 #[tokio::test]
 async fn malformed_requests_get_an_error_code() {
-    let server = server(PathBuf::from("/nowhere"));
-    let valid = query("web.default.svc.cluster.local.", RecordType::A, Some(1232));
+    let server = test_server(PathBuf::from("/nowhere"));
+    let valid = encode_query("web.default.svc.cluster.local.", RecordType::A, Some(1232));
     let code = async |bytes: Vec<u8>| {
         let response = server.respond(&bytes, Transport::Udp).await?;
         Some(Message::from_vec(&response).unwrap().metadata.response_code)
@@ -178,13 +179,13 @@ async fn malformed_requests_get_an_error_code() {
 async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
     let tasks = Tasks::new();
     let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
-    let bound = start(server(PathBuf::from("/nowhere")), address, &tasks).unwrap();
+    let bound = start(test_server(PathBuf::from("/nowhere")), address, &tasks).unwrap();
     let many = "many.default.svc.cluster.local.";
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut buffer = vec![0; 4096];
     let mut sizes = Vec::new();
     for size in [None, Some(1232)] {
-        socket.send_to(&query(many, RecordType::A, size), bound).await.unwrap();
+        socket.send_to(&encode_query(many, RecordType::A, size), bound).await.unwrap();
         let (length, _) = socket.recv_from(&mut buffer).await.unwrap();
         let message = Message::from_vec(&buffer[..length]).unwrap();
         sizes.push((length, message.metadata.truncation, message.answers.len()));
@@ -193,7 +194,7 @@ async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
     assert!(sizes[1].0 <= 1232 && !sizes[1].1 && sizes[1].2 == 60, "{sizes:?}");
     let mut stream = TcpStream::connect(bound).await.unwrap();
     for _ in 0..2 {
-        let request = query(many, RecordType::A, None);
+        let request = encode_query(many, RecordType::A, None);
         stream.write_u16(request.len() as u16).await.unwrap();
         stream.write_all(&request).await.unwrap();
         let length = stream.read_u16().await.unwrap();
@@ -236,9 +237,9 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
     let (address, query_count) = mock_upstream(&tasks).await;
     let resolv = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(resolv.path(), format!("nameserver {address}\n")).unwrap();
-    let server = server(resolv.path().to_owned());
+    let server = test_server(resolv.path().to_owned());
     for _ in 0..3 {
-        let request = query("Alias.example.org.", RecordType::A, None);
+        let request = encode_query("Alias.example.org.", RecordType::A, None);
         let response = server.respond(&request, Transport::Udp).await.unwrap();
         let message = Message::from_vec(&response).unwrap();
         assert_eq!(message.metadata.id, 4711);
@@ -246,7 +247,7 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
         assert!(!message.metadata.authoritative);
     }
     assert_eq!(query_count.load(std::sync::atomic::Ordering::SeqCst), 1);
-    let request = query("outside.default.svc.cluster.local.", RecordType::A, Some(1232));
+    let request = encode_query("outside.default.svc.cluster.local.", RecordType::A, Some(1232));
     let response = server.respond(&request, Transport::Udp).await.unwrap();
     assert_eq!(
         answer_lines(&Message::from_vec(&response).unwrap()),

@@ -146,7 +146,7 @@ pub fn question(request: &[u8]) -> Result<Question, InvalidQuery> {
     let fixed = request.get(HEADER + length..end).ok_or(format_error)?;
     let name = request[HEADER..HEADER + length].to_ascii_lowercase();
     let records = count(8).checked_add(count(10)).ok_or(format_error)?;
-    let edns = edns(request, end, records).ok_or(format_error)?;
+    let edns = parse_edns(request, end, records).ok_or(format_error)?;
     Ok(Question {
         name: name.into(),
         kind: u16::from_be_bytes([fixed[0], fixed[1]]),
@@ -170,7 +170,7 @@ fn uncompressed_name_len(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-fn edns(request: &[u8], mut offset: usize, records: u16) -> Option<Option<Edns>> {
+fn parse_edns(request: &[u8], mut offset: usize, records: u16) -> Option<Option<Edns>> {
     for _ in 0..records {
         let record = record(request, offset)?;
         offset = record.end;

@@ -90,7 +90,7 @@ impl Snapshot {
             return Lookup::Node(node.clone());
         }
         if is_in_zone(query_name, &self.zone) {
-            return self.pod(query_name).unwrap_or(Lookup::Nothing(self.zone.len()));
+            return self.resolve_pod_name(query_name).unwrap_or(Lookup::Nothing(self.zone.len()));
         }
         match super::wire::address_of_reverse(query_name) {
             Some(address) if self.ranges.iter().any(|range| range.contains(address)) => {
@@ -104,7 +104,7 @@ impl Snapshot {
     }
 
     /// Resolves names of the form `10-42-0-7.NAMESPACE.pod.ZONE`.
-    fn pod(&self, query_name: &[u8]) -> Option<Lookup> {
+    fn resolve_pod_name(&self, query_name: &[u8]) -> Option<Lookup> {
         if query_name == &*self.pods || parent(query_name)? == &*self.pods {
             return Some(Lookup::Empty);
         }
@@ -204,11 +204,11 @@ impl Zone {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
         for name in old.keys().filter(|name| !records.contains_key(*name)) {
-            self.update_owner(name, &service, None);
+            self.update_name_records(name, &service, None);
         }
         for (name, set) in &records {
             if old.get(name) != Some(set) {
-                self.update_owner(name, &service, Some(set.clone()));
+                self.update_name_records(name, &service, Some(set.clone()));
             }
         }
         if !records.is_empty() {
@@ -216,7 +216,7 @@ impl Zone {
         }
     }
 
-    fn update_owner(
+    fn update_name_records(
         &mut self,
         name: &Name,
         service: &Arc<ObjectKey>,
@@ -235,8 +235,8 @@ impl Zone {
             self.owners.remove(name);
         }
         match (existed, exists) {
-            (false, true) => self.update_ancestors(name, true),
-            (true, false) => self.update_ancestors(name, false),
+            (false, true) => self.update_descendant_counts(name, true),
+            (true, false) => self.update_descendant_counts(name, false),
             _ => {}
         }
         self.store_node(name, exists.then_some(node));
@@ -251,7 +251,7 @@ impl Zone {
     }
 
     /// Updates the descendant count of each ancestor after `name` was added or removed.
-    fn update_ancestors(&mut self, name: &Name, added: bool) {
+    fn update_descendant_counts(&mut self, name: &Name, added: bool) {
         let mut at = parent(name);
         while let Some(ancestor) = at.filter(|ancestor| is_in_zone(ancestor, &self.snapshot.zone)) {
             let key: Name = ancestor.into();
@@ -326,7 +326,7 @@ pub use self::Lookup as Found;
 mod tests {
     use super::*;
 
-    fn zone() -> Zone {
+    fn test_zone() -> Zone {
         let config = ZoneConfig {
             domain: "cluster.local".into(),
             address: [10, 43, 0, 10].into(),
@@ -335,22 +335,25 @@ mod tests {
         Zone::new(&config).unwrap()
     }
 
-    fn at(text: &str) -> Name {
+    fn parse_dns_name(text: &str) -> Name {
         name(text).unwrap()
     }
 
     #[test]
     fn empty_non_terminals_exist_while_they_have_descendants() {
-        let mut zone = zone();
+        let mut zone = test_zone();
         let before = zone.snapshot().len();
-        let owner = at("_http._tcp.web.default.svc.cluster.local");
+        let owner = parse_dns_name("_http._tcp.web.default.svc.cluster.local");
         let records = Records::from([(owner, BTreeSet::from([Record::Txt("x".into())]))]);
         zone.set(ObjectKey::new("default", "web"), records);
         let snapshot = zone.snapshot();
         for text in ["_tcp.web.default.svc.cluster.local", "default.svc.cluster.local"] {
-            assert!(matches!(snapshot.find(&at(text)), Lookup::Node(_)), "{text}");
+            assert!(matches!(snapshot.find(&parse_dns_name(text)), Lookup::Node(_)), "{text}");
         }
-        assert!(matches!(snapshot.find(&at("other.svc.cluster.local")), Lookup::Nothing(_)));
+        assert!(matches!(
+            snapshot.find(&parse_dns_name("other.svc.cluster.local")),
+            Lookup::Nothing(_)
+        ));
         zone.set(ObjectKey::new("default", "web"), Records::new());
         assert_eq!(zone.snapshot().len(), before);
         assert!(snapshot.len() > before, "an older snapshot does not change");
@@ -358,10 +361,10 @@ mod tests {
 
     #[test]
     fn two_services_share_a_reverse_name() {
-        let mut zone = zone();
-        let owner = at("2.0.42.10.in-addr.arpa");
+        let mut zone = test_zone();
+        let owner = parse_dns_name("2.0.42.10.in-addr.arpa");
         for service in ["a", "b"] {
-            let target = at(&format!("web.{service}.ns.svc.cluster.local"));
+            let target = parse_dns_name(&format!("web.{service}.ns.svc.cluster.local"));
             let records = Records::from([(owner.clone(), BTreeSet::from([Record::Ptr(target)]))]);
             zone.set(ObjectKey::new("ns", service), records);
         }
@@ -376,8 +379,8 @@ mod tests {
 
     #[test]
     fn distinguishes_external_names_from_missing_names() {
-        let snapshot = zone().snapshot();
-        let find = |text: &str| snapshot.find(&at(text));
+        let snapshot = test_zone().snapshot();
+        let find = |text: &str| snapshot.find(&parse_dns_name(text));
         assert!(matches!(find("10-42-0-7.default.pod.cluster.local"), Lookup::Pod(_)));
         assert!(matches!(find("default.pod.cluster.local"), Lookup::Empty));
         assert!(matches!(find("x.default.pod.cluster.local"), Lookup::Nothing(_)));

@@ -9,7 +9,7 @@ use netlink_sys::{
     AsyncSocket, AsyncSocketExt, Socket as Inner, SocketAddr, TokioSocket, protocols,
 };
 
-use super::wire::{HEADER, Message, Received, attrs, messages, ne32};
+use super::wire::{HEADER, Message, Received, attrs, messages, read_native_u32};
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -245,7 +245,7 @@ impl Notifications {
 }
 
 fn check_ack(operation: &str, received: &Received<'_>) -> Result<()> {
-    let code = ne32(received.payload, 0) as i32;
+    let code = read_native_u32(received.payload, 0) as i32;
     if code >= 0 {
         return Ok(());
     }

@@ -117,11 +117,11 @@ impl<'a> Attr<'a> {
 /// Iterates over the attributes in `bytes`. Stops at the first malformed one.
 pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     std::iter::from_fn(move || {
-        let length = usize::from(ne16(bytes, 0));
+        let length = usize::from(read_native_u16(bytes, 0));
         if length < 4 || length > bytes.len() {
             return None;
         }
-        let attr = Attr { kind: ne16(bytes, 2) & KIND_MASK, value: &bytes[4..length] };
+        let attr = Attr { kind: read_native_u16(bytes, 2) & KIND_MASK, value: &bytes[4..length] };
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
         Some(attr)
     })
@@ -145,15 +145,15 @@ pub struct Received<'a> {
 /// Iterates over the messages in `bytes`. Stops at the first malformed one.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
     std::iter::from_fn(move || {
-        let length = ne32(bytes, 0) as usize;
+        let length = read_native_u32(bytes, 0) as usize;
         if length < HEADER || length > bytes.len() {
             return None;
         }
         let message = Received {
-            kind: ne16(bytes, 4),
-            flags: ne16(bytes, 6),
-            sequence: ne32(bytes, 8),
-            port: ne32(bytes, 12),
+            kind: read_native_u16(bytes, 4),
+            flags: read_native_u16(bytes, 6),
+            sequence: read_native_u32(bytes, 8),
+            port: read_native_u32(bytes, 12),
             payload: &bytes[HEADER..length],
         };
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
@@ -162,13 +162,13 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
 }
 
 /// Reads a native-endian `u16` at `offset`. Returns 0 if it is out of bounds.
-pub fn ne16(bytes: &[u8], offset: usize) -> u16 {
+pub fn read_native_u16(bytes: &[u8], offset: usize) -> u16 {
     let part = bytes.get(offset..).and_then(|rest| rest.first_chunk());
     part.map_or(0, |bytes| u16::from_ne_bytes(*bytes))
 }
 
 /// Reads a native-endian `u32` at `offset`. Returns 0 if it is out of bounds.
-pub fn ne32(bytes: &[u8], offset: usize) -> u32 {
+pub fn read_native_u32(bytes: &[u8], offset: usize) -> u32 {
     let part = bytes.get(offset..).and_then(|rest| rest.first_chunk());
     part.map_or(0, |bytes| u32::from_ne_bytes(*bytes))
 }

@@ -38,7 +38,7 @@ impl<'a> Expr<'a> {
         Self { list }
     }
 
-    fn push(&mut self, name: &str, fill: impl FnOnce(&mut Message)) -> &mut Self {
+    fn push_expression(&mut self, name: &str, fill: impl FnOnce(&mut Message)) -> &mut Self {
         self.list.nest(1, |element| {
             element.text(1, name).nest(2, fill);
         });
@@ -46,21 +46,21 @@ impl<'a> Expr<'a> {
     }
 
     /// Loads an `NFT_META_` key: 6 is `iifname`, 7 `oifname`, 16 `l4proto`.
-    fn meta(&mut self, key: u32, to: u32) -> &mut Self {
-        self.push("meta", |data| {
+    fn load_meta(&mut self, key: u32, to: u32) -> &mut Self {
+        self.push_expression("meta", |data| {
             data.be32(2, key).be32(1, to);
         })
     }
 
     /// Loads packet bytes; base 1 is the network header, 2 the transport header.
-    fn payload(&mut self, base: u32, offset: u32, length: u32, to: u32) -> &mut Self {
-        self.push("payload", |data| {
+    fn load_payload(&mut self, base: u32, offset: u32, length: u32, to: u32) -> &mut Self {
+        self.push_expression("payload", |data| {
             data.be32(1, to).be32(2, base).be32(3, offset).be32(4, length);
         })
     }
 
     fn compare(&mut self, from: u32, operator: u32, with: &[u8]) -> &mut Self {
-        self.push("cmp", |data| {
+        self.push_expression("cmp", |data| {
             data.be32(1, from).be32(2, operator).nest(3, |value| {
                 value.attr(1, with);
             });
@@ -68,8 +68,8 @@ impl<'a> Expr<'a> {
     }
 
     /// Computes `(register & mask) ^ xor` in place.
-    fn bitwise(&mut self, register: u32, mask: &[u8], xor: &[u8]) -> &mut Self {
-        self.push("bitwise", |data| {
+    fn mask_and_xor(&mut self, register: u32, mask: &[u8], xor: &[u8]) -> &mut Self {
+        self.push_expression("bitwise", |data| {
             data.be32(1, register).be32(2, register).be32(3, mask.len() as u32);
             data.nest(4, |value| {
                 value.attr(1, mask);
@@ -82,32 +82,32 @@ impl<'a> Expr<'a> {
 
     /// ANDs a register with `mask`.
     pub fn mask(&mut self, register: u32, mask: &[u8; 4]) -> &mut Self {
-        self.bitwise(register, mask, &[0; 4])
+        self.mask_and_xor(register, mask, &[0; 4])
     }
 
     /// Loads the source address.
     pub fn source_address(&mut self, to: u32) -> &mut Self {
-        self.payload(1, 12, 4, to)
+        self.load_payload(1, 12, 4, to)
     }
 
     /// Loads the destination address.
     pub fn destination_address(&mut self, to: u32) -> &mut Self {
-        self.payload(1, 16, 4, to)
+        self.load_payload(1, 16, 4, to)
     }
 
     /// Loads the transport protocol number.
     pub fn protocol(&mut self, to: u32) -> &mut Self {
-        self.meta(16, to)
+        self.load_meta(16, to)
     }
 
     /// Loads the destination port.
     pub fn destination_port(&mut self, to: u32) -> &mut Self {
-        self.payload(2, 2, 2, to)
+        self.load_payload(2, 2, 2, to)
     }
 
     /// Loads a constant.
     pub fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
-        self.push("immediate", |data| {
+        self.push_expression("immediate", |data| {
             data.be32(1, to).nest(2, |value| {
                 value.attr(1, bytes);
             });
@@ -116,24 +116,24 @@ impl<'a> Expr<'a> {
 
     /// Loads a random number in `first..first + count`.
     pub fn random(&mut self, first: u32, count: u32, to: u32) -> &mut Self {
-        self.push("numgen", |data| {
+        self.push_expression("numgen", |data| {
             data.be32(1, to).be32(2, count).be32(3, 1).be32(4, first);
         })
     }
 
     /// Matches if the input interface name starts with `prefix`.
     pub fn from_link(&mut self, prefix: &str) -> &mut Self {
-        self.meta(6, 1).compare(1, 0, prefix.as_bytes())
+        self.load_meta(6, 1).compare(1, 0, prefix.as_bytes())
     }
 
     /// Matches if the output interface name starts with `prefix`.
     pub fn to_link(&mut self, prefix: &str) -> &mut Self {
-        self.meta(7, 1).compare(1, 0, prefix.as_bytes())
+        self.load_meta(7, 1).compare(1, 0, prefix.as_bytes())
     }
 
     /// Matches if the output interface name does not start with `prefix`.
     pub fn not_to_link(&mut self, prefix: &str) -> &mut Self {
-        self.meta(7, 1).compare(1, 1, prefix.as_bytes())
+        self.load_meta(7, 1).compare(1, 1, prefix.as_bytes())
     }
 
     /// Matches if the address in a register is in `range`, or outside it if `inside` is false.
@@ -152,7 +152,7 @@ impl<'a> Expr<'a> {
 
     /// Matches if the destination is a local address, or is not if `local` is false.
     pub fn destination_is_local(&mut self, local: bool) -> &mut Self {
-        self.push("fib", |data| {
+        self.push_expression("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 2);
         })
         .compare(1, u32::from(!local), &RTN_LOCAL.to_ne_bytes())
@@ -160,7 +160,7 @@ impl<'a> Expr<'a> {
 
     /// Matches if the source is a local address.
     pub fn source_is_local(&mut self) -> &mut Self {
-        self.push("fib", |data| {
+        self.push_expression("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 1);
         })
         .compare(1, 0, &RTN_LOCAL.to_ne_bytes())
@@ -169,7 +169,7 @@ impl<'a> Expr<'a> {
     /// Matches if the packet belongs to a local socket, as its sender or its receiver.
     pub fn has_local_socket(&mut self) -> &mut Self {
         const TRANSPARENT: u32 = 0;
-        self.push("socket", |data| {
+        self.push_expression("socket", |data| {
             data.be32(1, TRANSPARENT).be32(2, 1);
         })
     }
@@ -177,11 +177,11 @@ impl<'a> Expr<'a> {
     /// Sets a bit in the conntrack mark. Overwrites the register `scratch`.
     pub fn mark_connection(&mut self, bit: u32, scratch: u32) -> &mut Self {
         const MARK: u32 = 3;
-        self.push("ct", |data| {
+        self.push_expression("ct", |data| {
             data.be32(2, MARK).be32(1, scratch);
         });
-        self.bitwise(scratch, &(!bit).to_ne_bytes(), &bit.to_ne_bytes());
-        self.push("ct", |data| {
+        self.mask_and_xor(scratch, &(!bit).to_ne_bytes(), &bit.to_ne_bytes());
+        self.push_expression("ct", |data| {
             data.be32(2, MARK).be32(4, scratch);
         })
     }
@@ -192,7 +192,7 @@ impl<'a> Expr<'a> {
         // `struct xt_connmark_mtinfo1`: mark, mask, invert.
         let bit = bit.to_ne_bytes();
         let match_info = [&bit[..], &bit, &[0; 8]].concat();
-        self.push("match", |data| {
+        self.push_expression("match", |data| {
             data.text(1, "connmark").be32(2, 1).attr(3, &match_info);
         })
     }
@@ -201,7 +201,7 @@ impl<'a> Expr<'a> {
     pub fn destination_was_translated(&mut self) -> &mut Self {
         const STATUS: u32 = 2;
         const IPS_DST_NAT: u32 = 1 << 5;
-        self.push("ct", |data| {
+        self.push_expression("ct", |data| {
             data.be32(2, STATUS).be32(1, 1);
         })
         .mask(1, &IPS_DST_NAT.to_ne_bytes())
@@ -211,12 +211,12 @@ impl<'a> Expr<'a> {
     /// Matches ICMP messages of this type.
     pub fn icmp_type(&mut self, number: u8) -> &mut Self {
         self.protocol(1).compare(1, 0, &[libc::IPPROTO_ICMP as u8]);
-        self.payload(2, 0, 1, 1).compare(1, 0, &[number])
+        self.load_payload(2, 0, 1, 1).compare(1, 0, &[number])
     }
 
     /// Matches if the value in register `key` is in the named nftables set.
     pub fn member(&mut self, set: &str, key: u32) -> &mut Self {
-        self.push("lookup", |data| {
+        self.push_expression("lookup", |data| {
             data.text(1, set).be32(2, key);
         })
     }
@@ -224,7 +224,7 @@ impl<'a> Expr<'a> {
     /// Looks up register `key` in the named map and loads the result into register `to`. Ends the rule if
     /// there is no entry.
     pub fn find(&mut self, map: &str, key: u32, to: u32) -> &mut Self {
-        self.push("lookup", |data| {
+        self.push_expression("lookup", |data| {
             data.text(1, map).be32(2, key).be32(3, to);
         })
     }
@@ -236,7 +236,7 @@ impl<'a> Expr<'a> {
 
     /// Inserts an entry into a dynamic map or refreshes its timeout. Ends the rule if the map is full.
     pub fn update_map(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
-        self.push("dynset", |data| {
+        self.push_expression("dynset", |data| {
             data.text(1, map).be32(3, 1).be32(4, key).be32(5, value);
             data.attr(6, &milliseconds.to_be_bytes());
         })
@@ -244,14 +244,14 @@ impl<'a> Expr<'a> {
 
     /// Deletes a key from a dynamic map. The kernel requires a value register but ignores it.
     pub fn delete_from_map(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
-        self.push("dynset", |data| {
+        self.push_expression("dynset", |data| {
             data.text(1, map).be32(3, 2).be32(4, key).be32(5, value);
         })
     }
 
     /// DNATs to the address and port held in two registers.
     pub fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
-        self.push("nat", |data| {
+        self.push_expression("nat", |data| {
             data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP));
             data.be32(3, address).be32(5, port);
         })
@@ -260,7 +260,7 @@ impl<'a> Expr<'a> {
     /// Masquerades the source address, with fully randomized source ports.
     pub fn masquerade(&mut self) -> &mut Self {
         const RANDOM_FULLY: u32 = 1 << 4;
-        self.push("masq", |data| {
+        self.push_expression("masq", |data| {
             data.be32(1, RANDOM_FULLY);
         })
     }
@@ -268,21 +268,21 @@ impl<'a> Expr<'a> {
     /// Rejects with ICMP port unreachable, which clients report as "connection refused".
     pub fn reject(&mut self) -> &mut Self {
         const PORT_UNREACHABLE: u8 = 3;
-        self.push("reject", |data| {
+        self.push_expression("reject", |data| {
             data.be32(1, 0).attr(2, &[PORT_UNREACHABLE]);
         })
     }
 
     /// Adds a packet and byte counter, which iptables expects in every rule.
     pub fn count(&mut self) -> &mut Self {
-        self.push("counter", |data| {
+        self.push_expression("counter", |data| {
             data.attr(1, &[0; 8]).attr(2, &[0; 8]);
         })
     }
 
     /// Ends the rule with a verdict.
     pub fn verdict(&mut self, verdict: Verdict<'_>) -> &mut Self {
-        self.push("immediate", |data| {
+        self.push_expression("immediate", |data| {
             data.be32(1, 0).nest(2, |value| write_verdict(value, &verdict));
         })
     }

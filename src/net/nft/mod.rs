@@ -127,7 +127,12 @@ impl Transaction {
         self.messages.len() - 1
     }
 
-    fn push(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Message)) -> &mut Self {
+    fn push_message(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        fill: impl FnOnce(&mut Message),
+    ) -> &mut Self {
         let mut message = Message::new(SUBSYSTEM | kind, flags, &[FAMILY_IP, 0, 0, 0]);
         message.text(1, &self.table);
         fill(&mut message);
@@ -137,19 +142,19 @@ impl Transaction {
 
     /// Creates the table if it does not exist.
     pub fn add_table(&mut self) -> &mut Self {
-        self.push(kind::NEW_TABLE, NLM_F_CREATE, |table| {
+        self.push_message(kind::NEW_TABLE, NLM_F_CREATE, |table| {
             table.be32(2, 0);
         })
     }
 
     /// Deletes the table and its contents.
     pub fn delete_table(&mut self) -> &mut Self {
-        self.push(kind::DEL_TABLE, 0, |_| {})
+        self.push_message(kind::DEL_TABLE, 0, |_| {})
     }
 
     /// Creates a chain. With a `hook`, it is a base chain.
     pub fn add_chain(&mut self, name: &str, hook: Option<Hook>) -> &mut Self {
-        self.push(kind::NEW_CHAIN, NLM_F_CREATE, |chain| {
+        self.push_message(kind::NEW_CHAIN, NLM_F_CREATE, |chain| {
             chain.text(3, name);
             let Some(hook) = hook else { return };
             chain.nest(4, |hook_attrs| {
@@ -161,17 +166,17 @@ impl Transaction {
 
     /// Deletes a chain and its rules. The chain must be unreferenced.
     pub fn delete_chain(&mut self, name: &str) -> &mut Self {
-        self.push(kind::DEL_RULE, 0, |rule| {
+        self.push_message(kind::DEL_RULE, 0, |rule| {
             rule.text(2, name);
         });
-        self.push(kind::DEL_CHAIN, 0, |chain| {
+        self.push_message(kind::DEL_CHAIN, 0, |chain| {
             chain.text(3, name);
         })
     }
 
     /// Appends a rule to a chain.
     pub fn add_rule(&mut self, chain: &str, fill: impl FnOnce(&mut Expr<'_>)) -> &mut Self {
-        self.rule(chain, NLM_F_APPEND, "", fill)
+        self.push_rule_message(chain, NLM_F_APPEND, "", fill)
     }
 
     /// Inserts a rule with a comment at the start of a chain.
@@ -181,27 +186,27 @@ impl Transaction {
         comment: &str,
         fill: impl FnOnce(&mut Expr<'_>),
     ) -> &mut Self {
-        self.rule(chain, 0, comment, fill)
+        self.push_rule_message(chain, 0, comment, fill)
     }
 
-    fn rule(
+    fn push_rule_message(
         &mut self,
         chain: &str,
         flags: u16,
         comment: &str,
         fill: impl FnOnce(&mut Expr<'_>),
     ) -> &mut Self {
-        self.push(kind::NEW_RULE, NLM_F_CREATE | flags, |rule| {
+        self.push_message(kind::NEW_RULE, NLM_F_CREATE | flags, |rule| {
             rule.text(2, chain).nest(4, |list| fill(&mut Expr::new(list)));
             if !comment.is_empty() {
-                rule.attr(7, &read::comment_bytes(comment));
+                rule.attr(7, &read::encode_comment(comment));
             }
         })
     }
 
     /// Deletes a rule by its handle.
     pub fn delete_rule(&mut self, chain: &str, handle: u64) -> &mut Self {
-        self.push(kind::DEL_RULE, 0, |rule| {
+        self.push_message(kind::DEL_RULE, 0, |rule| {
             rule.text(2, chain).attr(3, &handle.to_be_bytes());
         })
     }
@@ -216,16 +221,16 @@ impl Transaction {
         if spec.dynamic.is_some() {
             flags |= TIMEOUT | EVALUATED;
         }
-        self.push(kind::NEW_SET, NLM_F_CREATE, |set| {
+        self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
             set.text(2, spec.name).be32(3, flags);
-            set.be32(4, type_number(spec.key)).be32(5, spec.key.len() as u32 * 4);
+            set.be32(4, concatenated_type_id(spec.key)).be32(5, spec.key.len() as u32 * 4);
             match spec.value {
                 SetValue::None => {}
                 SetValue::Verdict => {
                     set.be32(6, VERDICTS).be32(7, 16);
                 }
                 SetValue::Data(types) => {
-                    set.be32(6, type_number(types)).be32(7, types.len() as u32 * 4);
+                    set.be32(6, concatenated_type_id(types)).be32(7, types.len() as u32 * 4);
                 }
             }
             set.be32(10, id);
@@ -239,15 +244,15 @@ impl Transaction {
 
     /// Adds elements to a set.
     pub fn add_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
-        self.elements(kind::NEW_ELEMENT, NLM_F_CREATE, set, elements)
+        self.push_element_messages(kind::NEW_ELEMENT, NLM_F_CREATE, set, elements)
     }
 
     /// Removes elements of a set.
     pub fn delete_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
-        self.elements(kind::DEL_ELEMENT, 0, set, elements)
+        self.push_element_messages(kind::DEL_ELEMENT, 0, set, elements)
     }
 
-    fn elements(
+    fn push_element_messages(
         &mut self,
         kind: u16,
         flags: u16,
@@ -258,11 +263,11 @@ impl Transaction {
         while !rest.is_empty() {
             let mut bytes = 0;
             let fits = rest.iter().take_while(|element| {
-                bytes += element_bytes(element);
+                bytes += encoded_element_size(element);
                 bytes <= ELEMENTS_BYTES_MAX
             });
             let (chunk, remaining) = rest.split_at(fits.count().max(1));
-            self.push(kind, flags, |message| {
+            self.push_message(kind, flags, |message| {
                 message.text(2, set).nest(3, |list| {
                     chunk.iter().for_each(|element| write_element(list, element));
                 });
@@ -282,11 +287,11 @@ impl Transaction {
     }
 }
 
-fn type_number(types: &[DataType]) -> u32 {
+fn concatenated_type_id(types: &[DataType]) -> u32 {
     types.iter().fold(0, |number, part| number << 6 | *part as u32)
 }
 
-fn element_bytes((key, data): &(Vec<u8>, Data)) -> usize {
+fn encoded_element_size((key, data): &(Vec<u8>, Data)) -> usize {
     let data = match data {
         Data::None => 0,
         Data::Goto(chain) => 28 + chain.len(),

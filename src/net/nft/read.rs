@@ -7,14 +7,14 @@ use super::{Data, FAMILY_IP, SUBSYSTEM, kind};
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
 
 /// Encodes a rule comment as user data, as nft does: type 0, length, NUL-terminated text.
-pub(super) fn comment_bytes(comment: &str) -> Vec<u8> {
+pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
     let mut bytes = vec![0, comment.len() as u8 + 1];
     bytes.extend_from_slice(comment.as_bytes());
     bytes.push(0);
     bytes
 }
 
-fn get_request(kind: u16, table: Option<&str>) -> Message {
+fn build_get_request(kind: u16, table: Option<&str>) -> Message {
     let mut message = Message::new(SUBSYSTEM | kind, 0, &[FAMILY_IP, 0, 0, 0]);
     if let Some(table) = table {
         message.text(1, table);
@@ -22,22 +22,24 @@ fn get_request(kind: u16, table: Option<&str>) -> Message {
     message
 }
 
-fn fields(payload: &[u8]) -> impl Iterator<Item = Attr<'_>> {
+fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     attrs(payload.get(4..).unwrap_or(&[]))
 }
 
 /// Returns the name of the IPv4 table that a notification refers to.
 pub fn table_of(payload: &[u8]) -> Option<&str> {
-    let name = fields(payload).find(|attr| attr.kind == 1)?;
+    let name = payload_attributes(payload).find(|attr| attr.kind == 1)?;
     (payload.first() == Some(&FAMILY_IP)).then(|| name.text())
 }
 
 /// Lists the names of all IPv4 tables.
 pub fn tables(socket: &mut Socket) -> Result<Vec<String>> {
-    socket.dump("list tables", &get_request(kind::GET_TABLE, None), |entries, received| {
+    socket.dump("list tables", &build_get_request(kind::GET_TABLE, None), |entries, received| {
         if received.payload.first() == Some(&FAMILY_IP) {
             entries.extend(
-                fields(received.payload).find(|attr| attr.kind == 1).map(|a| a.text().to_owned()),
+                payload_attributes(received.payload)
+                    .find(|attr| attr.kind == 1)
+                    .map(|a| a.text().to_owned()),
             );
         }
     })
@@ -45,9 +47,9 @@ pub fn tables(socket: &mut Socket) -> Result<Vec<String>> {
 
 /// Lists the names of a table's chains.
 pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
-    socket.dump("list chains", &get_request(kind::GET_CHAIN, None), |entries, received| {
+    socket.dump("list chains", &build_get_request(kind::GET_CHAIN, None), |entries, received| {
         let (mut owner, mut name) = ("", "");
-        for attr in fields(received.payload) {
+        for attr in payload_attributes(received.payload) {
             match attr.kind {
                 1 => owner = attr.text(),
                 3 => name = attr.text(),
@@ -62,16 +64,16 @@ pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
 
 /// Lists the handle and comment of each rule in a chain, in order.
 pub fn rules(socket: &mut Socket, table: &str, chain: &str) -> Result<Vec<(u64, String)>> {
-    let mut message = get_request(kind::GET_RULE, Some(table));
+    let mut message = build_get_request(kind::GET_RULE, Some(table));
     message.text(2, chain);
     socket.dump(&format!("list rules of {chain}"), &message, |entries, received| {
         let (mut owner, mut rule_chain, mut handle, mut comment) = ("", "", 0, String::new());
-        for attr in fields(received.payload) {
+        for attr in payload_attributes(received.payload) {
             match attr.kind {
                 1 => owner = attr.text(),
                 2 => rule_chain = attr.text(),
                 3 => handle = attr.value.first_chunk().map_or(0, |b| u64::from_be_bytes(*b)),
-                7 => comment = comment_text(attr.value),
+                7 => comment = decode_comment(attr.value),
                 _ => {}
             }
         }
@@ -83,10 +85,10 @@ pub fn rules(socket: &mut Socket, table: &str, chain: &str) -> Result<Vec<(u64, 
 
 /// Lists the keys and values of a set.
 pub fn elements(socket: &mut Socket, table: &str, set: &str) -> Result<Vec<(Vec<u8>, Data)>> {
-    let mut message = get_request(kind::GET_ELEMENT, Some(table));
+    let mut message = build_get_request(kind::GET_ELEMENT, Some(table));
     message.text(2, set);
     socket.dump(&format!("list elements of {set}"), &message, |entries, received| {
-        for list in fields(received.payload).filter(|attr| attr.kind == 3) {
+        for list in payload_attributes(received.payload).filter(|attr| attr.kind == 3) {
             entries.extend(list.attrs().filter_map(|element| parse_element(&element)));
         }
     })
@@ -115,7 +117,7 @@ fn parse_data(attr: &Attr<'_>) -> Data {
     }
 }
 
-fn comment_text(mut data: &[u8]) -> String {
+fn decode_comment(mut data: &[u8]) -> String {
     while let [kind, length, rest @ ..] = data {
         let Some((value, after)) = rest.split_at_checked(usize::from(*length)) else { break };
         if *kind == 0 {
@@ -134,8 +136,8 @@ mod tests {
     #[test]
     fn comment_round_trips() {
         let mut bytes = vec![9, 1, 7];
-        bytes.extend(comment_bytes("clusterd"));
-        assert_eq!(comment_text(&bytes), "clusterd");
-        assert_eq!(comment_text(&[0, 200, 1]), "");
+        bytes.extend(encode_comment("clusterd"));
+        assert_eq!(decode_comment(&bytes), "clusterd");
+        assert_eq!(decode_comment(&[0, 200, 1]), "");
     }
 }

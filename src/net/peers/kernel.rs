@@ -61,13 +61,14 @@ fn sync_routes(
         (true, None) => 0,
     };
     let indexes = LinkIndexes { tunnel: index, uplink };
-    let actual = indexes.read(links)?;
+    let actual = indexes.read_routing_state(links)?;
     let steps = plan::steps(&actual, &desired);
     if !steps.is_empty() {
         tracing::info!(nodes = desired.routes.len(), changes = steps.len(), "updating node routes");
     }
     // Continue after an error, so that one bad peer does not make the others unreachable.
-    let errors: Vec<_> = steps.iter().filter_map(|step| indexes.apply(links, step).err()).collect();
+    let errors: Vec<_> =
+        steps.iter().filter_map(|step| indexes.apply_route_change(links, step).err()).collect();
     if desired.forwards.is_empty() && before.is_some() {
         links.remove_link(TUNNEL_LINK)?;
     }
@@ -95,7 +96,7 @@ struct LinkIndexes {
 }
 
 impl LinkIndexes {
-    fn read(&self, links: &mut Links) -> Result<State> {
+    fn read_routing_state(&self, links: &mut Links) -> Result<State> {
         let ours = |route: &Route| route.protocol == ROUTE_PROTOCOL;
         let routes = links.routes()?.into_iter().filter(ours).filter_map(|route| {
             let over = match route.link {
@@ -115,7 +116,7 @@ impl LinkIndexes {
         Ok(state)
     }
 
-    fn apply(&self, links: &mut Links, step: &Step) -> Result<()> {
+    fn apply_route_change(&self, links: &mut Links, step: &Step) -> Result<()> {
         match *step {
             Step::Forward(mac, node) => links.add_fdb_entry(self.tunnel, mac, node),
             Step::Neighbour(node, mac) => links.add_neighbour(self.tunnel, node, mac),

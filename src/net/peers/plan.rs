@@ -156,9 +156,13 @@ pub fn steps(actual: &State, desired: &State) -> Vec<Step> {
         );
     };
     new(&mut steps);
-    steps.extend(removed(&actual.routes, &desired.routes).map(|to| Step::NoRoute(*to)));
-    steps.extend(removed(&actual.neighbours, &desired.neighbours).map(|a| Step::NoNeighbour(*a)));
-    steps.extend(removed(&actual.forwards, &desired.forwards).map(|mac| Step::NoForward(*mac)));
+    steps.extend(keys_to_remove(&actual.routes, &desired.routes).map(|to| Step::NoRoute(*to)));
+    steps.extend(
+        keys_to_remove(&actual.neighbours, &desired.neighbours).map(|a| Step::NoNeighbour(*a)),
+    );
+    steps.extend(
+        keys_to_remove(&actual.forwards, &desired.forwards).map(|mac| Step::NoForward(*mac)),
+    );
     steps
 }
 
@@ -169,7 +173,7 @@ fn added_or_changed<'a, K: Ord, V: PartialEq>(
     desired.iter().filter(|(key, value)| actual.get(key) != Some(value))
 }
 
-fn removed<'a, K: Ord, V>(
+fn keys_to_remove<'a, K: Ord, V>(
     actual: &'a BTreeMap<K, V>,
     desired: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {
@@ -201,18 +205,18 @@ mod tests {
         }
     }
 
-    fn peer(address: [u8; 4], range: &str) -> Peer {
+    fn test_peer(address: [u8; 4], range: &str) -> Peer {
         Peer { address: Some(address.into()), range: range.parse().ok() }
     }
 
     #[test]
     fn adds_and_removes_the_entries_of_each_node() {
         let peers = [
-            peer([192, 168, 0, 2], "10.42.1.0/24"),
-            peer([192, 168, 0, 1], "10.42.0.0/24"),
-            peer([10, 0, 0, 3], "10.42.2.0/24"),
+            test_peer([192, 168, 0, 2], "10.42.1.0/24"),
+            test_peer([192, 168, 0, 1], "10.42.0.0/24"),
+            test_peer([10, 0, 0, 3], "10.42.2.0/24"),
             // Overlaps another node's pod CIDR.
-            peer([192, 168, 0, 9], "10.42.1.128/25"),
+            test_peer([192, 168, 0, 9], "10.42.1.128/25"),
         ];
         let (state, unreachable) = desired_state(&local_node(true), &peers);
         assert_eq!((state.routes.len(), state.forwards.len(), unreachable.len()), (2, 2, 0));
@@ -233,7 +237,8 @@ mod tests {
 
     #[test]
     fn host_gw_only_reaches_nodes_on_the_same_subnet() {
-        let peers = [peer([192, 168, 0, 2], "10.42.1.0/24"), peer([10, 0, 0, 3], "10.42.2.0/24")];
+        let peers =
+            [test_peer([192, 168, 0, 2], "10.42.1.0/24"), test_peer([10, 0, 0, 3], "10.42.2.0/24")];
         let (state, unreachable) = desired_state(&local_node(false), &peers);
         assert_eq!(unreachable, [Ipv4Addr::new(10, 0, 0, 3)]);
         assert!(state.neighbours.is_empty() && state.routes.len() == 1);
@@ -248,7 +253,7 @@ mod tests {
                     {"type": "InternalIP", "address": "192.168.0.2"}]}});
             Peer::of(&serde_json::from_value(body).unwrap(), "10.42.0.0/16".parse().unwrap())
         };
-        assert_eq!(node("10.42.1.0/24"), peer([192, 168, 0, 2], "10.42.1.0/24"));
+        assert_eq!(node("10.42.1.0/24"), test_peer([192, 168, 0, 2], "10.42.1.0/24"));
         for invalid in ["0.0.0.0/0", "10.0.0.0/8", "10.43.0.0/24", "fd00::/64"] {
             assert_eq!(node(invalid).range, None, "{invalid}");
         }

@@ -39,7 +39,7 @@ pub struct Connection {
 impl Connection {
     /// Opens a socket in this thread's network namespace.
     pub fn open() -> Result<Self> {
-        let runtime = runtime()?;
+        let runtime = new_tokio_runtime()?;
         let entered = runtime.enter();
         let (mut driver, handle, _) = rtnetlink::new_connection()?;
         // The DONE message may carry the flag that marks a dump as interrupted.
@@ -62,7 +62,7 @@ impl Connection {
     ) -> Result<()> {
         match self.runtime.block_on(request) {
             // `rtnetlink` reports success if the connection closes before a response arrives.
-            Ok(()) if self.ended.load(Ordering::Acquire) => Err(closed(operation)),
+            Ok(()) if self.ended.load(Ordering::Acquire) => Err(connection_closed_error(operation)),
             Ok(()) => Ok(()),
             Err(rtnetlink::Error::NetlinkError(error)) => Err(kernel_error(operation, &error)),
             Err(other) => Err(io::Error::other(format!("{operation}: {other}")).into()),
@@ -93,7 +93,8 @@ impl Connection {
     ) -> Result<Option<Vec<RouteNetlinkMessage>>> {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-        let mut responses = self.handle.clone().request(request).map_err(|_| closed(operation))?;
+        let mut responses =
+            self.handle.clone().request(request).map_err(|_| connection_closed_error(operation))?;
         let (mut found, mut consistent) = (Vec::new(), true);
         while let Some(response) = responses.next().await {
             consistent &= response.header.flags & NLM_F_DUMP_INTR == 0;
@@ -107,7 +108,7 @@ impl Connection {
                 _ => {}
             }
         }
-        Err(closed(operation))
+        Err(connection_closed_error(operation))
     }
 }
 
@@ -120,7 +121,7 @@ pub struct Listener {
 impl Listener {
     /// Joins the multicast group.
     pub fn open(group: MulticastGroup) -> Result<Self> {
-        let runtime = runtime()?;
+        let runtime = new_tokio_runtime()?;
         let entered = runtime.enter();
         let (driver, _, notifications) = rtnetlink::new_multicast_connection(&[group])?;
         spawn_driver(driver)?;
@@ -151,7 +152,7 @@ impl Listener {
                         return Err(io::Error::from_raw_os_error(libc::ENOBUFS).into());
                     }
                     Some(_) => {}
-                    None => return Err(closed("receive netlink notifications")),
+                    None => return Err(connection_closed_error("receive netlink notifications")),
                 }
             }
         })
@@ -173,7 +174,7 @@ pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<NotificationSt
     Ok(notifications)
 }
 
-fn runtime() -> Result<Runtime> {
+fn new_tokio_runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_io().enable_time().build()?)
 }
 
@@ -194,7 +195,7 @@ fn kernel_error(operation: &str, error: &ErrorMessage) -> Error {
     Error::refused(operation, error.raw_code(), error.header.get(HEADER..).unwrap_or(&[]))
 }
 
-fn closed(operation: &str) -> Error {
+fn connection_closed_error(operation: &str) -> Error {
     io::Error::new(io::ErrorKind::BrokenPipe, format!("{operation}: connection closed")).into()
 }
 

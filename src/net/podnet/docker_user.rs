@@ -50,7 +50,7 @@ pub enum Backend {
 }
 
 /// Returns whether the legacy `filter` table exists.
-fn legacy_used() -> bool {
+fn legacy_filter_table_exists() -> bool {
     let tables = std::fs::read_to_string(LEGACY_TABLES).unwrap_or_default();
     tables.lines().any(|table| table == TABLE)
 }
@@ -62,7 +62,7 @@ pub fn backends() -> anyhow::Result<Vec<Backend>> {
     if chains(&mut socket, TABLE)?.iter().any(|chain| chain == CHAIN) {
         found.push(Backend::Nftables);
     }
-    if legacy_used() && run_iptables_legacy(&["-n", "-L", CHAIN])?.is_some() {
+    if legacy_filter_table_exists() && run_iptables_legacy(&["-n", "-L", CHAIN])?.is_some() {
         found.push(Backend::Legacy);
     }
     Ok(found)
@@ -74,7 +74,7 @@ pub fn ensure() -> anyhow::Result<bool> {
     for backend in backends()? {
         let added = match backend {
             Backend::Nftables => ensure_nft()?,
-            Backend::Legacy => ensure_legacy()?,
+            Backend::Legacy => ensure_legacy_iptables_rules()?,
         };
         if added {
             tracing::info!(?backend, "added rules for pod traffic to Docker's {CHAIN} chain");
@@ -87,7 +87,7 @@ pub fn ensure() -> anyhow::Result<bool> {
 /// Adds missing rules if legacy x_tables is in use. x_tables has no change notifications, so this runs
 /// before each pod's network is set up. Costs one file read on hosts without x_tables.
 pub fn ensure_before_pod() -> anyhow::Result<()> {
-    if legacy_used() {
+    if legacy_filter_table_exists() {
         ensure()?;
     }
     Ok(())
@@ -97,10 +97,10 @@ pub fn ensure_before_pod() -> anyhow::Result<()> {
 pub fn remove() -> anyhow::Result<()> {
     for backend in backends()? {
         match backend {
-            Backend::Nftables => remove_nft()?,
+            Backend::Nftables => remove_nftables_rules()?,
             Backend::Legacy => {
                 for (match_args, _) in RULES {
-                    while run_iptables_legacy(&legacy_rule("-D", match_args))?.is_some() {}
+                    while run_iptables_legacy(&legacy_iptables_args("-D", match_args))?.is_some() {}
                 }
             }
         }
@@ -117,8 +117,9 @@ pub fn count() -> anyhow::Result<usize> {
             Backend::Legacy => {
                 let mut found = 0;
                 for (match_args, _) in RULES {
-                    found +=
-                        usize::from(run_iptables_legacy(&legacy_rule("-C", match_args))?.is_some());
+                    found += usize::from(
+                        run_iptables_legacy(&legacy_iptables_args("-C", match_args))?.is_some(),
+                    );
                 }
                 found
             }
@@ -158,7 +159,7 @@ pub fn ensure_nft() -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn remove_nft() -> anyhow::Result<()> {
+fn remove_nftables_rules() -> anyhow::Result<()> {
     let (mut socket, handles) = nft_rule_handles()?;
     let mut transaction = Transaction::on(TABLE);
     for handle in handles {
@@ -167,11 +168,11 @@ fn remove_nft() -> anyhow::Result<()> {
     Ok(transaction.commit(&mut socket, "remove our rules from DOCKER-USER")?)
 }
 
-fn ensure_legacy() -> anyhow::Result<bool> {
+fn ensure_legacy_iptables_rules() -> anyhow::Result<bool> {
     let mut changed = false;
     for (match_args, _) in RULES {
-        if run_iptables_legacy(&legacy_rule("-C", match_args))?.is_none() {
-            let added = run_iptables_legacy(&legacy_rule("-I", match_args))?.is_some();
+        if run_iptables_legacy(&legacy_iptables_args("-C", match_args))?.is_none() {
+            let added = run_iptables_legacy(&legacy_iptables_args("-I", match_args))?.is_some();
             anyhow::ensure!(added, "{IPTABLES_LEGACY} failed to add a rule to {CHAIN}");
             changed = true;
         }
@@ -179,7 +180,7 @@ fn ensure_legacy() -> anyhow::Result<bool> {
     Ok(changed)
 }
 
-fn legacy_rule(verb: &'static str, match_args: &[&'static str]) -> Vec<&'static str> {
+fn legacy_iptables_args(verb: &'static str, match_args: &[&'static str]) -> Vec<&'static str> {
     let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
     [&[verb, CHAIN], match_args, &label].concat()
 }

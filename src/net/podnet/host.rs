@@ -75,7 +75,7 @@ pub fn uplink(
 
 /// Returns whether a route diverts traffic from `range`. A wider route, as VPNs often add, does not,
 /// because the kernel prefers our more specific routes.
-fn shadows(route: Cidr, range: Cidr) -> bool {
+fn route_shadows_range(route: Cidr, range: Cidr) -> bool {
     route.length() >= range.length() && range.contains(route.base())
 }
 
@@ -94,7 +94,7 @@ pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::
             let name = name.map_or("no link", |link| link.name.as_str());
             let ours = name.starts_with(POD_LINK_PREFIX) || name.starts_with(NODE_LINK);
             anyhow::ensure!(
-                ours || !shadows(route.to, range),
+                ours || !route_shadows_range(route.to, range),
                 "the host's route to {} via {name} overlaps the {what} CIDR {range}: \
                  choose another range with {flag}",
                 route.to
@@ -108,7 +108,7 @@ pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::
 pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     for link in links.links()? {
-        if is_ours(&link.name) {
+        if is_clusterd_link(&link.name) {
             found.push(format!("link {} {}", link.name, link.alias).trim_end().to_owned());
         }
     }
@@ -123,7 +123,7 @@ pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
 /// Removes all network interfaces and routes that clusterd created.
 pub fn remove(links: &mut Links) -> anyhow::Result<()> {
     for link in links.links()? {
-        if is_ours(&link.name) && link.name != NODE_LINK_PEER {
+        if is_clusterd_link(&link.name) && link.name != NODE_LINK_PEER {
             links.remove_link(&link.name)?;
         }
     }
@@ -135,7 +135,7 @@ pub fn remove(links: &mut Links) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn is_ours(name: &str) -> bool {
+fn is_clusterd_link(name: &str) -> bool {
     let own = [NODE_LINK, NODE_LINK_PEER, TUNNEL_LINK];
     super::links::address_of_link(name).is_some() || own.contains(&name)
 }
@@ -158,7 +158,7 @@ mod tests {
             ("10.42.0.0/15", false),
             ("10.43.0.0/16", false),
         ] {
-            assert_eq!(shadows(route.parse().unwrap(), range), expected, "{route}");
+            assert_eq!(route_shadows_range(route.parse().unwrap(), range), expected, "{route}");
         }
     }
 }

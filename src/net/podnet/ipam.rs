@@ -142,7 +142,7 @@ impl Ipam {
 
     /// Allocates a free address in `range`. The lease is persisted before this returns.
     pub fn allocate(&mut self, range: Cidr, lease: Lease) -> Result<Ipv4Addr, Error> {
-        let address = self.next_free(range).ok_or(Error::Full(range))?;
+        let address = self.next_free_address(range).ok_or(Error::Full(range))?;
         self.persist(address, lease)?;
         self.last = Some(address);
         Ok(address)
@@ -170,7 +170,7 @@ impl Ipam {
         Ok(())
     }
 
-    fn next_free(&self, range: Cidr) -> Option<Ipv4Addr> {
+    fn next_free_address(&self, range: Cidr) -> Option<Ipv4Addr> {
         // Skip the last address, which some programs treat as the broadcast address.
         let usable = range.size().checked_sub(FIRST_POD_INDEX + 1).filter(|count| *count > 0)?;
         let after = self.last.and_then(|last| range.index(last)).unwrap_or(FIRST_POD_INDEX - 1);
@@ -184,12 +184,12 @@ impl Ipam {
 
     fn persist(&mut self, address: Ipv4Addr, lease: Lease) -> Result<(), Error> {
         let path = self.directory.join(address.to_string());
-        self.write(&path, &lease).map_err(|source| Error::Io { path, source })?;
+        self.write_lease_file(&path, &lease).map_err(|source| Error::Io { path, source })?;
         self.leases.insert(address, lease);
         Ok(())
     }
 
-    fn write(&self, path: &Path, lease: &Lease) -> io::Result<()> {
+    fn write_lease_file(&self, path: &Path, lease: &Lease) -> io::Result<()> {
         let temp_path = self.directory.join(".new");
         let mut file = fs::File::create(&temp_path)?;
         file.write_all(&serde_json::to_vec(lease)?)?;
@@ -203,7 +203,7 @@ impl Ipam {
 mod tests {
     use super::*;
 
-    fn lease(uid: &str) -> Lease {
+    fn test_lease(uid: &str) -> Lease {
         let pod = PodRef { namespace: "ns".into(), name: format!("pod-{uid}"), uid: uid.into() };
         Lease::new(&pod, 7, &[])
     }
@@ -215,15 +215,15 @@ mod tests {
         let mut ipam = Ipam::open(dir.path(), &[]).unwrap();
         let allocated: Vec<_> = ["a", "b", "c", "d", "e"]
             .iter()
-            .map(|uid| ipam.allocate(range, lease(uid)).unwrap().octets()[3])
+            .map(|uid| ipam.allocate(range, test_lease(uid)).unwrap().octets()[3])
             .collect();
         assert_eq!(allocated, [2, 3, 4, 5, 6]);
-        assert!(matches!(ipam.allocate(range, lease("f")), Err(Error::Full(_))));
+        assert!(matches!(ipam.allocate(range, test_lease("f")), Err(Error::Full(_))));
         ipam.release(Ipv4Addr::new(10, 42, 0, 3)).unwrap();
         ipam.release(Ipv4Addr::new(10, 42, 0, 5)).unwrap();
-        assert_eq!(ipam.allocate(range, lease("f")).unwrap().octets()[3], 3);
+        assert_eq!(ipam.allocate(range, test_lease("f")).unwrap().octets()[3], 3);
         ipam.release(Ipv4Addr::new(10, 42, 0, 3)).unwrap();
-        assert_eq!(ipam.allocate(range, lease("g")).unwrap().octets()[3], 5);
+        assert_eq!(ipam.allocate(range, test_lease("g")).unwrap().octets()[3], 5);
     }
 
     #[test]
@@ -231,13 +231,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let range: Cidr = "10.42.0.0/24".parse().unwrap();
         let mut ipam = Ipam::open(dir.path(), &[]).unwrap();
-        let kept = ipam.allocate(range, lease("kept")).unwrap();
-        let gone = ipam.allocate(range, lease("gone")).unwrap();
+        let kept = ipam.allocate(range, test_lease("kept")).unwrap();
+        let gone = ipam.allocate(range, test_lease("gone")).unwrap();
         fs::write(dir.path().join(".new"), b"{").unwrap();
         let lost = Ipv4Addr::new(10, 42, 0, 77);
-        let live = [(kept, lease("kept").label()), (lost, lease("lost").label())];
+        let live = [(kept, test_lease("kept").label()), (lost, test_lease("lost").label())];
         let ipam = Ipam::open(dir.path(), &live).unwrap();
-        assert_eq!(ipam.of("kept").unwrap(), (kept, &lease("kept")));
+        assert_eq!(ipam.of("kept").unwrap(), (kept, &test_lease("kept")));
         assert_eq!(ipam.of("lost").unwrap().0, lost);
         assert!(ipam.of("gone").is_none() && gone != kept);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);

@@ -208,7 +208,7 @@ impl Links {
         let change = LinkUnspec::new_with_index(link.index)
             .up()
             .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
-            .append_extra_attribute(link_settings())
+            .append_extra_attribute(encode_pod_link_settings())
             .build();
         let request = self.kernel.handle().link().change(change).execute();
         self.kernel.run(&format!("configure {}", link.name), request)
@@ -285,7 +285,7 @@ impl Links {
         gateway: Option<Ipv4Addr>,
         source: Option<Ipv4Addr>,
     ) -> Result<()> {
-        let mut route = our_route(to).output_interface(link);
+        let mut route = clusterd_route_builder(to).output_interface(link);
         route = match gateway {
             Some(gateway) => route.gateway(gateway).onlink(),
             None => route.scope(RouteScope::Link),
@@ -299,16 +299,20 @@ impl Links {
 
     /// Adds a low-priority `unreachable` route for `range`.
     pub fn add_unreachable_route(&mut self, range: Cidr) -> Result<()> {
-        let route =
-            our_route(range).kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC).build();
+        let route = clusterd_route_builder(range)
+            .kind(RouteType::Unreachable)
+            .priority(UNREACHABLE_METRIC)
+            .build();
         let request = self.kernel.handle().route().add(route).replace().execute();
         self.kernel.run(&format!("make {range} unreachable"), request)
     }
 
     /// Removes one of our routes.
     pub fn remove_route(&mut self, route: &Route) -> Result<()> {
-        let mut message =
-            our_route(route.to).scope(RouteScope::NoWhere).kind(route.kind).priority(route.metric);
+        let mut message = clusterd_route_builder(route.to)
+            .scope(RouteScope::NoWhere)
+            .kind(route.kind)
+            .priority(route.metric);
         if route.link != 0 {
             message = message.output_interface(route.link);
         }
@@ -447,7 +451,7 @@ pub fn host_mac(address: Ipv4Addr) -> [u8; 6] {
     [0x0e, 0x58, a, b, c, d]
 }
 
-fn our_route(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
+fn clusterd_route_builder(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
     RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(to.base(), to.length())
         .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
@@ -455,7 +459,7 @@ fn our_route(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
 
 /// Encodes [`POD_LINK_SETTINGS`] as raw netlink attributes, because the netlink crate's typed attribute
 /// omits settings that are 0.
-pub(super) fn link_settings() -> LinkAttribute {
+pub(super) fn encode_pod_link_settings() -> LinkAttribute {
     let settings = POD_LINK_SETTINGS
         .map(|(setting, value)| DefaultNla::new(setting, value.to_ne_bytes().to_vec()));
     let mut bytes = vec![0; settings.as_slice().buffer_len()];

@@ -122,8 +122,8 @@ impl Network {
             );
         }
         let lease = Lease::new(pod, inode, ports);
-        let address = self.lease(&mut links, range, &lease)?;
-        let result = connect(&mut links, &lease, address, gateway, mtu, netns);
+        let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;
+        let result = create_pod_veth_pair(&mut links, &lease, address, gateway, mtu, netns);
         if let Err(error) = result {
             // Remove the partly configured link, but keep the address for the pod's next attempt.
             links.remove_link(&pod_link(address))?;
@@ -138,7 +138,12 @@ impl Network {
 
     /// Returns the pod's address if its network namespace is unchanged, and otherwise allocates a new
     /// one.
-    fn lease(&self, links: &mut Links, range: Cidr, lease: &Lease) -> anyhow::Result<Ipv4Addr> {
+    fn reuse_or_allocate_address(
+        &self,
+        links: &mut Links,
+        range: Cidr,
+        lease: &Lease,
+    ) -> anyhow::Result<Ipv4Addr> {
         let existing = {
             let ipam = self.ipam.lock();
             ipam.of(&lease.uid).map(|(address, existing)| (address, existing.netns))
@@ -200,7 +205,7 @@ impl PodNetwork for Network {
 }
 
 /// Creates and configures both ends of the pod's veth pair.
-fn connect(
+fn create_pod_veth_pair(
     links: &mut Links,
     lease: &Lease,
     address: Ipv4Addr,

@@ -15,7 +15,7 @@ use rtnetlink::{LinkUnspec, LinkVxlan};
 use crate::net::netlink::Result;
 use crate::stdx::limits::TUNNEL_PORT;
 
-use super::links::{Link, Links, ignore_errno, link_settings};
+use super::links::{Link, Links, encode_pod_link_settings, ignore_errno};
 
 /// The name of the VXLAN link.
 pub const TUNNEL_LINK: &str = "clusterd-vxlan";
@@ -47,7 +47,7 @@ impl Links {
         };
         if link.mac != mac || link.mtu != mtu || !link.up {
             let change = LinkUnspec::new_with_index(link.index).mtu(mtu).address(mac.to_vec());
-            let change = change.append_extra_attribute(link_settings()).up().build();
+            let change = change.append_extra_attribute(encode_pod_link_settings()).up().build();
             let request = self.kernel.handle().link().change(change).execute();
             self.kernel.run(&format!("configure {TUNNEL_LINK}"), request)?;
         }
@@ -85,7 +85,7 @@ impl Links {
         message.header.ifindex = link;
         let address = NeighbourAddress::Inet(address);
         message.attributes.push(NeighbourAttribute::Destination(address));
-        self.remove_entry(message)
+        self.remove_neighbour_entry(message)
     }
 
     /// Adds or replaces the FDB entry that sends frames for `mac` to the node `to`.
@@ -102,10 +102,10 @@ impl Links {
         message.header.ifindex = link;
         message.header.flags = NeighbourFlags::Own;
         message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-        self.remove_entry(message)
+        self.remove_neighbour_entry(message)
     }
 
-    fn remove_entry(&mut self, entry: NeighbourMessage) -> Result<()> {
+    fn remove_neighbour_entry(&mut self, entry: NeighbourMessage) -> Result<()> {
         let request = self.kernel.handle().neighbours().del(entry).execute();
         ignore_errno(self.kernel.run("remove a neighbour", request), &[libc::ENOENT])
     }

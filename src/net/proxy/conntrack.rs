@@ -84,7 +84,7 @@ pub fn flush(
     let mut socket = Socket::open()?;
     let request = Message::new(GET, 0, &[FAMILY_IP, 0, 0, 0]);
     let flows = socket.dump("list conntrack entries", &request, |entries, received| {
-        entries.extend(flow(received.payload.get(4..).unwrap_or(&[])));
+        entries.extend(parse_conntrack_flow(received.payload.get(4..).unwrap_or(&[])));
     })?;
     let mut flushed = 0;
     for flow in flows.iter().filter(|flow| stale(flow, frontends, table, local)) {
@@ -100,7 +100,7 @@ pub fn flush(
     Ok(flushed)
 }
 
-fn flow(payload: &[u8]) -> Option<Flow> {
+fn parse_conntrack_flow(payload: &[u8]) -> Option<Flow> {
     let tuple = |kind| attrs(payload).find(|attr| attr.kind == kind);
     let (original, reply) = (tuple(TUPLE_ORIGINAL)?, tuple(TUPLE_REPLY)?);
     let to = parse_tuple_address(&original, 2, 3)?;
@@ -128,11 +128,11 @@ pub use self::changed_udp_frontends as fronts;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::proxy::layout::PickChain;
+    use crate::net::proxy::layout::EndpointSelectionChain;
     use crate::net::proxy::plan::Elements;
     use crate::reconcile::ObjectKey;
 
-    fn flow(to: &str, from: &str) -> Flow {
+    fn test_flow(to: &str, from: &str) -> Flow {
         Flow { to: to.parse().unwrap(), from: from.parse().unwrap(), tuple: Vec::new() }
     }
 
@@ -150,14 +150,15 @@ mod tests {
             let key = [&frontend_key(&frontend)[..], &0_u32.to_ne_bytes()].concat();
             elements.insert((Set::Endpoints, key), endpoint.clone());
         }
-        let pick = Value::Pick(PickChain { slots: 1, ..PickChain::default() });
+        let pick =
+            Value::Pick(EndpointSelectionChain { slots: 1, ..EndpointSelectionChain::default() });
         elements.insert((Set::Services, frontend_key(&service)), pick);
         let (mut table, mut delta) = (Table::default(), Delta::new());
         table.set(ObjectKey::new("ns", "dns"), elements, &mut delta);
         let frontends = changed_udp_frontends(&delta);
         assert_eq!(frontends, BTreeSet::from([service, node]));
         let local = BTreeSet::from([Ipv4Addr::new(192, 168, 0, 1)]);
-        let is_stale = |to, from| stale(&flow(to, from), &frontends, &table, &local);
+        let is_stale = |to, from| stale(&test_flow(to, from), &frontends, &table, &local);
         assert!(!is_stale("10.43.1.1:53", "10.42.0.2:5353"));
         assert!(is_stale("10.43.1.1:53", "10.42.0.9:5353"), "the endpoint was removed");
         assert!(is_stale("10.43.1.1:53", "10.43.1.1:53"), "the flow was not DNATed");

@@ -70,11 +70,16 @@ impl HealthChecks {
             checks.remove(key);
         }
         let Some((port, ready)) = wanted else { return };
-        let (_, check, _) = checks.entry(key.clone()).or_insert_with(|| self.open(key, port));
+        let (_, check, _) =
+            checks.entry(key.clone()).or_insert_with(|| self.start_health_server(key, port));
         check.ready.store(ready, Ordering::Relaxed);
     }
 
-    fn open(&self, service: &ObjectKey, port: u16) -> (u16, Arc<ServiceHealth>, Tasks) {
+    fn start_health_server(
+        &self,
+        service: &ObjectKey,
+        port: u16,
+    ) -> (u16, Arc<ServiceHealth>, Tasks) {
         let check = Arc::new(ServiceHealth {
             service: service.clone(),
             ready: AtomicUsize::new(0),
@@ -84,13 +89,13 @@ impl HealthChecks {
         let (task_check, clients) = (check.clone(), tasks.clone());
         // If the port is in use, the task fails and is restarted, which retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
-            listen(task_check.clone(), port, clients.clone(), stop)
+            accept_health_checks(task_check.clone(), port, clients.clone(), stop)
         });
         (port, check, tasks)
     }
 }
 
-async fn listen(
+async fn accept_health_checks(
     check: Arc<ServiceHealth>,
     port: u16,
     tasks: Tasks,
@@ -109,7 +114,7 @@ async fn listen(
         let (check, stop) = (check.clone(), stop.clone());
         tasks.spawn_once("health check", async move {
             tokio::select! {
-                () = serve(client, &check) => {}
+                () = serve_health_check(client, &check) => {}
                 () = stop.cancelled() => {}
             }
             drop(permit);
@@ -117,7 +122,7 @@ async fn listen(
     }
 }
 
-async fn serve(client: TcpStream, check: &ServiceHealth) {
+async fn serve_health_check(client: TcpStream, check: &ServiceHealth) {
     let handler = service_fn(async |_| Ok::<_, Infallible>(check.response()));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

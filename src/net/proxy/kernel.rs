@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::layout::{self, ClusterCidrs, PickChain, Set};
+use super::layout::{self, ClusterCidrs, EndpointSelectionChain, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use crate::net::netlink::{Result, Socket};
@@ -17,7 +17,7 @@ pub struct Kernel {
     socket: Socket,
     ranges: ClusterCidrs,
     /// The endpoint selection chains that exist in the kernel.
-    picks: BTreeSet<PickChain>,
+    picks: BTreeSet<EndpointSelectionChain>,
 }
 
 impl Kernel {
@@ -25,7 +25,7 @@ impl Kernel {
     pub fn open(ranges: ClusterCidrs) -> Result<Self> {
         let mut kernel = Self { socket: Socket::open()?, ranges, picks: BTreeSet::new() };
         if !kernel.read_chains()? {
-            kernel.replace()?;
+            kernel.replace_nftables_table()?;
         }
         Ok(kernel)
     }
@@ -73,7 +73,7 @@ impl Kernel {
     pub fn resync(&mut self, table: &Table) -> Result<usize> {
         if !self.read_chains()? {
             tracing::info!("recreating missing or outdated nftables table `ip {TABLE}`");
-            self.replace()?;
+            self.replace_nftables_table()?;
         }
         let delta = table.difference(&self.read_elements()?);
         self.apply(table, &delta)?;
@@ -98,7 +98,7 @@ impl Kernel {
         Ok(chains.contains(&self.ranges.layout_chain()))
     }
 
-    fn replace(&mut self) -> Result<()> {
+    fn replace_nftables_table(&mut self) -> Result<()> {
         let mut transaction = Transaction::on(TABLE);
         layout::replace(&mut transaction, &self.ranges);
         transaction.commit(&mut self.socket, "create table `ip clusterd`")?;

@@ -44,15 +44,15 @@ use DataType::{Address, Number, Port, Protocol};
 
 /// The sets, in the order of [`Set`].
 pub const SETS: [SetSpec; 10] = [
-    set("services", &[Address, Protocol, Port], SetValue::Verdict),
-    set("nodeports", &[Protocol, Port], SetValue::Verdict),
-    set("endpoints", &[Address, Protocol, Port, Number], SetValue::Data(&[Address, Port])),
-    set("sticky", &[Address, Protocol, Port, Address, Port], SetValue::None),
-    set("hairpin", &[Address, Address], SetValue::None),
-    set("remote", &[Address, Protocol, Port], SetValue::None),
-    set("refused", &[Address, Protocol, Port], SetValue::None),
-    set("refused-nodeports", &[Protocol, Port], SetValue::None),
-    set("allowed", &[Address, Protocol, Port, Address, Number], SetValue::None),
+    nft_set_spec("services", &[Address, Protocol, Port], SetValue::Verdict),
+    nft_set_spec("nodeports", &[Protocol, Port], SetValue::Verdict),
+    nft_set_spec("endpoints", &[Address, Protocol, Port, Number], SetValue::Data(&[Address, Port])),
+    nft_set_spec("sticky", &[Address, Protocol, Port, Address, Port], SetValue::None),
+    nft_set_spec("hairpin", &[Address, Address], SetValue::None),
+    nft_set_spec("remote", &[Address, Protocol, Port], SetValue::None),
+    nft_set_spec("refused", &[Address, Protocol, Port], SetValue::None),
+    nft_set_spec("refused-nodeports", &[Protocol, Port], SetValue::None),
+    nft_set_spec("allowed", &[Address, Protocol, Port, Address, Number], SetValue::None),
     SetSpec {
         name: "affinity",
         key: &[Address, Address, Protocol, Port],
@@ -61,7 +61,7 @@ pub const SETS: [SetSpec; 10] = [
     },
 ];
 
-const fn set(name: &'static str, key: &'static [DataType], value: SetValue) -> SetSpec {
+const fn nft_set_spec(name: &'static str, key: &'static [DataType], value: SetValue) -> SetSpec {
     SetSpec { name, key, value, dynamic: None }
 }
 
@@ -128,7 +128,7 @@ impl ClusterCidrs {
 
 /// A chain that selects one of `slots` endpoints, or drops the packet if there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PickChain {
+pub struct EndpointSelectionChain {
     /// The number of endpoints.
     pub slots: u32,
     /// The number of local endpoints, if external clients are restricted to them.
@@ -144,7 +144,7 @@ pub struct PickChain {
     pub spare: bool,
 }
 
-impl fmt::Display for PickChain {
+impl fmt::Display for EndpointSelectionChain {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}-{}", if self.node_port { "node" } else { "pick" }, self.slots)?;
         self.local.map_or(Ok(()), |local| write!(out, "-local-{local}"))?;
@@ -154,7 +154,7 @@ impl fmt::Display for PickChain {
     }
 }
 
-impl FromStr for PickChain {
+impl FromStr for EndpointSelectionChain {
     type Err = ();
     fn from_str(text: &str) -> Result<Self, ()> {
         let mut words = text.split('-');
@@ -195,7 +195,7 @@ pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     add_filter_chains(transaction, ranges);
 }
 
-const fn hook(kind: &'static str, number: u32, priority: i32) -> Option<Hook> {
+const fn netfilter_hook(kind: &'static str, number: u32, priority: i32) -> Option<Hook> {
     Some(Hook { kind, number, priority })
 }
 
@@ -227,7 +227,7 @@ fn match_node_address(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
 }
 
 /// Loads address, protocol and port into registers 1, 2 and 3.
-fn load_key(rule: &mut Expr<'_>) {
+fn load_frontend_key(rule: &mut Expr<'_>) {
     rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
 }
 
@@ -237,7 +237,7 @@ fn add_source_ranges_chain(transaction: &mut Transaction) {
     transaction.add_chain(SOURCE_RANGES, None);
     for length in (0..=32_u8).rev() {
         transaction.add_rule(SOURCE_RANGES, |rule| {
-            load_key(rule);
+            load_frontend_key(rule);
             let mask = Cidr::new(Ipv4Addr::UNSPECIFIED, length).mask().octets();
             rule.source_address(register(4)).mask(register(4), &mask);
             rule.constant(&u32::from(length).to_ne_bytes(), register(5));
@@ -252,7 +252,7 @@ fn add_source_ranges_chain(transaction: &mut Transaction) {
 fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     transaction.add_chain("services", None);
     transaction.add_rule("services", |rule| {
-        load_key(rule);
+        load_frontend_key(rule);
         rule.dispatch("services", register(1));
     });
     transaction.add_rule("services", |rule| {
@@ -261,7 +261,7 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.dispatch("nodeports", register(2));
     });
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
-        transaction.add_chain(chain, hook("nat", number, PRIORITY_DNAT));
+        transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_DNAT));
         transaction.add_rule(chain, |rule| {
             rule.verdict(Verdict::Jump("services"));
         });
@@ -276,7 +276,7 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 /// - Service traffic from outside the cluster CIDR to a remote endpoint.
 fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "nat-postrouting";
-    transaction.add_chain(chain, hook("nat", POSTROUTING, PRIORITY_SNAT));
+    transaction.add_chain(chain, netfilter_hook("nat", POSTROUTING, PRIORITY_SNAT));
     transaction.add_rule(chain, |rule| {
         rule.destination_was_translated();
         rule.source_address(register(0)).destination_address(register(1));
@@ -299,7 +299,7 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.destination_was_translated();
         rule.source_address(register(0)).in_range(register(0), ranges.cluster, false);
         rule.not_to_link(LOOPBACK);
-        load_key(rule);
+        load_frontend_key(rule);
         rule.member("remote", register(1)).masquerade();
     });
 }
@@ -308,7 +308,7 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 /// that `route_localnet` would otherwise allow on pod links and the tunnel.
 fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "guard-prerouting";
-    transaction.add_chain(chain, hook("filter", PREROUTING, PRIORITY_RAW));
+    transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK] {
         transaction.add_rule(chain, |rule| {
             rule.from_link(link).source_address(register(0));
@@ -320,13 +320,13 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         });
     }
     for (chain, number) in [("guard-forward", FORWARD), ("guard-output", OUTPUT)] {
-        transaction.add_chain(chain, hook("filter", number, PRIORITY_FILTER));
+        transaction.add_chain(chain, netfilter_hook("filter", number, PRIORITY_FILTER));
         transaction.add_rule(chain, |rule| {
             rule.destination_address(register(0)).in_range(register(0), ranges.service, true);
             rule.destination_is_local(false).reject();
         });
         transaction.add_rule(chain, |rule| {
-            load_key(rule);
+            load_frontend_key(rule);
             rule.member("refused", register(1)).reject();
         });
     }
@@ -337,7 +337,7 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         const REDIRECT: u8 = 5;
         rule.to_link(POD_LINK_PREFIX).icmp_type(REDIRECT).verdict(Verdict::Drop);
     });
-    transaction.add_chain("guard-input", hook("filter", INPUT, PRIORITY_FILTER));
+    transaction.add_chain("guard-input", netfilter_hook("filter", INPUT, PRIORITY_FILTER));
     transaction.add_rule("guard-input", |rule| {
         match_node_address(rule, ranges);
         rule.protocol(register(2)).destination_port(register(3));
@@ -346,7 +346,11 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 }
 
 /// Adds an endpoint selection chain. Clients other than this host and pods count as external.
-pub fn add_pick_chain(transaction: &mut Transaction, ranges: &ClusterCidrs, pick: PickChain) {
+pub fn add_pick_chain(
+    transaction: &mut Transaction,
+    ranges: &ClusterCidrs,
+    pick: EndpointSelectionChain,
+) {
     let chain = pick.to_string();
     transaction.add_chain(&chain, None);
     if pick.ranged {
@@ -381,7 +385,7 @@ pub fn add_pick_chain(transaction: &mut Transaction, ranges: &ClusterCidrs, pick
 fn add_endpoint_rules(
     transaction: &mut Transaction,
     chain: &str,
-    pick: &PickChain,
+    pick: &EndpointSelectionChain,
     first: u32,
     slots: u32,
     match_client: &dyn Fn(&mut Expr<'_>),
@@ -399,7 +403,7 @@ fn add_endpoint_rules(
             rule.constant(&[0; 4], register(1));
             rule.protocol(register(2)).destination_port(register(3));
         } else {
-            load_key(rule);
+            load_frontend_key(rule);
         }
     };
     let random = |rule: &mut Expr<'_>| {
@@ -444,7 +448,7 @@ fn add_endpoint_rules(
 #[doc(hidden)]
 pub use self::ClusterCidrs as Ranges;
 #[doc(hidden)]
-pub use self::PickChain as Pick;
+pub use self::EndpointSelectionChain as Pick;
 #[doc(hidden)]
 pub use self::add_pick_chain as add_pick;
 
@@ -457,12 +461,13 @@ mod tests {
         for node_port in [false, true] {
             for (sticky, local) in [(None, Some(0)), (Some(10_800), None), (Some(1), Some(2))] {
                 let (ranged, spare) = (!node_port, node_port);
-                let pick = PickChain { slots: 3, local, node_port, sticky, ranged, spare };
+                let pick =
+                    EndpointSelectionChain { slots: 3, local, node_port, sticky, ranged, spare };
                 assert_eq!(pick.to_string().parse(), Ok(pick));
             }
         }
-        assert!("layout-00000001".parse::<PickChain>().is_err());
-        assert!("services".parse::<PickChain>().is_err());
+        assert!("layout-00000001".parse::<EndpointSelectionChain>().is_err());
+        assert!("services".parse::<EndpointSelectionChain>().is_err());
     }
 
     #[test]

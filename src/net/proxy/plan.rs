@@ -11,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-use super::layout::{LOCAL_SLOTS, PickChain, Set};
+use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
 use crate::client::node::PortMapping;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
@@ -120,7 +120,7 @@ pub enum Value {
     /// No value: the element is in a plain set.
     Member,
     /// A `goto` to an endpoint selection chain.
-    Pick(PickChain),
+    Pick(EndpointSelectionChain),
     /// The address and port of an endpoint.
     Endpoint(SocketAddrV4),
     /// An unrecognized value read from the kernel.
@@ -174,10 +174,10 @@ pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> 
     let ranges = source_ranges(spec);
     for port in spec.ports.iter().flatten() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
-        let all = Backends::of(state, port, protocol, node);
+        let all = Backends::for_service_port(state, port, protocol, node);
         let (internal_targets, external_targets) =
             (all.internal_targets(spec), all.external_targets(spec));
-        let sticky = affinity(spec);
+        let sticky = session_affinity_seconds(spec);
         let mut add = |address, port: i32, targets: &FrontendEndpoints<'_>, clients: &[Cidr]| {
             let Ok(port @ 1..) = u16::try_from(port) else { return };
             let frontend = Frontend { address, protocol, port };
@@ -276,23 +276,23 @@ pub fn resolvers(dns: Ipv4Addr, local_gateway: Option<Ipv4Addr>, others: &[Ipv4A
 /// with `externalTrafficPolicy: Local`.
 pub fn health_check(state: &ServiceState, node: &NodeInfo) -> Option<(u16, usize)> {
     let spec = state.service.spec.as_ref()?;
-    let applies = spec.type_.as_deref() == Some("LoadBalancer") && external_local(spec);
+    let applies = spec.type_.as_deref() == Some("LoadBalancer") && is_external_traffic_local(spec);
     let port = spec.health_check_node_port.filter(|_| applies)?;
     let endpoints = state.slices.iter().filter(|slice| slice.address_type == "IPv4");
     let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
         endpoint.node_name.as_deref() == Some(&*node.name)
-            && readiness(endpoint) == Some(Readiness::Ready)
+            && endpoint_readiness(endpoint) == Some(Readiness::Ready)
     });
     let addresses: BTreeSet<&String> = ready.filter_map(|ready| ready.addresses.first()).collect();
     Some((u16::try_from(port).ok().filter(|port| *port > 0)?, addresses.len()))
 }
 
-fn external_local(spec: &ServiceSpec) -> bool {
+fn is_external_traffic_local(spec: &ServiceSpec) -> bool {
     spec.external_traffic_policy.as_deref() == Some("Local")
 }
 
-fn affinity(spec: &ServiceSpec) -> Option<u32> {
+fn session_affinity_seconds(spec: &ServiceSpec) -> Option<u32> {
     if spec.session_affinity.as_deref() != Some("ClientIP") {
         return None;
     }
@@ -317,7 +317,7 @@ enum Readiness {
     Ready,
 }
 
-fn readiness(endpoint: &Endpoint) -> Option<Readiness> {
+fn endpoint_readiness(endpoint: &Endpoint) -> Option<Readiness> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     let terminating = conditions.terminating.unwrap_or(false);
     match conditions.ready.unwrap_or(true) {
@@ -330,7 +330,12 @@ fn readiness(endpoint: &Endpoint) -> Option<Readiness> {
 }
 
 impl Backends {
-    fn of(state: &ServiceState, port: &ServicePort, protocol: Protocol, node: &NodeInfo) -> Self {
+    fn for_service_port(
+        state: &ServiceState,
+        port: &ServicePort,
+        protocol: Protocol,
+        node: &NodeInfo,
+    ) -> Self {
         let mut found = BTreeMap::new();
         for slice in state.slices.iter().filter(|slice| slice.address_type == "IPv4") {
             let named = slice.ports.iter().flatten().find(|candidate| {
@@ -343,7 +348,7 @@ impl Backends {
             for endpoint in slice.endpoints.iter().flatten() {
                 let local = endpoint.node_name.as_deref() == Some(&*node.name);
                 let address = endpoint.addresses.first().and_then(|text| text.parse().ok());
-                if let (Some(level), Some(address)) = (readiness(endpoint), address) {
+                if let (Some(level), Some(address)) = (endpoint_readiness(endpoint), address) {
                     // An address may appear in two slices while it moves from one to the other.
                     let entry = found.entry(SocketAddrV4::new(address, number));
                     let current = (level, local);
@@ -371,7 +376,7 @@ impl Backends {
 
     /// Returns the endpoints for traffic to node ports, external IPs and load balancer IPs.
     fn external_targets(&self, spec: &ServiceSpec) -> FrontendEndpoints<'_> {
-        let local = external_local(spec).then_some(&*self.local);
+        let local = is_external_traffic_local(spec).then_some(&*self.local);
         FrontendEndpoints {
             has_endpoints: !self.all.is_empty(),
             all: &self.all,
@@ -409,7 +414,7 @@ fn add_frontend(
         elements.insert((set, dispatch_key), Value::Member);
         return;
     }
-    let pick = PickChain {
+    let pick = EndpointSelectionChain {
         slots: targets.all.len() as u32,
         local: targets.local.map(|local| local.len() as u32),
         node_port,
@@ -475,16 +480,16 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn node() -> NodeInfo {
+    fn test_node_info() -> NodeInfo {
         NodeInfo { name: "here".into(), dns: [10, 43, 0, 10].into() }
     }
 
-    fn service(spec: serde_json::Value) -> Arc<Service> {
+    fn test_service(spec: serde_json::Value) -> Arc<Service> {
         let metadata = json!({"name": "web", "namespace": "default"});
         Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
     }
 
-    fn slice(endpoints: serde_json::Value) -> Arc<EndpointSlice> {
+    fn test_endpoint_slice(endpoints: serde_json::Value) -> Arc<EndpointSlice> {
         let body = json!({"metadata": {"name": "web-1"}, "addressType": "IPv4",
             "ports": [{"name": "http", "port": 8080, "protocol": "TCP"},
                       {"name": "dns", "port": 5353, "protocol": "UDP"}],
@@ -492,7 +497,7 @@ mod tests {
         Arc::new(serde_json::from_value(body).unwrap())
     }
 
-    fn spec(more: serde_json::Value) -> serde_json::Value {
+    fn service_spec_with_overrides(more: serde_json::Value) -> serde_json::Value {
         let mut spec = json!({"clusterIP": "10.43.1.1", "type": "NodePort",
             "ports": [{"name": "http", "port": 80, "nodePort": 30080},
                       {"name": "dns", "port": 53, "protocol": "UDP"}]});
@@ -515,9 +520,12 @@ mod tests {
         elements.iter().map(line).collect()
     }
 
-    fn planned(spec: serde_json::Value, endpoints: serde_json::Value) -> Vec<String> {
-        let state = ServiceState { service: service(spec), slices: vec![slice(endpoints)] };
-        format_elements(&plan(&state, &node(), &ReservedPorts::default()))
+    fn planned_element_lines(spec: serde_json::Value, endpoints: serde_json::Value) -> Vec<String> {
+        let state = ServiceState {
+            service: test_service(spec),
+            slices: vec![test_endpoint_slice(endpoints)],
+        };
+        format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()))
     }
 
     #[test]
@@ -525,7 +533,7 @@ mod tests {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "nodeName": "here"},
             {"addresses": ["192.168.7.7"]}]);
         assert_eq!(
-            planned(spec(json!({})), endpoints),
+            planned_element_lines(service_spec_with_overrides(json!({})), endpoints),
             [
                 "services 10.43.1.1.6.0.0.0.0.80.0.0 pick-2",
                 "services 10.43.1.1.17.0.0.0.0.53.0.0 pick-2",
@@ -565,7 +573,7 @@ mod tests {
     fn rejects_all_frontends_without_ready_endpoints() {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "conditions": {"ready": false}}]);
         assert_eq!(
-            planned(spec(json!({})), endpoints),
+            planned_element_lines(service_spec_with_overrides(json!({})), endpoints),
             [
                 "refused 10.43.1.1.6.0.0.0.0.80.0.0",
                 "refused 10.43.1.1.17.0.0.0.0.53.0.0",
@@ -579,9 +587,13 @@ mod tests {
         let terminating = json!({"addresses": ["10.42.0.2"],
             "conditions": {"ready": false, "serving": true, "terminating": true}});
         let ready = json!({"addresses": ["10.42.0.3"]});
-        let alone = planned(spec(json!({})), json!([terminating]));
+        let alone =
+            planned_element_lines(service_spec_with_overrides(json!({})), json!([terminating]));
         assert!(alone.iter().any(|line| line.ends_with("10.42.0.2:8080")), "{alone:?}");
-        let both = planned(spec(json!({})), json!([terminating, ready]));
+        let both = planned_element_lines(
+            service_spec_with_overrides(json!({})),
+            json!([terminating, ready]),
+        );
         assert!(!both.iter().any(|line| line.ends_with("10.42.0.2:8080")), "{both:?}");
     }
 
@@ -589,7 +601,10 @@ mod tests {
     fn session_affinity_sets_the_timeout_and_sticky_elements() {
         let sticky = json!({"sessionAffinity": "ClientIP", "type": "ClusterIP",
             "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}}});
-        let lines = planned(spec(sticky), json!([{"addresses": ["10.42.0.2"]}]));
+        let lines = planned_element_lines(
+            service_spec_with_overrides(sticky),
+            json!([{"addresses": ["10.42.0.2"]}]),
+        );
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-1-for-60s".to_owned()));
         assert!(
             lines.contains(&"sticky 10.43.1.1.6.0.0.0.0.80.0.0.10.42.0.2.31.144.0.0".to_owned())
@@ -601,18 +616,19 @@ mod tests {
     fn local_traffic_policies_use_local_endpoints() {
         let remote = json!({"addresses": ["10.42.1.2"], "nodeName": "there"});
         let local = json!({"addresses": ["10.42.0.2"], "nodeName": "here"});
-        let local_policy = || spec(json!({"externalTrafficPolicy": "Local"}));
-        let lines = planned(local_policy(), json!([local, remote]));
+        let local_policy =
+            || service_spec_with_overrides(json!({"externalTrafficPolicy": "Local"}));
+        let lines = planned_element_lines(local_policy(), json!([local, remote]));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-2-local-1".to_owned()));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-2".to_owned()));
         // Local endpoint slots start at 2^24.
         let local_slot = "endpoints 0.0.0.0.6.0.0.0.117.128.0.0.0.0.0.1 10.42.0.2:8080";
         assert!(lines.contains(&local_slot.to_owned()), "{lines:?}");
         // With only remote endpoints, packets are dropped instead of rejected.
-        let lines = planned(local_policy(), json!([remote]));
+        let lines = planned_element_lines(local_policy(), json!([remote]));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-1-local-0".to_owned()));
-        let local_policy = spec(json!({"internalTrafficPolicy": "Local"}));
-        let lines = planned(local_policy, json!([remote]));
+        let local_policy = service_spec_with_overrides(json!({"internalTrafficPolicy": "Local"}));
+        let lines = planned_element_lines(local_policy, json!([remote]));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-0".to_owned()));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-1".to_owned()));
     }
@@ -621,16 +637,16 @@ mod tests {
     fn load_balancer_has_ingress_frontends_and_a_health_check() {
         let load_balancer = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local",
             "healthCheckNodePort": 32000, "loadBalancerSourceRanges": ["10.0.0.0/8", "fd00::/8"]});
-        let mut service = service(spec(load_balancer));
+        let mut service = test_service(service_spec_with_overrides(load_balancer));
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1", "ipMode": "VIP"},
             {"ip": "192.0.2.2", "ipMode": "Proxy"}]}});
         Arc::make_mut(&mut service).status = Some(serde_json::from_value(status).unwrap());
         let endpoints = json!([{"addresses": ["10.42.0.2"], "nodeName": "here"},
             {"addresses": ["10.42.0.3"], "nodeName": "here", "conditions": {"ready": false}},
             {"addresses": ["10.42.1.2"], "nodeName": "there"}]);
-        let state = ServiceState { service, slices: vec![slice(endpoints)] };
-        assert_eq!(health_check(&state, &node()), Some((32_000, 1)));
-        let lines = format_elements(&plan(&state, &node(), &ReservedPorts::default()));
+        let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
+        assert_eq!(health_check(&state, &test_node_info()), Some((32_000, 1)));
+        let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
         let pick = "services 192.0.2.1.6.0.0.0.0.80.0.0 pick-2-local-1-ranged";
         assert!(lines.contains(&pick.to_owned()), "{lines:?}");
         let allowed = "allowed 192.0.2.1.6.0.0.0.0.80.0.0.10.0.0.0.8.0.0.0";
@@ -652,8 +668,8 @@ mod tests {
             "externalIPs": ["192.168.7.1", "192.168.7.9", "203.0.113.7"],
             "ports": [{"port": 80}, {"port": 22}, {"port": 6443}, {"port": 10250}, {"port": 8472},
                 {"port": 8472, "protocol": "UDP"}]});
-        let state = ServiceState { service: service(spec), slices: Vec::new() };
-        let lines = format_elements(&plan(&state, &node(), &reserved));
+        let state = ServiceState { service: test_service(spec), slices: Vec::new() };
+        let lines = format_elements(&plan(&state, &test_node_info(), &reserved));
         let count = |address: &str| {
             let start = format!("refused {address}.");
             lines.iter().filter(|line| line.starts_with(&start)).count()
@@ -689,11 +705,11 @@ mod tests {
     fn headless_external_and_foreign_services_have_no_rules() {
         let endpoints = json!([{"addresses": ["10.42.0.2"]}]);
         for spec in [
-            spec(json!({"clusterIP": "None", "type": "ClusterIP"})),
-            spec(json!({"type": "ExternalName"})),
-            spec(json!({"clusterIP": "10.43.0.10"})),
+            service_spec_with_overrides(json!({"clusterIP": "None", "type": "ClusterIP"})),
+            service_spec_with_overrides(json!({"type": "ExternalName"})),
+            service_spec_with_overrides(json!({"clusterIP": "10.43.0.10"})),
         ] {
-            assert_eq!(planned(spec, endpoints.clone()), Vec::<String>::new());
+            assert_eq!(planned_element_lines(spec, endpoints.clone()), Vec::<String>::new());
         }
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::layout::{PickChain, Set};
+use super::layout::{EndpointSelectionChain, Set};
 use super::plan::{ElementKey, Elements, Value};
 use crate::net::nft::{Data, Transaction};
 use crate::reconcile::ObjectKey;
@@ -19,7 +19,7 @@ pub struct Table {
     by_service: HashMap<Arc<ObjectKey>, Elements>,
     owners: BTreeMap<ElementKey, BTreeMap<Arc<ObjectKey>, Value>>,
     /// Reference counts of the endpoint selection chains.
-    picks: BTreeMap<PickChain, usize>,
+    picks: BTreeMap<EndpointSelectionChain, usize>,
 }
 
 /// The old and new value of each changed element.
@@ -31,11 +31,11 @@ impl Table {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
         for element in old.keys().filter(|element| !wanted.contains_key(element)) {
-            self.update_owner(element, &service, None, delta);
+            self.update_element_owner(element, &service, None, delta);
         }
         for (element, value) in &wanted {
             if old.get(element) != Some(value) {
-                self.update_owner(element, &service, Some(value.clone()), delta);
+                self.update_element_owner(element, &service, Some(value.clone()), delta);
             }
         }
         if !wanted.is_empty() {
@@ -43,7 +43,7 @@ impl Table {
         }
     }
 
-    fn update_owner(
+    fn update_element_owner(
         &mut self,
         element: &ElementKey,
         service: &Arc<ObjectKey>,
@@ -104,7 +104,7 @@ impl Table {
     }
 
     /// Returns the endpoint selection chains that are in use.
-    pub fn picks(&self) -> BTreeSet<PickChain> {
+    pub fn picks(&self) -> BTreeSet<EndpointSelectionChain> {
         self.picks.keys().copied().collect()
     }
 }
@@ -129,7 +129,7 @@ pub fn write(transaction: &mut Transaction, delta: &Delta) {
 mod tests {
     use super::*;
 
-    fn key(name: &str) -> ObjectKey {
+    fn test_service_key(name: &str) -> ObjectKey {
         ObjectKey::new("default", name)
     }
 
@@ -137,45 +137,68 @@ mod tests {
         Elements::from([((Set::Refused, vec![byte]), value)])
     }
 
-    fn pick(slots: u32) -> Value {
-        Value::Pick(PickChain { slots, ..PickChain::default() })
+    fn endpoint_selection_value(slots: u32) -> Value {
+        Value::Pick(EndpointSelectionChain { slots, ..EndpointSelectionChain::default() })
     }
 
     #[test]
     fn shared_element_stays_until_all_owners_are_removed() {
         let mut table = Table::default();
         let mut delta = Delta::new();
-        table.set(key("a"), single_element(1, Value::Member), &mut delta);
-        table.set(key("b"), single_element(1, Value::Member), &mut delta);
+        table.set(test_service_key("a"), single_element(1, Value::Member), &mut delta);
+        table.set(test_service_key("b"), single_element(1, Value::Member), &mut delta);
         assert_eq!(delta.len(), 1);
         let mut delta = Delta::new();
-        table.set(key("a"), Elements::new(), &mut delta);
+        table.set(test_service_key("a"), Elements::new(), &mut delta);
         assert!(delta.is_empty());
-        table.set(key("b"), Elements::new(), &mut delta);
+        table.set(test_service_key("b"), Elements::new(), &mut delta);
         assert_eq!(delta[&(Set::Refused, vec![1])], (Some(Value::Member), None));
     }
 
     #[test]
     fn next_owner_applies_when_the_first_is_removed() {
         let (mut table, mut delta) = (Table::default(), Delta::new());
-        table.set(key("b"), single_element(1, pick(2)), &mut delta);
-        table.set(key("a"), single_element(1, pick(1)), &mut delta);
-        assert_eq!(table.get(&(Set::Refused, vec![1])), Some(&pick(1)));
+        table.set(
+            test_service_key("b"),
+            single_element(1, endpoint_selection_value(2)),
+            &mut delta,
+        );
+        table.set(
+            test_service_key("a"),
+            single_element(1, endpoint_selection_value(1)),
+            &mut delta,
+        );
+        assert_eq!(table.get(&(Set::Refused, vec![1])), Some(&endpoint_selection_value(1)));
         let mut delta = Delta::new();
-        table.set(key("a"), Elements::new(), &mut delta);
-        assert_eq!(delta[&(Set::Refused, vec![1])], (Some(pick(1)), Some(pick(2))));
+        table.set(test_service_key("a"), Elements::new(), &mut delta);
+        assert_eq!(
+            delta[&(Set::Refused, vec![1])],
+            (Some(endpoint_selection_value(1)), Some(endpoint_selection_value(2)))
+        );
         assert_eq!(table.picks().len(), 1);
-        table.set(key("b"), Elements::new(), &mut delta);
+        table.set(test_service_key("b"), Elements::new(), &mut delta);
         assert!(table.picks().is_empty() && delta[&(Set::Refused, vec![1])].1.is_none());
     }
 
     #[test]
     fn reverted_change_leaves_an_empty_delta() {
         let (mut table, mut delta) = (Table::default(), Delta::new());
-        table.set(key("a"), single_element(1, pick(1)), &mut delta);
+        table.set(
+            test_service_key("a"),
+            single_element(1, endpoint_selection_value(1)),
+            &mut delta,
+        );
         let mut delta = Delta::new();
-        table.set(key("a"), single_element(1, pick(2)), &mut delta);
-        table.set(key("a"), single_element(1, pick(1)), &mut delta);
+        table.set(
+            test_service_key("a"),
+            single_element(1, endpoint_selection_value(2)),
+            &mut delta,
+        );
+        table.set(
+            test_service_key("a"),
+            single_element(1, endpoint_selection_value(1)),
+            &mut delta,
+        );
         assert!(delta.is_empty());
         let kernel = single_element(2, Value::Member);
         assert_eq!(table.difference(&kernel).len(), 2);

@@ -5,9 +5,9 @@ use ::cel::common::ast::{
 };
 
 use super::library::{self, Function};
-use super::parse::{ISSUES_MAX, issue_at, too_deep};
-use super::tree::{Entry, Node, Op, Pattern, Selection};
-use super::{DEPTH_MAX, Env, Expression, Type, go_regex};
+use super::parse::{ISSUES_MAX, format_error_at_offset, nesting_too_deep_message};
+use super::tree::{ExpressionKind, FieldSelectionKind, LiteralElement, Node, RegexLiteral};
+use super::{DEPTH_MAX, Env, Expression, Type, compile_go_regex};
 use crate::object::Value;
 
 pub(super) const VARIABLES: &str = "kubernetes.variables";
@@ -16,7 +16,7 @@ const UNIX_SECONDS: std::ops::Range<i64> = -62_135_596_800..253_402_300_800;
 const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type type optional_type \
                           google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
 
-pub(super) struct Checker<'a> {
+pub(super) struct TypeChecker<'a> {
     env: Env<'a>,
     pub locals: Vec<(&'a str, Type)>,
     /// The type errors found so far, each with the id of its syntax tree node.
@@ -27,12 +27,12 @@ pub(super) struct Checker<'a> {
     in_format: bool,
 }
 
-pub(super) fn check(
+pub(super) fn type_check_expression(
     ast: &IdedExpr,
     positions: &SourceInfo,
     env: Env,
 ) -> Result<Expression, String> {
-    let mut checker = Checker {
+    let mut checker = TypeChecker {
         env,
         locals: Vec::new(),
         issues: Vec::new(),
@@ -40,78 +40,91 @@ pub(super) fn check(
         depth: 0,
         in_format: false,
     };
-    let root = checker.node(ast);
+    let root = checker.check_expression(ast);
     if checker.issues.is_empty() {
         return Ok(Expression { root, used: checker.used });
     }
     let offset = |id: u64| positions.offset_for(id).map_or(0, |(start, _)| start as usize);
     checker.issues.sort_by_key(|(id, _)| offset(*id));
-    let issues =
-        checker.issues.iter().map(|(id, cause)| issue_at(&positions.source, offset(*id), cause));
+    let issues = checker
+        .issues
+        .iter()
+        .map(|(id, cause)| format_error_at_offset(&positions.source, offset(*id), cause));
     Err(issues.collect::<Vec<_>>().join("\n"))
 }
 
-impl<'a> Checker<'a> {
-    pub(super) fn error(&mut self, id: u64, message: impl Into<String>) -> Node {
+impl<'a> TypeChecker<'a> {
+    pub(super) fn report_error(&mut self, id: u64, message: impl Into<String>) -> Node {
         if self.issues.len() < ISSUES_MAX {
             self.issues.push((id, message.into()));
         }
         Node::ERROR
     }
 
-    fn undeclared(&mut self, id: u64, name: &str) -> Node {
-        self.error(id, format!("undeclared reference to '{name}' (in container '')"))
+    fn report_undeclared_name(&mut self, id: u64, name: &str) -> Node {
+        self.report_error(id, format!("undeclared reference to '{name}' (in container '')"))
     }
 
-    pub(super) fn mismatch(&mut self, id: u64, expected: &Type, found: &Type) {
-        self.error(id, format!("expected type '{expected}' but found '{found}'"));
+    pub(super) fn report_type_mismatch(&mut self, id: u64, expected: &Type, found: &Type) {
+        self.report_error(id, format!("expected type '{expected}' but found '{found}'"));
     }
 
-    pub(super) fn node(&mut self, ast: &'a IdedExpr) -> Node {
+    pub(super) fn check_expression(&mut self, ast: &'a IdedExpr) -> Node {
         if self.depth > DEPTH_MAX {
-            return self.error(ast.id, too_deep());
+            return self.report_error(ast.id, nesting_too_deep_message());
         }
-        if let Some(node) = self.name(ast) {
+        if let Some(node) = self.resolve_name(ast) {
             return node;
         }
         self.depth += 1;
         let node = match &ast.expr {
-            Expr::Literal(value) => literal(value),
-            Expr::Ident(name) => self.undeclared(ast.id, name),
-            Expr::Select(it) => self.select(ast.id, &it.operand, &it.field, Selection::Value),
+            Expr::Literal(value) => literal_to_node(value),
+            Expr::Ident(name) => self.report_undeclared_name(ast.id, name),
+            Expr::Select(it) => self.check_field_selection(
+                ast.id,
+                &it.operand,
+                &it.field,
+                FieldSelectionKind::Value,
+            ),
             Expr::Call(call) => match self.expand(ast.id, call) {
                 Some(node) => node,
-                None => self.call(ast.id, call),
+                None => self.check_call(ast.id, call),
             },
-            Expr::List(list) => self.list(list),
-            Expr::Map(map) => self.map(&map.entries),
-            Expr::Struct(object) => self.object(ast.id, &object.type_name, &object.entries),
-            Expr::Comprehension(_) | Expr::Unspecified => self.error(ast.id, "Syntax error"),
+            Expr::List(list) => self.check_list_literal(list),
+            Expr::Map(map) => self.check_map_literal(&map.entries),
+            Expr::Struct(object) => {
+                self.check_object_literal(ast.id, &object.type_name, &object.entries)
+            }
+            Expr::Comprehension(_) | Expr::Unspecified => self.report_error(ast.id, "Syntax error"),
         };
         self.depth -= 1;
         node
     }
 
     /// Resolves an identifier or a qualified name to the variable or type that it refers to.
-    fn name(&mut self, ast: &IdedExpr) -> Option<Node> {
+    fn resolve_name(&mut self, ast: &IdedExpr) -> Option<Node> {
         let name = dotted_name(ast, 3)?;
         let mut locals = self.locals.iter().rev().enumerate();
         if let Some((at, (_, ty))) = locals.find(|(_, local)| local.0 == name) {
-            return Some(Node { op: Op::Local(at), ty: ty.clone() });
+            return Some(Node { op: ExpressionKind::Local(at), ty: ty.clone() });
         }
         let name = name.trim_start_matches('.');
         if let Some(at) = self.env.globals.iter().position(|global| global.0 == name) {
             self.used |= 1 << at;
-            return Some(Node { op: Op::Global(at), ty: self.env.globals[at].1.clone()? });
+            return Some(Node {
+                op: ExpressionKind::Global(at),
+                ty: self.env.globals[at].1.clone()?,
+            });
         }
         if name == "variables" && self.env.variables.is_some() {
-            return Some(Node { op: Op::Variables, ty: Type::Opaque(VARIABLES) });
+            return Some(Node { op: ExpressionKind::Variables, ty: Type::Opaque(VARIABLES) });
         }
-        (TYPE_NAMES.split(' ').any(|known| known == name) || self.patch_type(name).is_some())
-            .then(|| Node { op: Op::TypeName(name.into()), ty: Type::Opaque("type") })
+        (TYPE_NAMES.split(' ').any(|known| known == name)
+            || self.resolve_mutation_type(name).is_some())
+        .then(|| Node { op: ExpressionKind::TypeName(name.into()), ty: Type::Opaque("type") })
     }
 
-    fn patch_type(&self, name: &str) -> Option<Type> {
+    fn resolve_mutation_type(&self, name: &str) -> Option<Type> {
         if !self.env.patch_types {
             return None;
         }
@@ -123,71 +136,82 @@ impl<'a> Checker<'a> {
         is_apply_type(name).then(|| Type::object(name, Vec::new()))
     }
 
-    pub(super) fn select(
+    pub(super) fn check_field_selection(
         &mut self,
         id: u64,
         of: &'a IdedExpr,
         field: &str,
-        how: Selection,
+        how: FieldSelectionKind,
     ) -> Node {
-        let of = self.node(of);
+        let of = self.check_expression(of);
         let (ty, optional) = match &of.ty {
             Type::Optional(inner) => (self.field_type(id, inner, field), true),
-            ty => (self.field_type(id, ty, field), how == Selection::Optional),
+            ty => (self.field_type(id, ty, field), how == FieldSelectionKind::Optional),
         };
         let ty = match how {
-            Selection::Presence => Type::Bool,
+            FieldSelectionKind::Presence => Type::Bool,
             _ if optional => ty.optional(),
             _ => ty,
         };
-        Node { op: Op::Select(Box::new(of), field.into(), how), ty }
+        Node { op: ExpressionKind::Select(Box::new(of), field.into(), how), ty }
     }
 
     fn field_type(&mut self, id: u64, of: &Type, field: &str) -> Type {
         let found = match of {
             Type::Map(map) => Some(map.value.clone()),
             Type::Object(object) if is_apply_type(&object.name) => Some(Type::DYN),
-            Type::Object(object) => object.field(field).map(|(_, ty)| ty.clone()),
+            Type::Object(object) => object.field_by_identifier(field).map(|(_, ty)| ty.clone()),
             Type::Opaque(VARIABLES) => {
                 (self.env.variables.and_then(|all| all.get(field))).map(|variable| {
                     variable.as_ref().map_or(Type::DYN, |it| erase_to_dyn(&it.root.ty))
                 })
             }
             _ if of.is_unknown() => Some(Type::DYN),
-            _ => return self.error(id, format!("type '{of}' does not support field selection")).ty,
+            _ => {
+                return self
+                    .report_error(id, format!("type '{of}' does not support field selection"))
+                    .ty;
+            }
         };
-        found.unwrap_or_else(|| self.error(id, format!("undefined field '{field}'")).ty)
+        found.unwrap_or_else(|| self.report_error(id, format!("undefined field '{field}'")).ty)
     }
 
     /// Resolves a call to its function and receiver. A namespaced function such as `sets.contains(..)`
     /// has no receiver.
-    fn function(&self, call: &'a CallExpr) -> (Option<&'static Function>, Option<&'a IdedExpr>) {
+    fn resolve_function(
+        &self,
+        call: &'a CallExpr,
+    ) -> (Option<&'static Function>, Option<&'a IdedExpr>) {
         let target = call.target.as_deref();
         let namespaced = (target.and_then(|target| dotted_name(target, 1)))
             .filter(|namespace| self.env.patch_types || namespace != "jsonpatch")
-            .and_then(|namespace| library::find(&format!("{namespace}.{}", call.func_name)));
+            .and_then(|namespace| {
+                library::find_function(&format!("{namespace}.{}", call.func_name))
+            });
         match namespaced {
             Some(function) => (Some(function), None),
-            None => (library::find(call.func_name.trim_start_matches('.')), target),
+            None => (library::find_function(call.func_name.trim_start_matches('.')), target),
         }
     }
 
-    fn call(&mut self, id: u64, call: &'a CallExpr) -> Node {
-        let (function, receiver) = self.function(call);
+    fn check_call(&mut self, id: u64, call: &'a CallExpr) -> Node {
+        let (function, receiver) = self.resolve_function(call);
         let outer = self.in_format;
         self.in_format |= call.func_name == "format";
         let (mut args, mut ids) = (Vec::new(), Vec::new());
         for arg in receiver.into_iter().chain(&call.args) {
-            args.push(self.node(arg));
+            args.push(self.check_expression(arg));
             ids.push(arg.id);
         }
         self.in_format = outer;
-        let Some(function) = function else { return self.undeclared(id, &call.func_name) };
+        let Some(function) = function else {
+            return self.report_undeclared_name(id, &call.func_name);
+        };
         self.check_literals(function.name, &mut args, &ids);
-        self.overload(id, function, receiver.is_some(), args, &ids)
+        self.check_overloaded_call(id, function, receiver.is_some(), args, &ids)
     }
 
-    fn overload(
+    fn check_overloaded_call(
         &mut self,
         id: u64,
         function: &'static Function,
@@ -195,126 +219,149 @@ impl<'a> Checker<'a> {
         mut args: Vec<Node>,
         ids: &[u64],
     ) -> Node {
-        if let Some((ty, ambiguous)) = library::signature::resolve(function, member, &args) {
+        if let Some((ty, ambiguous)) = library::signature::resolve_overload(function, member, &args)
+        {
             if function.name == "sum" {
                 // Pass the result type as an extra argument: it determines the zero value that an empty
                 // list sums to.
-                args.push(Node { op: Op::Constant(ty.to_string().into()), ty: Type::STRING });
+                args.push(Node {
+                    op: ExpressionKind::Constant(ty.to_string().into()),
+                    ty: Type::STRING,
+                });
             }
             // cel-go charges by input size for `a.matches(b)`, but not for `matches(a, b)`.
             let ambiguous = ambiguous || (function.name == "matches" && !member);
-            return Node { op: Op::Call { function, args: args.into(), ambiguous }, ty };
+            return Node {
+                op: ExpressionKind::Call { function, args: args.into(), ambiguous },
+                ty,
+            };
         }
         if matches!(function.name, "_&&_" | "_||_") {
-            args.iter().zip(ids).for_each(|(arg, id)| self.expect(*id, &Type::Bool, &arg.ty));
+            args.iter()
+                .zip(ids)
+                .for_each(|(arg, id)| self.require_compatible_type(*id, &Type::Bool, &arg.ty));
             return Node::ERROR;
         }
         let mut types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
         let receiver = if member { types.remove(0) + "." } else { String::new() };
         let (name, types) = (function.name, types.join(", "));
-        self.error(
+        self.report_error(
             id,
             format!("found no matching overload for '{name}' applied to '{receiver}({types})'"),
         )
     }
 
-    pub(super) fn expect(&mut self, id: u64, expected: &Type, found: &Type) {
-        if expected.join(found).is_none() {
-            self.mismatch(id, expected, found);
+    pub(super) fn require_compatible_type(&mut self, id: u64, expected: &Type, found: &Type) {
+        if expected.common_supertype(found).is_none() {
+            self.report_type_mismatch(id, expected, found);
         }
     }
 
     /// Reports literal arguments that would fail in every evaluation.
     fn check_literals(&mut self, function: &str, args: &mut [Node], ids: &[u64]) {
         if let [arg] = args
-            && let Some(number) = arg.constant().and_then(Value::as_i64)
+            && let Some(number) = arg.as_constant().and_then(Value::as_i64)
             && (function == "duration"
                 || (function == "timestamp" && !UNIX_SECONDS.contains(&number)))
         {
-            self.error(ids[0], format!("invalid {function} argument"));
+            self.report_error(ids[0], format!("invalid {function} argument"));
         }
         let at = usize::from(matches!(function, "matches" | "find" | "findAll"));
-        let Some(text) = args.get(at).and_then(|arg| arg.constant()?.as_str()) else { return };
+        let Some(text) = args.get(at).and_then(|arg| arg.as_constant()?.as_str()) else { return };
         let valid = match function {
             "duration" => crate::stdx::duration::parse_nanos(text).is_some(),
-            "timestamp" => library::time::timestamp(text).is_some(),
+            "timestamp" => library::time::parse_rfc3339_timestamp(text).is_some(),
             "matches" | "find" | "findAll" => {
-                let valid = go_regex(text).is_ok();
-                let pattern = Pattern { source: text.to_owned(), compiled: Default::default() };
-                args[at].op = Op::Pattern(Box::new(pattern));
+                let valid = compile_go_regex(text).is_ok();
+                let pattern =
+                    RegexLiteral { source: text.to_owned(), compiled: Default::default() };
+                args[at].op = ExpressionKind::Pattern(Box::new(pattern));
                 valid
             }
             _ => true,
         };
         if !valid {
-            self.error(ids[at], format!("invalid {function} argument"));
+            self.report_error(ids[at], format!("invalid {function} argument"));
         }
     }
 
     /// Type-checks one element of a list, map or object literal. Its type must match `common`, the type
     /// of the preceding elements.
-    fn entry(&mut self, ast: &'a IdedExpr, optional: bool, common: &mut Type) -> Entry {
-        let value = self.node(ast);
-        let ty = if optional { self.unwrapped(ast.id, &value.ty) } else { value.ty.clone() };
-        if self.in_format || common.is(&ty) {
-            *common = common.join(&ty).unwrap_or(Type::DYN);
+    fn check_literal_element(
+        &mut self,
+        ast: &'a IdedExpr,
+        optional: bool,
+        common: &mut Type,
+    ) -> LiteralElement {
+        let value = self.check_expression(ast);
+        let ty =
+            if optional { self.optional_inner_type(ast.id, &value.ty) } else { value.ty.clone() };
+        if self.in_format || common.is_same_type(&ty) {
+            *common = common.common_supertype(&ty).unwrap_or(Type::DYN);
         } else {
-            self.mismatch(ast.id, common, &ty);
+            self.report_type_mismatch(ast.id, common, &ty);
             *common = Type::Error;
         }
-        Entry { value, optional }
+        LiteralElement { value, optional }
     }
 
     /// Returns `T` for `optional<T>`. Reports a type error if `ty` cannot be an optional.
-    pub(super) fn unwrapped(&mut self, id: u64, ty: &Type) -> Type {
+    pub(super) fn optional_inner_type(&mut self, id: u64, ty: &Type) -> Type {
         if let Type::Optional(inner) = ty {
             return (**inner).clone();
         }
-        self.expect(id, &ty.clone().optional(), ty);
+        self.require_compatible_type(id, &ty.clone().optional(), ty);
         Type::DYN
     }
 
-    fn list(&mut self, list: &'a ListExpr) -> Node {
+    fn check_list_literal(&mut self, list: &'a ListExpr) -> Node {
         let (mut item, mut entries) = (Type::Free, Vec::new());
         for (at, ast) in list.elements.iter().enumerate() {
-            entries.push(self.entry(
+            entries.push(self.check_literal_element(
                 ast,
                 list.optional_indices.binary_search(&at).is_ok(),
                 &mut item,
             ));
         }
-        let scalar = |entry: &Entry| entry.value.constant().filter(|it| !it.is_array()).cloned();
+        let scalar =
+            |entry: &LiteralElement| entry.value.as_constant().filter(|it| !it.is_array()).cloned();
         let op = match entries.iter().map(scalar).collect() {
-            Some(constants) => Op::Constant(Value::Array(constants)),
-            None => Op::List(entries.into()),
+            Some(constants) => ExpressionKind::Constant(Value::Array(constants)),
+            None => ExpressionKind::List(entries.into()),
         };
         Node { op, ty: item.list() }
     }
 
-    fn map(&mut self, written: &'a [IdedEntryExpr]) -> Node {
+    fn check_map_literal(&mut self, written: &'a [IdedEntryExpr]) -> Node {
         let (mut keys, mut values, mut entries) = (Type::Free, Type::Free, Vec::new());
         for entry in written {
             let EntryExpr::MapEntry(entry) = &entry.expr else { continue };
-            let key = self.entry(&entry.key, false, &mut keys).value;
-            entries.push((key, self.entry(&entry.value, entry.optional, &mut values)));
+            let key = self.check_literal_element(&entry.key, false, &mut keys).value;
+            entries
+                .push((key, self.check_literal_element(&entry.value, entry.optional, &mut values)));
         }
-        Node { op: Op::Map(entries.into()), ty: Type::map(keys, values) }
+        Node { op: ExpressionKind::Map(entries.into()), ty: Type::map(keys, values) }
     }
 
-    fn object(&mut self, id: u64, name: &str, written: &'a [IdedEntryExpr]) -> Node {
-        let Some(ty) = self.patch_type(name) else { return self.undeclared(id, name) };
+    fn check_object_literal(&mut self, id: u64, name: &str, written: &'a [IdedEntryExpr]) -> Node {
+        let Some(ty) = self.resolve_mutation_type(name) else {
+            return self.report_undeclared_name(id, name);
+        };
         let mut entries = Vec::new();
         for entry in written {
             let EntryExpr::StructField(field) = &entry.expr else { continue };
             let (name, mut found) = (field.field.as_str(), Type::Free);
-            let value = self.entry(&field.value, field.optional, &mut found);
+            let value = self.check_literal_element(&field.value, field.optional, &mut found);
             let expected = self.field_type(entry.id, &ty, name);
-            if expected.join(&found).is_none() {
-                self.error(entry.id, format!("expected type of field '{name}' is '{expected}' but provided type is '{found}'"));
+            if expected.common_supertype(&found).is_none() {
+                self.report_error(entry.id, format!("expected type of field '{name}' is '{expected}' but provided type is '{found}'"));
             }
-            entries.push((Node { op: Op::Constant(name.into()), ty: Type::STRING }, value));
+            entries.push((
+                Node { op: ExpressionKind::Constant(name.into()), ty: Type::STRING },
+                value,
+            ));
         }
-        Node { op: Op::Map(entries.into()), ty }
+        Node { op: ExpressionKind::Map(entries.into()), ty }
     }
 }
 
@@ -346,15 +393,15 @@ fn dotted_name(ast: &IdedExpr, parts: usize) -> Option<String> {
     }
 }
 
-fn literal(value: &LiteralValue) -> Node {
+fn literal_to_node(value: &LiteralValue) -> Node {
     let (op, ty) = match value {
-        LiteralValue::Null => (Op::Constant(Value::Null), Type::Null),
-        LiteralValue::Boolean(it) => (Op::Constant((*it.inner()).into()), Type::Bool),
-        LiteralValue::Int(it) => (Op::Constant((*it.inner()).into()), Type::Int),
-        LiteralValue::Double(it) => (Op::Constant((*it.inner()).into()), Type::Double),
-        LiteralValue::String(it) => (Op::Constant(it.inner().into()), Type::STRING),
-        LiteralValue::UInt(it) => (Op::Uint(*it.inner()), Type::Uint),
-        LiteralValue::Bytes(it) => (Op::Bytes(it.inner().into()), Type::BYTES),
+        LiteralValue::Null => (ExpressionKind::Constant(Value::Null), Type::Null),
+        LiteralValue::Boolean(it) => (ExpressionKind::Constant((*it.inner()).into()), Type::Bool),
+        LiteralValue::Int(it) => (ExpressionKind::Constant((*it.inner()).into()), Type::Int),
+        LiteralValue::Double(it) => (ExpressionKind::Constant((*it.inner()).into()), Type::Double),
+        LiteralValue::String(it) => (ExpressionKind::Constant(it.inner().into()), Type::STRING),
+        LiteralValue::UInt(it) => (ExpressionKind::Uint(*it.inner()), Type::Uint),
+        LiteralValue::Bytes(it) => (ExpressionKind::Bytes(it.inner().into()), Type::BYTES),
     };
     Node { op, ty }
 }

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use super::meter::Meter;
-use super::value::{Key, Text};
-use super::{Result, Type, Val, failed, no_overload};
+use super::meter::CostMeter;
+use super::value::{MapKey, StringValue};
+use super::{Result, Type, Val, evaluation_error, no_such_overload_error};
 
 /// The order of two scalars. Numbers compare across their types.
 fn partial_order(a: &Val, b: &Val) -> Option<Ordering> {
@@ -18,11 +18,11 @@ fn partial_order(a: &Val, b: &Val) -> Option<Ordering> {
         (Val::Timestamp(a), Val::Timestamp(b)) => a.cmp(b),
         (Val::Int(a), Val::Uint(b)) => i128::from(*a).cmp(&i128::from(*b)),
         (Val::Uint(a), Val::Int(b)) => i128::from(*a).cmp(&i128::from(*b)),
-        _ => number(a)?.partial_cmp(&number(b)?)?,
+        _ => numeric_value(a)?.partial_cmp(&numeric_value(b)?)?,
     })
 }
 
-pub(super) fn number(value: &Val) -> Option<f64> {
+pub(super) fn numeric_value(value: &Val) -> Option<f64> {
     match value {
         Val::Int(number) => Some(*number as f64),
         Val::Uint(number) => Some(*number as f64),
@@ -31,48 +31,48 @@ pub(super) fn number(value: &Val) -> Option<f64> {
     }
 }
 
-pub(super) fn order(a: &Val, b: &Val) -> Result<Ordering> {
-    partial_order(a, b).ok_or_else(|| match number(a).and(number(b)) {
-        Some(_) => failed("NaN values cannot be ordered"),
-        None => no_overload(),
+pub(super) fn compare_values(a: &Val, b: &Val) -> Result<Ordering> {
+    partial_order(a, b).ok_or_else(|| match numeric_value(a).and(numeric_value(b)) {
+        Some(_) => evaluation_error("NaN values cannot be ordered"),
+        None => no_such_overload_error(),
     })
 }
 
-impl<'a> Key<'a> {
+impl<'a> MapKey<'a> {
     /// Wraps `value` as a sortable key. Fails if its type is not orderable.
     pub(super) fn new(value: Val<'a>) -> Result<Self> {
         match partial_order(&value, &value) {
             Some(_) => Ok(Self(value)),
-            None => Err(failed(format!("unsupported key type: {}", value.type_name()))),
+            None => Err(evaluation_error(format!("unsupported key type: {}", value.type_name()))),
         }
     }
 }
 
-impl Ord for Key<'_> {
+impl Ord for MapKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         fn class<'a>(value: &Val<'a>) -> &'a str {
-            if number(value).is_some_and(|it| !it.is_nan()) { "" } else { value.type_name() }
+            if numeric_value(value).is_some_and(|it| !it.is_nan()) { "" } else { value.type_name() }
         }
         partial_order(&self.0, &other.0).unwrap_or_else(|| class(&self.0).cmp(class(&other.0)))
     }
 }
 
-impl PartialOrd for Key<'_> {
+impl PartialOrd for MapKey<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Key<'_> {
+impl PartialEq for MapKey<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Key<'_> {}
+impl Eq for MapKey<'_> {}
 
-pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
-    meter.bytes(8 + a.weight().min(b.weight()) / 8)?;
+pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut CostMeter) -> Result<bool> {
+    meter.charge_bytes(8 + a.length_or_one().min(b.length_or_one()) / 8)?;
     Ok(match (a, b) {
         (Val::Str(a), Val::Str(b)) => **a == **b,
         (Val::Null, Val::Null) | (Val::Optional(None), Val::Optional(None)) => true,
@@ -84,7 +84,7 @@ pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<b
         (Val::Ip(a), Val::Ip(b)) => a == b,
         (Val::Cidr(a), Val::Cidr(b)) => a == b,
         (Val::Url(a), Val::Url(b)) => a == b,
-        _ if a.weight() != b.weight() => false,
+        _ if a.length_or_one() != b.length_or_one() => false,
         _ if a.is_list() && b.is_list() => equal_lists(a, b, meter)?,
         _ if a.is_map() && a.type_name() == b.type_name() => equal_maps(a, b, meter)?,
         _ => partial_order(a, b) == Some(Ordering::Equal),
@@ -93,7 +93,7 @@ pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<b
 
 /// Compares two maps entry by entry. This works because JSON maps and computed maps both iterate in key
 /// order.
-fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut CostMeter) -> Result<bool> {
     for (a, b) in a.entries()?.zip(b.entries()?) {
         let (a, b) = (a?, b?);
         if !equal(&a.0, &b.0, meter)? || !equal(&a.1, &b.1, meter)? {
@@ -103,12 +103,12 @@ fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
     Ok(true)
 }
 
-fn equal_lists<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+fn equal_lists<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut CostMeter) -> Result<bool> {
     let index = list_keys(a).map(|(_, keys)| ItemIndex::new(a, keys, meter)).transpose()?;
     for (at, item) in b.items()?.enumerate() {
         let item = item?;
         let at = match &index {
-            Some(index) => index.positions.get(&index.identity(&item, meter)?).copied(),
+            Some(index) => index.positions.get(&index.item_identity_key(&item, meter)?).copied(),
             None => Some(at),
         };
         let Some(at) = at else { return Ok(false) };
@@ -119,7 +119,11 @@ fn equal_lists<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> 
     Ok(true)
 }
 
-pub(super) fn contains<'a>(list: &Val<'a>, wanted: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+pub(super) fn list_contains<'a>(
+    list: &Val<'a>,
+    wanted: &Val<'a>,
+    meter: &mut CostMeter,
+) -> Result<bool> {
     for item in list.items()? {
         if equal(&item?, wanted, meter)? {
             return Ok(true);
@@ -143,51 +147,59 @@ fn list_keys<'a>(list: &Val<'a>) -> Option<(&'a Type, &'a [String])> {
 /// fields (list type `map`).
 struct ItemIndex<'a> {
     keys: &'a [String],
-    positions: BTreeMap<Vec<Key<'a>>, usize>,
+    positions: BTreeMap<Vec<MapKey<'a>>, usize>,
 }
 
 impl<'a> ItemIndex<'a> {
-    fn new(list: &Val<'a>, keys: &'a [String], meter: &mut Meter) -> Result<Self> {
+    fn new(list: &Val<'a>, keys: &'a [String], meter: &mut CostMeter) -> Result<Self> {
         let mut index = Self { keys, positions: BTreeMap::new() };
         for (at, item) in list.items()?.enumerate() {
-            let identity = index.identity(&item?, meter)?;
+            let identity = index.item_identity_key(&item?, meter)?;
             index.positions.insert(identity, at);
         }
         Ok(index)
     }
 
-    fn identity(&self, item: &Val<'a>, meter: &mut Meter) -> Result<Vec<Key<'a>>> {
+    fn item_identity_key(&self, item: &Val<'a>, meter: &mut CostMeter) -> Result<Vec<MapKey<'a>>> {
         let mut parts = Vec::new();
         if self.keys.is_empty() {
-            scalars(item.clone(), &mut parts, meter)?;
+            flatten_to_scalars(item.clone(), &mut parts, meter)?;
         }
         for key in self.keys {
-            let value = item.get(&Val::Str(Text::Borrowed(key)))?;
-            scalars(value.unwrap_or(Val::Null), &mut parts, meter)?;
+            let value = item.get(&Val::Str(StringValue::Borrowed(key)))?;
+            flatten_to_scalars(value.unwrap_or(Val::Null), &mut parts, meter)?;
         }
         Ok(parts)
     }
 }
 
 /// Flattens `value` into a sequence of collection sizes, keys and scalars that can serve as a lookup key.
-fn scalars<'a>(value: Val<'a>, into: &mut Vec<Key<'a>>, meter: &mut Meter) -> Result<()> {
-    meter.values(1 + value.weight() / 64)?;
+fn flatten_to_scalars<'a>(
+    value: Val<'a>,
+    into: &mut Vec<MapKey<'a>>,
+    meter: &mut CostMeter,
+) -> Result<()> {
+    meter.charge_value_allocation(1 + value.length_or_one() / 64)?;
     if !value.is_list() && !value.is_map() {
-        into.push(Key(value));
+        into.push(MapKey(value));
         return Ok(());
     }
-    into.push(Key(Val::Uint(value.weight() as u64)));
+    into.push(MapKey(Val::Uint(value.length_or_one() as u64)));
     value.entries()?.try_for_each(|entry| {
         let (key, value) = entry?;
-        into.push(Key(key));
-        scalars(value, into, meter)
+        into.push(MapKey(key));
+        flatten_to_scalars(value, into, meter)
     })
 }
 
 /// Evaluates `a + b` for lists: a union if `a` has list type `set`, a merge by key if it has list type
 /// `map`, otherwise a concatenation.
-pub(super) fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<Val<'a>> {
-    meter.values(a.weight() + b.weight())?;
+pub(super) fn concatenate_lists<'a>(
+    a: &Val<'a>,
+    b: &Val<'a>,
+    meter: &mut CostMeter,
+) -> Result<Val<'a>> {
+    meter.charge_value_allocation(a.length_or_one() + b.length_or_one())?;
     let Some((ty, keys)) = list_keys(a) else {
         return Val::list(a.items()?.chain(b.items()?).collect::<Result<_>>()?);
     };
@@ -195,24 +207,24 @@ pub(super) fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Re
     let mut items: Vec<Val> = a.items()?.collect::<Result<_>>()?;
     for item in b.items()? {
         let item = item?;
-        let identity = index.identity(&item, meter)?;
+        let identity = index.item_identity_key(&item, meter)?;
         let at = *index.positions.entry(identity).or_insert(items.len());
         match items.get_mut(at) {
             Some(slot) => *slot = item,
             None => items.push(item),
         }
     }
-    Val::list_of(items, ty)
+    Val::list_with_type(items, ty)
 }
 
 /// Returns the second element of each pair, sorted by the first.
-pub(super) fn sorted<'a>(mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Result<Val<'a>> {
+pub(super) fn values_sorted_by_key<'a>(mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Result<Val<'a>> {
     for (key, _) in &pairs {
         if partial_order(key, key).is_none() {
-            return Err(failed("list elements must be comparable"));
+            return Err(evaluation_error("list elements must be comparable"));
         }
         if key.type_name() != pairs[0].0.type_name() {
-            return Err(failed("list elements must have the same type"));
+            return Err(evaluation_error("list elements must have the same type"));
         }
     }
     pairs.sort_by(|a, b| partial_order(&a.0, &b.0).unwrap_or(Ordering::Equal));

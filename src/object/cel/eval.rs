@@ -3,13 +3,18 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::library::{Body, Function, convert};
-use super::meter::{Cost, Meter, WORK_PER_COST};
-use super::tree::{Entry, Loop, LoopKind, Node, Op, Selection};
+use super::library::{Function, FunctionImplementation, convert};
+use super::meter::{CostMeter, FunctionCostModel, WORK_PER_COST};
+use super::tree::{
+    Comprehension, ComprehensionKind, ExpressionKind, FieldSelectionKind, LiteralElement, Node,
+};
 use super::types::DYN;
-use super::value::{Key, Text};
-use super::{Access, DEPTH_MAX, EvalError, Expression, Result, Type, Val, Variables, Verdict};
-use super::{compare, failed, no_overload};
+use super::value::{MapKey, StringValue};
+use super::{
+    AuthorizationAttributes, AuthorizationDecision, DEPTH_MAX, EvalError, Expression, Result, Type,
+    Val, Variables,
+};
+use super::{compare, evaluation_error, no_such_overload_error};
 
 /// Evaluates CEL expressions on one input, with a shared cost budget.
 pub(crate) struct Evaluator<'a> {
@@ -18,13 +23,13 @@ pub(crate) struct Evaluator<'a> {
     /// The admission policy's `variables`. Each is evaluated lazily, at most once.
     pub variables: Option<&'a Variables>,
     /// Answers the `check()` calls of the authorizer library.
-    pub authorize: Option<&'a dyn Fn(Access) -> Verdict>,
+    pub authorize: Option<&'a dyn Fn(AuthorizationAttributes) -> AuthorizationDecision>,
     /// The values of the global variables, followed by those of the enclosing comprehensions' variables.
     stack: Vec<Val<'a>>,
     /// The arguments of the calls in progress.
     arguments: Vec<Val<'a>>,
     evaluated: BTreeMap<&'a str, Result<Val<'a>>>,
-    meter: Meter,
+    meter: CostMeter,
     depth: usize,
 }
 
@@ -37,7 +42,7 @@ impl<'a> Evaluator<'a> {
             stack: globals,
             arguments: Vec::new(),
             evaluated: BTreeMap::new(),
-            meter: Meter::default(),
+            meter: CostMeter::default(),
             depth: 0,
         }
     }
@@ -54,7 +59,7 @@ impl<'a> Evaluator<'a> {
     }
 
     /// The bytes copied or compared so far.
-    pub(crate) fn work(&self) -> usize {
+    pub(crate) fn bytes_processed(&self) -> usize {
         self.meter.work as usize
     }
 
@@ -62,38 +67,44 @@ impl<'a> Evaluator<'a> {
         // The type checker limits the depth of one expression, but policy variables can refer to each
         // other.
         if self.depth > DEPTH_MAX {
-            return Err(failed(super::parse::too_deep()));
+            return Err(evaluation_error(super::parse::nesting_too_deep_message()));
         }
         // Literals and logical operators have no CEL cost but take CPU time, so count every node as work.
         self.meter.work += 4;
         self.depth += 1;
         let result = match &node.op {
-            Op::Constant(value) => Ok(Val::json(value)),
-            Op::Uint(number) => Ok(Val::Uint(*number)),
-            Op::Bytes(bytes) => self.charge_if_bytes(Val::Bytes(Rc::from(&**bytes))),
-            Op::Pattern(pattern) => Ok(Val::Pattern(pattern)),
-            Op::TypeName(name) => Ok(Val::Type(name)),
-            Op::Variables => Ok(Val::Variables),
-            Op::Global(at) => self.read(*at),
-            Op::Local(at) => self.read(self.stack.len() - 1 - at),
-            Op::Select(of, field, how) => {
-                self.eval(of).and_then(|of| self.select(&of, field, *how))
+            ExpressionKind::Constant(value) => Ok(Val::from_untyped_json(value)),
+            ExpressionKind::Uint(number) => Ok(Val::Uint(*number)),
+            ExpressionKind::Bytes(bytes) => self.charge_if_bytes(Val::Bytes(Rc::from(&**bytes))),
+            ExpressionKind::Pattern(pattern) => Ok(Val::Pattern(pattern)),
+            ExpressionKind::TypeName(name) => Ok(Val::Type(name)),
+            ExpressionKind::Variables => Ok(Val::Variables),
+            ExpressionKind::Global(at) => self.read_stack_variable(*at),
+            ExpressionKind::Local(at) => self.read_stack_variable(self.stack.len() - 1 - at),
+            ExpressionKind::Select(of, field, how) => {
+                self.eval(of).and_then(|of| self.eval_field_selection(&of, field, *how))
             }
-            Op::Call { function, args, ambiguous } => match function.body {
-                Body::Logic(decisive) => self.logic(args, decisive),
-                Body::Conditional => self.conditional(args),
-                Body::Or { unwrap } => self.or(args, unwrap),
-                Body::Strict(_) | Body::Authorize => self.call(function, args, *ambiguous),
+            ExpressionKind::Call { function, args, ambiguous } => match function.body {
+                FunctionImplementation::Logic(decisive) => {
+                    self.eval_logical_operator(args, decisive)
+                }
+                FunctionImplementation::Conditional => self.eval_conditional(args),
+                FunctionImplementation::Or { unwrap } => self.eval_optional_or(args, unwrap),
+                FunctionImplementation::Strict(_) | FunctionImplementation::Authorize => {
+                    self.eval_call(function, args, *ambiguous)
+                }
             },
-            Op::List(entries) => self.list(entries),
-            Op::Map(entries) => self.map(entries, &node.ty),
-            Op::Loop(it) => self.eval(&it.range).and_then(|range| self.comprehension(it, &range)),
+            ExpressionKind::List(entries) => self.eval_list_literal(entries),
+            ExpressionKind::Map(entries) => self.eval_map_literal(entries, &node.ty),
+            ExpressionKind::Loop(it) => {
+                self.eval(&it.range).and_then(|range| self.eval_comprehension(it, &range))
+            }
         };
         self.depth -= 1;
         result
     }
 
-    fn read(&mut self, at: usize) -> Result<Val<'a>> {
+    fn read_stack_variable(&mut self, at: usize) -> Result<Val<'a>> {
         self.meter.charge(1)?;
         Ok(self.stack[at].clone())
     }
@@ -101,34 +112,39 @@ impl<'a> Evaluator<'a> {
     /// Charges the meter for a `bytes` value, the only input type that is copied when it is read.
     fn charge_if_bytes(&mut self, value: Val<'a>) -> Result<Val<'a>> {
         if let Val::Bytes(bytes) = &value {
-            self.meter.bytes(bytes.len())?;
+            self.meter.charge_bytes(bytes.len())?;
         }
         Ok(value)
     }
 
-    fn select(&mut self, of: &Val<'a>, field: &'a str, how: Selection) -> Result<Val<'a>> {
-        self.meter.charge(u64::from(how != Selection::Presence))?;
-        let key = Val::Str(Text::Borrowed(field));
+    fn eval_field_selection(
+        &mut self,
+        of: &Val<'a>,
+        field: &'a str,
+        how: FieldSelectionKind,
+    ) -> Result<Val<'a>> {
+        self.meter.charge(u64::from(how != FieldSelectionKind::Presence))?;
+        let key = Val::Str(StringValue::Borrowed(field));
         let found = match of {
-            Val::Variables => self.variable(field),
+            Val::Variables => self.eval_composited_variable(field),
             Val::Optional(Some(inner)) => inner.get(&key),
             _ => of.get(&key),
         };
         let found = found?.map(|value| self.charge_if_bytes(value)).transpose()?;
         match (how, of) {
-            (Selection::Presence, _) => Ok(found.is_some().into()),
-            (Selection::Optional, _) | (_, Val::Optional(_)) => Val::optional(found),
-            _ => found.ok_or_else(|| failed(format!("no such key: {field}"))),
+            (FieldSelectionKind::Presence, _) => Ok(found.is_some().into()),
+            (FieldSelectionKind::Optional, _) | (_, Val::Optional(_)) => Val::optional(found),
+            _ => found.ok_or_else(|| evaluation_error(format!("no such key: {field}"))),
         }
     }
 
-    fn variable(&mut self, name: &'a str) -> Result<Option<Val<'a>>> {
+    fn eval_composited_variable(&mut self, name: &'a str) -> Result<Option<Val<'a>>> {
         if let Some(result) = self.evaluated.get(name) {
             return result.clone().map(Some);
         }
         let Some(variable) = self.variables.and_then(|all| all.get(name)) else { return Ok(None) };
         let fails = |what: &str, cause: &str| {
-            failed(format!("composited variable {name:?} fails to {what}: {cause}"))
+            evaluation_error(format!("composited variable {name:?} fails to {what}: {cause}"))
         };
         let result = match variable {
             Ok(expression) => self.run(expression).map_err(|error| match error {
@@ -143,7 +159,7 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates `&&` or `||`. If either operand is the short-circuit value `decisive`, an error in the
     /// other is ignored.
-    fn logic(&mut self, args: &'a [Node], decisive: bool) -> Result<Val<'a>> {
+    fn eval_logical_operator(&mut self, args: &'a [Node], decisive: bool) -> Result<Val<'a>> {
         let mut error = None;
         for arg in args {
             let value = self.eval(arg);
@@ -160,9 +176,9 @@ impl<'a> Evaluator<'a> {
         decisive: bool,
         error: &mut Option<EvalError>,
     ) -> Result<bool> {
-        match value.and_then(|value| value.bool()) {
+        match value.and_then(|value| value.try_as_bool()) {
             Err(EvalError::Failed(cause)) => {
-                self.meter.bytes(cause.len())?;
+                self.meter.charge_bytes(cause.len())?;
                 error.get_or_insert(EvalError::Failed(cause));
                 Ok(false)
             }
@@ -170,12 +186,12 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn conditional(&mut self, args: &'a [Node]) -> Result<Val<'a>> {
-        let branch = if self.eval(&args[0])?.bool()? { 1 } else { 2 };
+    fn eval_conditional(&mut self, args: &'a [Node]) -> Result<Val<'a>> {
+        let branch = if self.eval(&args[0])?.try_as_bool()? { 1 } else { 2 };
         self.eval(&args[branch])
     }
 
-    fn or(&mut self, args: &'a [Node], unwrap: bool) -> Result<Val<'a>> {
+    fn eval_optional_or(&mut self, args: &'a [Node], unwrap: bool) -> Result<Val<'a>> {
         match self.eval(&args[0])? {
             Val::Optional(None) => self.eval(&args[1]),
             Val::Optional(Some(value)) if unwrap => Ok((*value).clone()),
@@ -184,95 +200,116 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn call(&mut self, function: &Function, args: &'a [Node], ambiguous: bool) -> Result<Val<'a>> {
+    fn eval_call(
+        &mut self,
+        function: &Function,
+        args: &'a [Node],
+        ambiguous: bool,
+    ) -> Result<Val<'a>> {
         let start = self.arguments.len();
         for arg in args {
             let value = self.eval(arg).inspect_err(|_| self.arguments.truncate(start))?;
             self.arguments.push(value);
         }
         // cel-go turns `x in [constants]` into a set lookup.
-        let lookup = function.cost == Cost::In && args[1].constant().is_some();
-        let result = self.apply(function, start, ambiguous || lookup);
+        let lookup = function.cost == FunctionCostModel::In && args[1].as_constant().is_some();
+        let result = self.invoke_function(function, start, ambiguous || lookup);
         self.arguments.truncate(start);
         result
     }
 
-    fn apply(&mut self, function: &Function, start: usize, ambiguous: bool) -> Result<Val<'a>> {
+    fn invoke_function(
+        &mut self,
+        function: &Function,
+        start: usize,
+        ambiguous: bool,
+    ) -> Result<Val<'a>> {
         let args = &self.arguments[start..];
-        self.meter.call(function.cost, args, ambiguous)?;
+        self.meter.charge_function_call(function.cost, args, ambiguous)?;
         let value = match (function.body, args, self.authorize) {
-            (Body::Strict(body), ..) => body(args, &mut self.meter)?,
+            (FunctionImplementation::Strict(body), ..) => body(args, &mut self.meter)?,
             (_, [Val::Access(access), Val::Str(verb)], Some(authorize)) => Val::Verdict(
-                authorize(Access { verb: (**verb).into(), ..(**access).clone() }).into(),
+                authorize(AuthorizationAttributes { verb: (**verb).into(), ..(**access).clone() })
+                    .into(),
             ),
-            _ => return Err(no_overload()),
+            _ => return Err(no_such_overload_error()),
         };
-        if let Val::Str(Text::Shared(text)) = &value
+        if let Val::Str(StringValue::Shared(text)) = &value
             && Rc::strong_count(text) == 1
         {
-            self.meter.bytes(text.len())?;
+            self.meter.charge_bytes(text.len())?;
         }
         self.charge_if_bytes(value)
     }
 
-    fn entry(&mut self, entry: &'a Entry) -> Result<Option<Val<'a>>> {
+    fn eval_literal_element(&mut self, entry: &'a LiteralElement) -> Result<Option<Val<'a>>> {
         let value = self.eval(&entry.value)?;
-        if entry.optional { value.option() } else { Ok(Some(value)) }
+        if entry.optional { value.try_as_optional() } else { Ok(Some(value)) }
     }
 
-    fn list(&mut self, entries: &'a [Entry]) -> Result<Val<'a>> {
-        self.meter.charge(10).and(self.meter.values(entries.len()))?;
+    fn eval_list_literal(&mut self, entries: &'a [LiteralElement]) -> Result<Val<'a>> {
+        self.meter.charge(10).and(self.meter.charge_value_allocation(entries.len()))?;
         let mut items = Vec::with_capacity(entries.len());
         for entry in entries {
-            items.extend(self.entry(entry)?);
+            items.extend(self.eval_literal_element(entry)?);
         }
         Val::list(items)
     }
 
-    fn map(&mut self, entries: &'a [(Node, Entry)], ty: &'a Type) -> Result<Val<'a>> {
+    fn eval_map_literal(
+        &mut self,
+        entries: &'a [(Node, LiteralElement)],
+        ty: &'a Type,
+    ) -> Result<Val<'a>> {
         let constant =
-            entries.iter().all(|(key, it)| key.constant().and(it.value.constant()).is_some());
+            entries.iter().all(|(key, it)| key.as_constant().and(it.value.as_constant()).is_some());
         self.meter
             .charge(if constant { 0 } else { 30 })
-            .and(self.meter.values(16 + 2 * entries.len()))?;
+            .and(self.meter.charge_value_allocation(16 + 2 * entries.len()))?;
         let mut map = BTreeMap::new();
         for (key, entry) in entries {
-            let key = self.eval(key).and_then(Key::new)?;
-            if let Some(value) = self.entry(entry)? {
+            let key = self.eval(key).and_then(MapKey::new)?;
+            if let Some(value) = self.eval_literal_element(entry)? {
                 map.insert(key, value);
             }
         }
         Val::map(map, ty)
     }
 
-    fn comprehension(&mut self, it: &'a Loop, range: &Val<'a>) -> Result<Val<'a>> {
+    fn eval_comprehension(&mut self, it: &'a Comprehension, range: &Val<'a>) -> Result<Val<'a>> {
         self.meter.charge(1)?;
         match it.kind {
-            LoopKind::All | LoopKind::Exists => {
-                self.quantify(it, range, it.kind == LoopKind::Exists)
+            ComprehensionKind::All | ComprehensionKind::Exists => {
+                self.eval_all_or_exists(it, range, it.kind == ComprehensionKind::Exists)
             }
-            LoopKind::OptMap | LoopKind::OptFlatMap => self.map_optional(it, range),
-            _ => self.collect(it, range),
+            ComprehensionKind::OptMap | ComprehensionKind::OptFlatMap => {
+                self.map_optional(it, range)
+            }
+            _ => self.collect_loop_results(it, range),
         }
     }
 
-    fn map_optional(&mut self, it: &'a Loop, range: &Val<'a>) -> Result<Val<'a>> {
-        let Some(value) = range.option()? else { return Ok(Val::Optional(None)) };
+    fn map_optional(&mut self, it: &'a Comprehension, range: &Val<'a>) -> Result<Val<'a>> {
+        let Some(value) = range.try_as_optional()? else { return Ok(Val::Optional(None)) };
         self.stack.push(value);
         let result = self.eval(&it.body);
         self.stack.pop();
-        if it.kind == LoopKind::OptMap { Val::optional(Some(result?)) } else { result }
+        if it.kind == ComprehensionKind::OptMap { Val::optional(Some(result?)) } else { result }
     }
 
     /// Evaluates a comprehension's body for one element. Returns `None` if the filter excludes the
     /// element.
-    fn iterate(
+    fn eval_loop_iteration(
         &mut self,
-        it: &'a Loop,
+        it: &'a Comprehension,
         range: &Val,
         entry: &(Val<'a>, Val<'a>),
     ) -> Result<Option<Val<'a>>> {
-        self.meter.bytes(if matches!(entry.1, Val::Bytes(_)) { entry.1.weight() } else { 8 })?;
+        self.meter.charge_bytes(if matches!(entry.1, Val::Bytes(_)) {
+            entry.1.length_or_one()
+        } else {
+            8
+        })?;
         let outer = self.stack.len();
         if it.two_variables || !range.is_list() {
             self.stack.push(entry.0.clone());
@@ -280,25 +317,36 @@ impl<'a> Evaluator<'a> {
         if it.two_variables || range.is_list() {
             self.stack.push(entry.1.clone());
         }
-        let result = self.filtered(it);
+        let result = self.eval_filter_and_body(it);
         self.stack.truncate(outer);
         result
     }
 
-    fn filtered(&mut self, it: &'a Loop) -> Result<Option<Val<'a>>> {
+    fn eval_filter_and_body(&mut self, it: &'a Comprehension) -> Result<Option<Val<'a>>> {
         if let Some(filter) = &it.filter
-            && !self.eval(filter)?.bool()?
+            && !self.eval(filter)?.try_as_bool()?
         {
             return Ok(None);
         }
-        self.meter.charge(if it.kind == LoopKind::ExistsOne { 0 } else { it.kind.overhead().1 })?;
+        self.meter.charge(if it.kind == ComprehensionKind::ExistsOne {
+            0
+        } else {
+            it.kind.macro_expansion_cost().1
+        })?;
         self.eval(&it.body).map(Some)
     }
 
-    fn quantify(&mut self, it: &'a Loop, range: &Val<'a>, decisive: bool) -> Result<Val<'a>> {
+    fn eval_all_or_exists(
+        &mut self,
+        it: &'a Comprehension,
+        range: &Val<'a>,
+        decisive: bool,
+    ) -> Result<Val<'a>> {
         let mut error = None;
         for entry in range.entries()? {
-            let value = self.iterate(it, range, &entry?).map(|value| value.unwrap_or(Val::Null));
+            let value = self
+                .eval_loop_iteration(it, range, &entry?)
+                .map(|value| value.unwrap_or(Val::Null));
             if self.short_circuits(value, decisive, &mut error)? {
                 return Ok(decisive.into());
             }
@@ -306,13 +354,15 @@ impl<'a> Evaluator<'a> {
         error.map_or(Ok((!decisive).into()), Err)
     }
 
-    fn collect(&mut self, it: &'a Loop, range: &Val<'a>) -> Result<Val<'a>> {
+    fn collect_loop_results(&mut self, it: &'a Comprehension, range: &Val<'a>) -> Result<Val<'a>> {
         let mut results = Vec::new();
         for entry in range.entries()? {
             let entry = entry?;
-            match self.iterate(it, range, &entry)? {
-                Some(Val::Bool(false)) if it.kind == LoopKind::ExistsOne => {}
-                Some(value) if it.kind == LoopKind::SortBy => results.push((value, entry.1)),
+            match self.eval_loop_iteration(it, range, &entry)? {
+                Some(Val::Bool(false)) if it.kind == ComprehensionKind::ExistsOne => {}
+                Some(value) if it.kind == ComprehensionKind::SortBy => {
+                    results.push((value, entry.1))
+                }
                 Some(value) => results.push((entry.0, value)),
                 None => {}
             }
@@ -323,29 +373,33 @@ impl<'a> Evaluator<'a> {
 
 /// Builds a comprehension's result from the key and result of each iteration.
 fn build_loop_result<'a>(
-    kind: LoopKind,
+    kind: ComprehensionKind,
     results: Vec<(Val<'a>, Val<'a>)>,
-    meter: &mut Meter,
+    meter: &mut CostMeter,
 ) -> Result<Val<'a>> {
     let mut map = BTreeMap::new();
     match kind {
-        LoopKind::ExistsOne => {
-            results.iter().try_for_each(|(_, value)| value.bool().map(drop))?;
+        ComprehensionKind::ExistsOne => {
+            results.iter().try_for_each(|(_, value)| value.try_as_bool().map(drop))?;
             return Ok((results.len() == 1).into());
         }
-        LoopKind::SortBy => return compare::sorted(results),
-        LoopKind::Map => map.extend(results.into_iter().map(|(key, value)| (Key(key), value))),
-        LoopKind::MapEntry => {
+        ComprehensionKind::SortBy => return compare::values_sorted_by_key(results),
+        ComprehensionKind::Map => {
+            map.extend(results.into_iter().map(|(key, value)| (MapKey(key), value)))
+        }
+        ComprehensionKind::MapEntry => {
             for (_, part) in results {
                 if !part.is_map() {
-                    return Err(no_overload());
+                    return Err(no_such_overload_error());
                 }
-                meter.values(2 * part.weight())?;
+                meter.charge_value_allocation(2 * part.length_or_one())?;
                 for entry in part.entries()? {
                     let (key, value) = entry?;
-                    if map.insert(Key(key.clone()), value).is_some() {
-                        let key = convert::string(&key)?;
-                        return Err(failed(format!("insert failed: key {key} already exists")));
+                    if map.insert(MapKey(key.clone()), value).is_some() {
+                        let key = convert::convert_to_string(&key)?;
+                        return Err(evaluation_error(format!(
+                            "insert failed: key {key} already exists"
+                        )));
                     }
                 }
             }

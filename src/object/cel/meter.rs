@@ -7,7 +7,7 @@ pub(super) const WORK_PER_COST: u64 = 100;
 
 /// The cost and work that an evaluation has used so far.
 #[derive(Default)]
-pub(crate) struct Meter {
+pub(crate) struct CostMeter {
     /// Upstream's cost of the current expression.
     pub(super) cost: u64,
     /// Bytes allocated or compared. Upstream charges little for some large operations (nested
@@ -17,44 +17,56 @@ pub(crate) struct Meter {
     pub(super) regex: Option<(String, regex::Regex)>,
 }
 
-impl Meter {
+impl CostMeter {
     pub(super) fn charge(&mut self, cost: u64) -> Result<()> {
         self.cost = self.cost.saturating_add(cost);
         if self.cost > CALL_COST_LIMIT { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
-    pub(super) fn bytes(&mut self, bytes: usize) -> Result<()> {
+    pub(super) fn charge_bytes(&mut self, bytes: usize) -> Result<()> {
         self.work = self.work.saturating_add(bytes as u64);
         if self.work > CALL_COST_LIMIT * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
     /// Charges for the memory of `count` values before they are allocated.
-    pub(super) fn values(&mut self, count: usize) -> Result<()> {
-        self.bytes(count.saturating_mul(size_of::<Val>()))
+    pub(super) fn charge_value_allocation(&mut self, count: usize) -> Result<()> {
+        self.charge_bytes(count.saturating_mul(size_of::<Val>()))
     }
 
     /// Charges the cost of a function call before it runs.
-    pub(super) fn call(&mut self, cost: Cost, args: &[Val], ambiguous: bool) -> Result<()> {
-        let size = |at: usize| args.get(at).map_or(0, Val::weight) as u64;
+    pub(super) fn charge_function_call(
+        &mut self,
+        cost: FunctionCostModel,
+        args: &[Val],
+        ambiguous: bool,
+    ) -> Result<()> {
+        let size = |at: usize| args.get(at).map_or(0, Val::length_or_one) as u64;
         let is_text = matches!(args.first(), Some(Val::Str(_) | Val::Bytes(_)));
         if is_text {
-            self.bytes(size(0) as usize / 8)?;
+            self.charge_bytes(size(0) as usize / 8)?;
         }
         self.charge(match cost {
             // cel-go's costs are per overload. It charges 1 if the type checker could not select a single
             // overload.
-            Cost::Add | Cost::Order | Cost::In | Cost::Convert if ambiguous => 1,
-            Cost::Add if !is_text => 1,
-            Cost::In if !args[1].is_list() => 1,
-            Cost::Search if is_text => size(0) / 10,
-            _ => cost.of(size(0), size(1)),
+            FunctionCostModel::Add
+            | FunctionCostModel::Order
+            | FunctionCostModel::In
+            | FunctionCostModel::Convert
+                if ambiguous =>
+            {
+                1
+            }
+            FunctionCostModel::Add if !is_text => 1,
+            FunctionCostModel::In if !args[1].is_list() => 1,
+            FunctionCostModel::Search if is_text => size(0) / 10,
+            _ => cost.for_argument_sizes(size(0), size(1)),
         })
     }
 }
 
 /// How the cost of a function depends on the sizes of its first two arguments.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Cost {
+pub(super) enum FunctionCostModel {
     Fixed(u64),
     /// Linear in the size of the first argument.
     Scan,
@@ -83,17 +95,19 @@ pub(super) enum Cost {
     Selector,
 }
 
-impl Cost {
-    pub(super) fn of(self, first: u64, second: u64) -> u64 {
+impl FunctionCostModel {
+    pub(super) fn for_argument_sizes(self, first: u64, second: u64) -> u64 {
         match self {
             Self::Fixed(cost) => cost,
-            Self::Scan | Self::Convert | Self::Join => traversal(first),
+            Self::Scan | Self::Convert | Self::Join => string_traversal_cost(first),
             Self::Rewrite => first.div_ceil(5),
-            Self::Affix => traversal(second),
-            Self::Add => traversal(first.saturating_add(second)),
-            Self::Equal | Self::Order => traversal(first.min(second)),
+            Self::Affix => string_traversal_cost(second),
+            Self::Add => string_traversal_cost(first.saturating_add(second)),
+            Self::Equal | Self::Order => string_traversal_cost(first.min(second)),
             Self::In => second,
-            Self::Contains => traversal(first).saturating_mul(traversal(second)),
+            Self::Contains => {
+                string_traversal_cost(first).saturating_mul(string_traversal_cost(second))
+            }
             Self::Regex => regex_cost(first, second),
             Self::Search => first,
             // The list's items are charged later, once their number is known.
@@ -102,7 +116,7 @@ impl Cost {
             Self::Sets(times) => {
                 first.saturating_mul(second).saturating_mul(times).saturating_add(1)
             }
-            Self::Network => 4 + traversal(second),
+            Self::Network => 4 + string_traversal_cost(second),
             Self::Validate => regex_cost(second, 30),
             Self::Selector => second.saturating_mul(25).saturating_add(10),
         }
@@ -110,10 +124,10 @@ impl Cost {
 }
 
 /// The cost of reading a string.
-pub(super) fn traversal(size: u64) -> u64 {
+pub(super) fn string_traversal_cost(size: u64) -> u64 {
     size.div_ceil(10)
 }
 
 pub(super) fn regex_cost(text: u64, pattern: u64) -> u64 {
-    traversal(text.saturating_add(1)).saturating_mul(pattern.div_ceil(4))
+    string_traversal_cost(text.saturating_add(1)).saturating_mul(pattern.div_ceil(4))
 }

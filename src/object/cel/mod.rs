@@ -27,8 +27,10 @@ mod value;
 use std::collections::BTreeMap;
 
 pub(crate) use eval::Evaluator;
-pub(crate) use library::authorizer::{AUTHORIZER, Access, RESOURCE_CHECK, Verdict};
-pub(crate) use library::regex::go_regex;
+pub(crate) use library::authorizer::{
+    AUTHORIZER, AuthorizationAttributes, AuthorizationDecision, RESOURCE_CHECK,
+};
+pub(crate) use library::regex::compile_go_regex;
 pub(crate) use types::{Type, is_identifier};
 pub(crate) use value::Val;
 
@@ -64,12 +66,12 @@ pub(crate) enum EvalError {
 
 type Result<T, E = EvalError> = std::result::Result<T, E>;
 
-fn failed(message: impl Into<String>) -> EvalError {
+fn evaluation_error(message: impl Into<String>) -> EvalError {
     EvalError::Failed(message.into())
 }
 
-fn no_overload() -> EvalError {
-    failed("no such overload")
+fn no_such_overload_error() -> EvalError {
+    evaluation_error("no such overload")
 }
 
 /// An admission policy's `variables` by name: each compiled expression or its compile error.
@@ -100,7 +102,7 @@ impl Expression {
     pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
         let compile = || -> Result<Self, String> {
             let (ast, positions) = parse::parse(source)?;
-            check::check(&ast, &positions, env)
+            check::type_check_expression(&ast, &positions, env)
         };
         std::thread::scope(|scope| -> Result<Self, String> {
             let thread = std::thread::Builder::new()
@@ -118,14 +120,14 @@ impl Expression {
     }
 
     /// Returns whether the expression reads the global variable with this index.
-    pub(crate) fn uses(&self, global: usize) -> bool {
+    pub(crate) fn reads_global_variable(&self, global: usize) -> bool {
         self.used & (1 << global) != 0
     }
 }
 
 /// Which field of a CRD validation rule is compiled. This determines the required result type.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Expected {
+pub(crate) enum ValidationRuleField {
     /// `rule`.
     Bool,
     /// `messageExpression`.
@@ -145,19 +147,19 @@ pub(crate) fn compile_rule(
     source: &str,
     self_type: &Type,
     optional_old_self: bool,
-    expected: Expected,
+    expected: ValidationRuleField,
 ) -> Result<Program, String> {
     let old = if optional_old_self { self_type.clone().optional() } else { self_type.clone() };
     let globals = [("self", Some(self_type.clone())), ("oldSelf", Some(old))];
     let (prefix, wanted, mismatch) = match expected {
-        Expected::Bool => ("", Type::Bool, "cel expression must evaluate to a bool"),
-        Expected::String => {
+        ValidationRuleField::Bool => ("", Type::Bool, "cel expression must evaluate to a bool"),
+        ValidationRuleField::String => {
             ("messageExpression ", Type::STRING, "messageExpression must evaluate to a string")
         }
     };
     let expression = Expression::compile(source, Env { globals: &globals, ..Env::default() })
         .map_err(|issues| format!("{prefix}compilation failed: {issues}"))?;
-    if !expression.result_type().is(&wanted) {
+    if !expression.result_type().is_same_type(&wanted) {
         return Err(mismatch.to_owned());
     }
     Ok(Program { expression, self_type: self_type.clone(), optional_old_self })
@@ -166,12 +168,12 @@ pub(crate) fn compile_rule(
 impl Program {
     /// Returns whether the expression reads `oldSelf`, which makes the rule a transition rule.
     pub(crate) fn uses_old_self(&self) -> bool {
-        self.expression.uses(1)
+        self.expression.reads_global_variable(1)
     }
 
     /// Returns upstream's worst-case cost estimate for one evaluation, based on the schema's size limits.
     pub(crate) fn estimated_cost(&self) -> u64 {
-        estimate::cost(&self.expression.root, &self.self_type)
+        estimate::estimate_max_cost(&self.expression.root, &self.self_type)
     }
 
     /// Evaluates a rule and subtracts its cost from `budget`.
@@ -191,7 +193,7 @@ impl Program {
         old: Option<&Value>,
         budget: &mut u64,
     ) -> Result<String> {
-        self.eval(this, old, budget)?.text().map(str::to_owned)
+        self.eval(this, old, budget)?.try_as_str().map(str::to_owned)
     }
 
     fn eval<'a>(
@@ -201,12 +203,15 @@ impl Program {
         budget: &mut u64,
     ) -> Result<Val<'a>> {
         let old = old.filter(|old| self.uses_old_self() && !old.is_null());
-        let old = match old.map(|old| Val::typed(old, &self.self_type)).transpose()? {
+        let old = match old.map(|old| Val::from_typed_json(old, &self.self_type)).transpose()? {
             old if self.optional_old_self => Val::optional(old)?,
-            None if self.uses_old_self() => return Err(failed("no such attribute(s): oldSelf")),
+            None if self.uses_old_self() => {
+                return Err(evaluation_error("no such attribute(s): oldSelf"));
+            }
             old => old.unwrap_or(Val::Null),
         };
-        let mut evaluator = Evaluator::new(vec![Val::typed(this, &self.self_type)?, old], *budget);
+        let mut evaluator =
+            Evaluator::new(vec![Val::from_typed_json(this, &self.self_type)?, old], *budget);
         let result = evaluator.run(&self.expression);
         *budget = evaluator.budget;
         result

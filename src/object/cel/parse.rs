@@ -25,7 +25,12 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
     let parser = ::cel::Env::default().parser().max_recursion_depth(DEPTH_MAX as u16);
     parser.parse_with_source_info(source).map_err(|failure| {
         let issues = failure.errors.iter().take(ISSUES_MAX).map(|error| {
-            issue(source, error.pos.0.max(1) as usize, error.pos.1.max(1) as usize, &error.msg)
+            format_compile_error(
+                source,
+                error.pos.0.max(1) as usize,
+                error.pos.1.max(1) as usize,
+                &error.msg,
+            )
         });
         issues.collect::<Vec<_>>().join("\n")
     })
@@ -62,7 +67,11 @@ fn check_tokens(source: &str) -> Result<(), String> {
             TokError if source.len() < DEPTH_MAX / 2 => return Ok(()),
             TokError => {
                 let cause = lexer.get_error().map_or("invalid token", |error| &error.message);
-                return Err(issue_at(source, token.start, &format!("Syntax error: {cause}")));
+                return Err(format_error_at_offset(
+                    source,
+                    token.start,
+                    &format!("Syntax error: {cause}"),
+                ));
             }
             TokWhitespace | TokComment => continue,
             TokLeftParen | TokLeftBracket | TokLeftBrace => {
@@ -95,26 +104,26 @@ fn check_tokens(source: &str) -> Result<(), String> {
         level.operand = level.operand.max(level.selections + level.inner);
         level.deepest = level.deepest.max(level.conditionals + level.operators + level.operand);
         if level.deepest + outer.len() > DEPTH_MAX {
-            return Err(issue_at(source, token.start, &too_deep()));
+            return Err(format_error_at_offset(source, token.start, &nesting_too_deep_message()));
         }
     }
 }
 
-pub(super) fn too_deep() -> String {
+pub(super) fn nesting_too_deep_message() -> String {
     format!("expression recursion limit exceeded: {DEPTH_MAX}")
 }
 
 /// Formats a compile error at a byte offset of `source`.
-pub(super) fn issue_at(source: &str, offset: usize, message: &str) -> String {
+pub(super) fn format_error_at_offset(source: &str, offset: usize, message: &str) -> String {
     let before = source.char_indices().take_while(|(at, _)| *at < offset);
     let (line, column) = before.fold((1, 1), |(line, column), (_, character)| match character {
         '\n' => (line + 1, 1),
         _ => (line, column + 1),
     });
-    issue(source, line, column, message)
+    format_compile_error(source, line, column, message)
 }
 
-fn issue(source: &str, line: usize, column: usize, message: &str) -> String {
+fn format_compile_error(source: &str, line: usize, column: usize, message: &str) -> String {
     let head = format!("ERROR: <input>:{line}:{column}: {message}");
     match source.lines().nth(line - 1).filter(|text| text.len() <= SNIPPET_MAX) {
         Some(text) => {

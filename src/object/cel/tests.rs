@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-fn compile_as(source: &str, optional_old_self: bool) -> Result<Program, String> {
+fn compile_test_rule(source: &str, optional_old_self: bool) -> Result<Program, String> {
     let text = json!({"type": "string", "maxLength": 10});
     let schema = json!({"type": "object", "properties": {
         "name": text, "absent": text, "namespace": text,
@@ -23,14 +23,14 @@ fn compile_as(source: &str, optional_old_self: bool) -> Result<Program, String> 
             "items": {"type": "object", "required": ["name"], "properties": {"name": text}}},
     }});
     let ty = Type::from_schema(&schema, true).unwrap();
-    compile_rule(source, &ty, optional_old_self, Expected::Bool)
+    compile_rule(source, &ty, optional_old_self, ValidationRuleField::Bool)
 }
 
 fn compile(source: &str) -> Result<Program, String> {
-    compile_as(source, false)
+    compile_test_rule(source, false)
 }
 
-fn object() -> Value {
+fn test_object() -> Value {
     json!({
         "name": "web", "namespace": "x", "count": 3, "ratio": 2, "port": "http", "max-age": "3 days",
         "since": "2024-02-29T12:00:00Z", "blob": "aGk=", "labels": {"app": "x"},
@@ -39,7 +39,9 @@ fn object() -> Value {
 }
 
 fn eval(source: &str) -> Result<bool, String> {
-    compile(source)?.eval_rule(&object(), None, &mut { COST_BUDGET }).map_err(|it| it.to_string())
+    compile(source)?
+        .eval_rule(&test_object(), None, &mut { COST_BUDGET })
+        .map_err(|it| it.to_string())
 }
 
 fn true_expressions() -> impl Iterator<Item = &'static str> {
@@ -94,18 +96,18 @@ fn evaluation_errors() {
 #[test]
 fn transition_rules_see_the_old_value() {
     assert!(!compile("[1].all(oldSelf, oldSelf == 1)").unwrap().uses_old_self());
-    let rule = compile_as("oldSelf.count.orValue(0) < self.count", true).unwrap();
+    let rule = compile_test_rule("oldSelf.count.orValue(0) < self.count", true).unwrap();
     assert!(rule.uses_old_self());
-    assert_eq!(rule.eval_rule(&object(), None, &mut 100), Ok(true));
-    assert_eq!(rule.eval_rule(&object(), Some(&object()), &mut 100), Ok(false));
+    assert_eq!(rule.eval_rule(&test_object(), None, &mut 100), Ok(true));
+    assert_eq!(rule.eval_rule(&test_object(), Some(&test_object()), &mut 100), Ok(false));
 }
 
 #[test]
 fn rules_share_a_budget() {
     let (rule, mut budget) = (compile("self.count > 1").unwrap(), 5);
-    assert_eq!(rule.eval_rule(&object(), None, &mut budget), Ok(true));
+    assert_eq!(rule.eval_rule(&test_object(), None, &mut budget), Ok(true));
     assert_eq!(budget, 2);
-    assert_eq!(rule.eval_rule(&object(), None, &mut budget), Err(EvalError::Budget));
+    assert_eq!(rule.eval_rule(&test_object(), None, &mut budget), Err(EvalError::Budget));
 }
 
 #[test]
@@ -195,17 +197,17 @@ fn functions_take_any_argument_without_a_panic() {
         Val::Timestamp(jiff::civil::DateTime::MAX),
         Val::string(""),
         Val::string("é%s[\\"),
-        Val::json(&list),
-        Val::json(&map),
+        Val::from_untyped_json(&list),
+        Val::from_untyped_json(&map),
     ];
     let (mut random, mut results) = (StdRng::seed_from_u64(1), 0);
-    for function in library::all() {
-        let library::Body::Strict(body) = function.body else { continue };
+    for function in library::all_functions() {
+        let library::FunctionImplementation::Strict(body) = function.body else { continue };
         for signature in function.signatures.split(';').flat_map(|it| [it; 500]) {
             let types = signature.split_whitespace().take_while(|word| *word != ">");
             let args: Vec<Val> =
                 types.map(|_| values.choose(&mut random).unwrap().clone()).collect();
-            results += usize::from(body(&args, &mut meter::Meter::default()).is_ok());
+            results += usize::from(body(&args, &mut meter::CostMeter::default()).is_ok());
         }
     }
     assert!(results > 1000, "{results}");

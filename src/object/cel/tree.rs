@@ -8,24 +8,24 @@ use crate::object::Value;
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub op: Op,
+    pub op: ExpressionKind,
     pub ty: Type,
 }
 
 #[derive(Debug)]
-pub(super) enum Op {
+pub(super) enum ExpressionKind {
     /// A literal that JSON can hold, or a list of such scalars.
     Constant(Value),
     Uint(u64),
     Bytes(Box<[u8]>),
-    Pattern(Box<Pattern>),
+    Pattern(Box<RegexLiteral>),
     TypeName(Box<str>),
     Global(usize),
     /// A loop variable, counted from the innermost.
     Local(usize),
     /// The identifier `variables`.
     Variables,
-    Select(Box<Node>, Box<str>, Selection),
+    Select(Box<Node>, Box<str>, FieldSelectionKind),
     /// A function call, with any receiver as the first argument. `ambiguous` is set if several overloads
     /// match the static types.
     Call {
@@ -33,21 +33,21 @@ pub(super) enum Op {
         args: Box<[Node]>,
         ambiguous: bool,
     },
-    List(Box<[Entry]>),
+    List(Box<[LiteralElement]>),
     /// A map literal, or an object literal if the node has an object type.
-    Map(Box<[(Node, Entry)]>),
-    Loop(Box<Loop>),
+    Map(Box<[(Node, LiteralElement)]>),
+    Loop(Box<Comprehension>),
 }
 
 /// A regex literal. It is compiled and cached on first use, to save memory.
 #[derive(Debug)]
-pub(crate) struct Pattern {
+pub(crate) struct RegexLiteral {
     pub source: String,
     pub compiled: OnceLock<Result<regex::Regex, String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Selection {
+pub(super) enum FieldSelectionKind {
     /// `a.b`
     Value,
     /// `a.?b`
@@ -58,7 +58,7 @@ pub(super) enum Selection {
 
 /// A value in a list, map or object literal.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct LiteralElement {
     pub value: Node,
     /// Whether the element has the `?` prefix, which omits it if its optional value is empty.
     pub optional: bool,
@@ -66,8 +66,8 @@ pub(super) struct Entry {
 
 /// A comprehension: a macro such as `all` or `map` that binds iteration variables.
 #[derive(Debug)]
-pub(super) struct Loop {
-    pub kind: LoopKind,
+pub(super) struct Comprehension {
+    pub kind: ComprehensionKind,
     pub range: Node,
     pub two_variables: bool,
     pub filter: Option<Node>,
@@ -75,7 +75,7 @@ pub(super) struct Loop {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum LoopKind {
+pub(super) enum ComprehensionKind {
     All,
     Exists,
     ExistsOne,
@@ -88,10 +88,10 @@ pub(super) enum LoopKind {
     OptFlatMap,
 }
 
-impl LoopKind {
+impl ComprehensionKind {
     /// Returns the cost that cel-go's macro expansion adds to the user's expressions, as (fixed cost,
     /// cost per item).
-    pub(super) fn overhead(self) -> (u64, u64) {
+    pub(super) fn macro_expansion_cost(self) -> (u64, u64) {
         match self {
             Self::All => (1, 3),
             Self::Exists => (1, 4),
@@ -106,10 +106,11 @@ impl LoopKind {
 }
 
 impl Node {
-    pub(super) const ERROR: Self = Self { op: Op::Constant(Value::Null), ty: Type::Error };
+    pub(super) const ERROR: Self =
+        Self { op: ExpressionKind::Constant(Value::Null), ty: Type::Error };
 
-    pub(super) fn constant(&self) -> Option<&Value> {
-        let Op::Constant(value) = &self.op else { return None };
+    pub(super) fn as_constant(&self) -> Option<&Value> {
+        let ExpressionKind::Constant(value) = &self.op else { return None };
         Some(value)
     }
 }

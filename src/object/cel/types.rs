@@ -72,7 +72,7 @@ impl ObjectType {
     }
 
     /// The JSON name and type of the field that an identifier selects.
-    pub(super) fn field(&self, identifier: &str) -> Option<(&str, &Type)> {
+    pub(super) fn field_by_identifier(&self, identifier: &str) -> Option<(&str, &Type)> {
         self.property(identifier).or_else(|| self.property(&unescape(identifier)?))
     }
 }
@@ -112,19 +112,23 @@ impl Type {
     pub(crate) const TIMESTAMP: Self = Self::Timestamp { date_only: false };
 
     pub(crate) fn list(self) -> Self {
-        Self::List(Arc::new(ListType { item: self.limit_size(), max: UNBOUNDED, keys: None }))
+        Self::List(Arc::new(ListType {
+            item: self.limit_type_complexity(),
+            max: UNBOUNDED,
+            keys: None,
+        }))
     }
 
     pub(crate) fn map(key: Self, value: Self) -> Self {
         Self::Map(Arc::new(MapType {
-            key: key.limit_size(),
-            value: value.limit_size(),
+            key: key.limit_type_complexity(),
+            value: value.limit_type_complexity(),
             max: UNBOUNDED,
         }))
     }
 
     pub(crate) fn optional(self) -> Self {
-        Self::Optional(Arc::new(self.limit_size()))
+        Self::Optional(Arc::new(self.limit_type_complexity()))
     }
 
     pub(crate) fn object(name: &str, fields: Vec<(&str, Self)>) -> Self {
@@ -138,16 +142,16 @@ impl Type {
     }
 
     /// Replaces an oversized type with `Free`, because each `.map(x, {x: x})` doubles the size of a type.
-    fn limit_size(self) -> Self {
-        fn parts(ty: &Type) -> usize {
+    fn limit_type_complexity(self) -> Self {
+        fn count_type_nodes(ty: &Type) -> usize {
             1 + match ty {
-                Type::List(list) => parts(&list.item),
-                Type::Map(map) => parts(&map.key) + parts(&map.value),
-                Type::Optional(inner) => parts(inner),
+                Type::List(list) => count_type_nodes(&list.item),
+                Type::Map(map) => count_type_nodes(&map.key) + count_type_nodes(&map.value),
+                Type::Optional(inner) => count_type_nodes(inner),
                 _ => 0,
             }
         }
-        if parts(&self) > 32 { Self::Free } else { self }
+        if count_type_nodes(&self) > 32 { Self::Free } else { self }
     }
 
     /// Converts an OpenAPI schema to a CEL type. Returns `None` if its values are not accessible from
@@ -168,21 +172,25 @@ impl Type {
             ("string", Some("date")) => Self::Timestamp { date_only: true },
             ("string", Some("date-time")) => Self::TIMESTAMP,
             ("string", _) => {
-                let longest = || strings(&node["enum"]).map(|value| value.len() as u64).max();
+                let longest =
+                    || string_array_items(&node["enum"]).map(|value| value.len() as u64).max();
                 Self::String(text_bytes().or_else(longest).unwrap_or(UNBOUNDED))
             }
             ("array", _) => {
                 let item = Self::from_schema(&node["items"], false)?;
-                let max = limit("maxItems").unwrap_or(UNBOUNDED / (item.min_bytes() + 1));
+                let max = limit("maxItems").unwrap_or(UNBOUNDED / (item.min_json_bytes() + 1));
                 let keys = matches!(node["x-kubernetes-list-type"].as_str(), Some("set" | "map"))
                     .then(|| {
-                        strings(&node["x-kubernetes-list-map-keys"]).map(Into::into).collect()
+                        string_array_items(&node["x-kubernetes-list-map-keys"])
+                            .map(Into::into)
+                            .collect()
                     });
                 Self::List(Arc::new(ListType { item, max, keys }))
             }
             ("object", _) if node["additionalProperties"].is_object() => {
                 let value = Self::from_schema(&node["additionalProperties"], false)?;
-                let max = limit("maxProperties").unwrap_or(UNBOUNDED / (value.min_bytes() + 6));
+                let max =
+                    limit("maxProperties").unwrap_or(UNBOUNDED / (value.min_json_bytes() + 6));
                 // Upstream estimates keys as empty strings.
                 Self::Map(Arc::new(MapType { key: Self::String(0), value, max }))
             }
@@ -209,28 +217,29 @@ impl Type {
             fields.extend([("apiVersion", Self::STRING), ("kind", Self::STRING)]);
             fields.push(("metadata", Self::object("", names)));
         }
-        let required: std::collections::BTreeSet<&str> = strings(&node["required"]).collect();
+        let required: std::collections::BTreeSet<&str> =
+            string_array_items(&node["required"]).collect();
         let min_bytes: u64 = (fields.iter())
             .filter(|(name, _)| required.contains(name) && properties[*name]["default"].is_null())
-            .map(|(name, ty)| name.len() as u64 + ty.min_bytes() + 4)
+            .map(|(name, ty)| name.len() as u64 + ty.min_json_bytes() + 4)
             .sum();
         Self::sized_object("", fields, min_bytes + 2)
     }
 
     /// The type of an object's property.
-    pub(crate) fn property(&self, json_name: &str) -> Option<Self> {
+    pub(crate) fn property_type(&self, json_name: &str) -> Option<Self> {
         let Self::Object(object) = self else { return None };
         object.property(json_name).map(|(_, ty)| ty.clone())
     }
 
     /// The type of a list's items or a map's values.
-    pub(crate) fn element(&self) -> Option<Self> {
-        matches!(self, Self::List(_) | Self::Map(_)).then(|| self.child("").clone())
+    pub(crate) fn element_type(&self) -> Option<Self> {
+        matches!(self, Self::List(_) | Self::Map(_)).then(|| self.child_type("").clone())
     }
 
     /// Returns the type of a list's items, a map's values or an object's property `name`; `dyn` if none
     /// is declared.
-    pub(super) fn child(&self, name: &str) -> &Self {
+    pub(super) fn child_type(&self, name: &str) -> &Self {
         match self {
             Self::List(list) => &list.item,
             Self::Map(map) => &map.value,
@@ -241,11 +250,11 @@ impl Type {
 
     /// Returns the maximum number of values of this type that fit in one request body.
     pub(crate) fn max_cardinality(&self) -> u64 {
-        REQUEST_BYTES / (self.min_bytes() + 1)
+        REQUEST_BYTES / (self.min_json_bytes() + 1)
     }
 
     /// The length of the shortest JSON text of this type.
-    fn min_bytes(&self) -> u64 {
+    fn min_json_bytes(&self) -> u64 {
         match self {
             Self::Bool => 4,
             Self::Duration => 3,
@@ -273,12 +282,14 @@ impl Type {
     }
 
     /// Whether both are the same type. `dyn` is only the same as `dyn`.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_type(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Free | Self::Error, _) | (_, Self::Free | Self::Error) => true,
-            (Self::List(a), Self::List(b)) => a.item.is(&b.item),
-            (Self::Map(a), Self::Map(b)) => a.key.is(&b.key) && a.value.is(&b.value),
-            (Self::Optional(a), Self::Optional(b)) => a.is(b),
+            (Self::List(a), Self::List(b)) => a.item.is_same_type(&b.item),
+            (Self::Map(a), Self::Map(b)) => {
+                a.key.is_same_type(&b.key) && a.value.is_same_type(&b.value)
+            }
+            (Self::Optional(a), Self::Optional(b)) => a.is_same_type(b),
             (Self::Opaque(a), Self::Opaque(b)) => a == b,
             (Self::Object(a), Self::Object(b)) => {
                 Arc::ptr_eq(a, b) || (!a.name.is_empty() && a.name == b.name)
@@ -288,7 +299,7 @@ impl Type {
     }
 
     /// Returns the common supertype of two types, if one is assignable to the other.
-    pub(super) fn join(&self, other: &Self) -> Option<Self> {
+    pub(super) fn common_supertype(&self, other: &Self) -> Option<Self> {
         use Type::*;
         Some(match (self, other) {
             (Free, ty) | (ty, Free) => ty.clone(),
@@ -300,15 +311,17 @@ impl Type {
                 }
                 _ => return None,
             },
-            (List(a), List(b)) => a.item.join(&b.item)?.list(),
-            (Map(a), Map(b)) => Self::map(a.key.join(&b.key)?, a.value.join(&b.value)?),
-            (Optional(a), Optional(b)) => a.join(b)?.optional(),
-            _ => return self.is(other).then(|| self.clone()),
+            (List(a), List(b)) => a.item.common_supertype(&b.item)?.list(),
+            (Map(a), Map(b)) => {
+                Self::map(a.key.common_supertype(&b.key)?, a.value.common_supertype(&b.value)?)
+            }
+            (Optional(a), Optional(b)) => a.common_supertype(b)?.optional(),
+            _ => return self.is_same_type(other).then(|| self.clone()),
         })
     }
 }
 
-fn strings(list: &Value) -> impl Iterator<Item = &str> {
+fn string_array_items(list: &Value) -> impl Iterator<Item = &str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 

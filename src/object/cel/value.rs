@@ -10,10 +10,13 @@ use jiff::civil::DateTime;
 
 use super::check::{VARIABLES, is_apply_type};
 use super::library::{self, time};
-use super::meter::Meter;
-use super::tree::Pattern;
+use super::meter::CostMeter;
+use super::tree::RegexLiteral;
 use super::types::DYN;
-use super::{Access, Result, Type, Verdict, failed, no_overload};
+use super::{
+    AuthorizationAttributes, AuthorizationDecision, Result, Type, evaluation_error,
+    no_such_overload_error,
+};
 use crate::object::quantity::Quantity;
 use crate::object::{Map, Value};
 
@@ -28,7 +31,7 @@ pub(crate) enum Val<'a> {
     Int(i64),
     Uint(u64),
     Double(f64),
-    Str(Text<'a>),
+    Str(StringValue<'a>),
     Bytes(Rc<[u8]>),
     /// A duration in nanoseconds.
     Duration(i64),
@@ -38,11 +41,11 @@ pub(crate) enum Val<'a> {
     JsonList(&'a [Value], &'a Type),
     /// A map or object borrowed from the input JSON, with its CEL type.
     JsonMap(&'a Map, &'a Type),
-    List(Rc<Computed<'a, Vec<Val<'a>>>>),
-    Map(Rc<Computed<'a, BTreeMap<Key<'a>, Val<'a>>>>),
+    List(Rc<ComputedCollection<'a, Vec<Val<'a>>>>),
+    Map(Rc<ComputedCollection<'a, BTreeMap<MapKey<'a>, Val<'a>>>>),
     Optional(Option<Rc<Val<'a>>>),
     Type(&'a str),
-    Pattern(&'a Pattern),
+    Pattern(&'a RegexLiteral),
     Variables,
     Quantity(Rc<Quantity>),
     Semver(Rc<semver::Version>),
@@ -51,13 +54,13 @@ pub(crate) enum Val<'a> {
     Url(Rc<library::url::Url>),
     Format(&'static str),
     /// The authorizer, or a check that is being built from it.
-    Access(Rc<Access>),
-    Verdict(Rc<Verdict>),
+    Access(Rc<AuthorizationAttributes>),
+    Verdict(Rc<AuthorizationDecision>),
 }
 
 /// A list or map created during evaluation rather than borrowed from the input.
 #[derive(Debug)]
-pub(crate) struct Computed<'a, T> {
+pub(crate) struct ComputedCollection<'a, T> {
     pub content: T,
     /// Distinguishes a set from a list, and an object from a map.
     pub ty: &'a Type,
@@ -65,12 +68,12 @@ pub(crate) struct Computed<'a, T> {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Text<'a> {
+pub(crate) enum StringValue<'a> {
     Borrowed(&'a str),
     Shared(Rc<str>),
 }
 
-impl std::ops::Deref for Text<'_> {
+impl std::ops::Deref for StringValue<'_> {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -83,7 +86,7 @@ impl std::ops::Deref for Text<'_> {
 
 /// A map key, with the ordering defined in the `compare` module.
 #[derive(Clone, Debug)]
-pub(crate) struct Key<'a>(pub Val<'a>);
+pub(crate) struct MapKey<'a>(pub Val<'a>);
 
 impl From<bool> for Val<'_> {
     fn from(value: bool) -> Self {
@@ -91,10 +94,10 @@ impl From<bool> for Val<'_> {
     }
 }
 
-fn nested(deepest: Option<u8>) -> Result<u8> {
+fn checked_nesting_depth(deepest: Option<u8>) -> Result<u8> {
     match deepest.unwrap_or(0) {
         NESTING_MAX.. => {
-            Err(failed(format!("value is nested more than {NESTING_MAX} levels deep")))
+            Err(evaluation_error(format!("value is nested more than {NESTING_MAX} levels deep")))
         }
         depth => Ok(depth + 1),
     }
@@ -102,7 +105,7 @@ fn nested(deepest: Option<u8>) -> Result<u8> {
 
 impl<'a> Val<'a> {
     /// Converts a JSON value that has no schema to a CEL value.
-    pub(crate) fn json(value: &'a Value) -> Self {
+    pub(crate) fn from_untyped_json(value: &'a Value) -> Self {
         match value {
             Value::Null => Self::Null,
             Value::Bool(value) => Self::Bool(*value),
@@ -110,7 +113,7 @@ impl<'a> Val<'a> {
                 Some(whole) => Self::Int(whole),
                 None => Self::Double(number.as_f64().unwrap_or(f64::NAN)),
             },
-            Value::String(text) => Self::Str(Text::Borrowed(text)),
+            Value::String(text) => Self::Str(StringValue::Borrowed(text)),
             Value::Array(items) => Self::JsonList(items, &DYN),
             Value::Object(map) => Self::JsonMap(map, &DYN),
         }
@@ -118,18 +121,19 @@ impl<'a> Val<'a> {
 
     /// Converts a JSON value to a CEL value of type `ty`. For example, a `date-time` string becomes a
     /// timestamp.
-    pub(super) fn typed(value: &'a Value, ty: &'a Type) -> Result<Self> {
-        let invalid = |what: &str, text: &str| failed(format!("Invalid {what} {text:.100}"));
-        Ok(match (Self::json(value), ty) {
+    pub(super) fn from_typed_json(value: &'a Value, ty: &'a Type) -> Result<Self> {
+        let invalid =
+            |what: &str, text: &str| evaluation_error(format!("Invalid {what} {text:.100}"));
+        Ok(match (Self::from_untyped_json(value), ty) {
             (Self::JsonList(items, _), _) => Self::JsonList(items, ty),
             (Self::JsonMap(map, _), _) => Self::JsonMap(map, ty),
             (Self::Int(whole), Type::Double) => Self::Double(whole as f64),
             (Self::Double(number), Type::Int) if number.fract() == 0.0 => Self::Int(number as i64),
             (Self::Str(text), Type::Duration) => Self::Duration(
-                time::schema_duration(&text).ok_or_else(|| invalid("duration", &text))?,
+                time::parse_openapi_duration(&text).ok_or_else(|| invalid("duration", &text))?,
             ),
             (Self::Str(text), Type::Timestamp { .. }) => {
-                let time = time::timestamp(&text).or_else(|| text.parse().ok());
+                let time = time::parse_rfc3339_timestamp(&text).or_else(|| text.parse().ok());
                 Self::Timestamp(time.ok_or_else(|| invalid("date-time formatted string", &text))?)
             }
             (Self::Str(text), Type::Bytes(_)) => {
@@ -141,25 +145,25 @@ impl<'a> Val<'a> {
     }
 
     pub(super) fn string(text: impl Into<Rc<str>>) -> Self {
-        Self::Str(Text::Shared(text.into()))
+        Self::Str(StringValue::Shared(text.into()))
     }
 
     pub(super) fn list(items: Vec<Self>) -> Result<Self> {
-        Self::list_of(items, &DYN)
+        Self::list_with_type(items, &DYN)
     }
 
-    pub(super) fn list_of(content: Vec<Self>, ty: &'a Type) -> Result<Self> {
-        let depth = nested(content.iter().map(Self::depth).max())?;
-        Ok(Self::List(Rc::new(Computed { content, ty, depth })))
+    pub(super) fn list_with_type(content: Vec<Self>, ty: &'a Type) -> Result<Self> {
+        let depth = checked_nesting_depth(content.iter().map(Self::depth).max())?;
+        Ok(Self::List(Rc::new(ComputedCollection { content, ty, depth })))
     }
 
-    pub(super) fn map(content: BTreeMap<Key<'a>, Self>, ty: &'a Type) -> Result<Self> {
-        let depth = nested(content.values().map(Self::depth).max())?;
-        Ok(Self::Map(Rc::new(Computed { content, ty, depth })))
+    pub(super) fn map(content: BTreeMap<MapKey<'a>, Self>, ty: &'a Type) -> Result<Self> {
+        let depth = checked_nesting_depth(content.values().map(Self::depth).max())?;
+        Ok(Self::Map(Rc::new(ComputedCollection { content, ty, depth })))
     }
 
     pub(super) fn optional(value: Option<Self>) -> Result<Self> {
-        nested(value.as_ref().map(Self::depth))?;
+        checked_nesting_depth(value.as_ref().map(Self::depth))?;
         Ok(Self::Optional(value.map(Rc::new)))
     }
 
@@ -172,24 +176,24 @@ impl<'a> Val<'a> {
         }
     }
 
-    pub(crate) fn text(&self) -> Result<&str> {
-        let Self::Str(text) = self else { return Err(no_overload()) };
+    pub(crate) fn try_as_str(&self) -> Result<&str> {
+        let Self::Str(text) = self else { return Err(no_such_overload_error()) };
         Ok(text)
     }
 
-    pub(super) fn int(&self) -> Result<i64> {
-        let Self::Int(number) = self else { return Err(no_overload()) };
+    pub(super) fn try_as_int(&self) -> Result<i64> {
+        let Self::Int(number) = self else { return Err(no_such_overload_error()) };
         Ok(*number)
     }
 
-    pub(super) fn bool(&self) -> Result<bool> {
-        let Self::Bool(value) = self else { return Err(no_overload()) };
+    pub(super) fn try_as_bool(&self) -> Result<bool> {
+        let Self::Bool(value) = self else { return Err(no_such_overload_error()) };
         Ok(*value)
     }
 
     /// The content of an optional.
-    pub(super) fn option(&self) -> Result<Option<Self>> {
-        let Self::Optional(inner) = self else { return Err(no_overload()) };
+    pub(super) fn try_as_optional(&self) -> Result<Option<Self>> {
+        let Self::Optional(inner) = self else { return Err(no_such_overload_error()) };
         Ok(inner.as_deref().cloned())
     }
 
@@ -202,7 +206,7 @@ impl<'a> Val<'a> {
     }
 
     /// The number of items, entries or bytes; 1 for a scalar.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn length_or_one(&self) -> usize {
         match self {
             Self::Str(text) => text.len(),
             Self::Pattern(pattern) => pattern.source.len(),
@@ -218,9 +222,9 @@ impl<'a> Val<'a> {
     /// Returns the list item at index `at`. Panics if the index is out of bounds.
     pub(super) fn item(&self, at: usize) -> Result<Self> {
         match self {
-            Self::JsonList(items, ty) => Self::typed(&items[at], ty.child("")),
+            Self::JsonList(items, ty) => Self::from_typed_json(&items[at], ty.child_type("")),
             Self::List(list) => Ok(list.content[at].clone()),
-            _ => Err(no_overload()),
+            _ => Err(no_such_overload_error()),
         }
     }
 
@@ -228,16 +232,19 @@ impl<'a> Val<'a> {
         &self,
     ) -> Result<impl DoubleEndedIterator<Item = Result<Self>> + ExactSizeIterator> {
         if !self.is_list() {
-            return Err(no_overload());
+            return Err(no_such_overload_error());
         }
-        Ok((0..self.weight()).map(|at| self.item(at)))
+        Ok((0..self.length_or_one()).map(|at| self.item(at)))
     }
 
     /// The keys and values of a map, or the positions and items of a list.
     pub(super) fn entries(&self) -> Result<Box<dyn Iterator<Item = Result<(Self, Self)>> + '_>> {
         Ok(match self {
             &Self::JsonMap(map, ty) => Box::new(map.iter().map(move |(key, value)| {
-                Ok((Self::Str(Text::Borrowed(key)), Self::typed(value, ty.child(key))?))
+                Ok((
+                    Self::Str(StringValue::Borrowed(key)),
+                    Self::from_typed_json(value, ty.child_type(key))?,
+                ))
             })),
             Self::Map(map) => {
                 Box::new(map.content.iter().map(|(key, value)| Ok((key.0.clone(), value.clone()))))
@@ -249,13 +256,16 @@ impl<'a> Val<'a> {
     /// The value of a map or object for `key`. An object's null field is absent.
     pub(super) fn get(&self, key: &Self) -> Result<Option<Self>> {
         let found = match (self, key) {
-            (Self::Map(map), _) => return Ok(map.content.get(&Key(key.clone())).cloned()),
-            (&Self::JsonMap(map, Type::Object(object)), Self::Str(name)) => (object.field(name))
-                .and_then(|(name, ty)| Some((map.get(name).filter(|it| !it.is_null())?, ty))),
-            (&Self::JsonMap(map, ty), Self::Str(name)) => map.get(&**name).zip(Some(ty.child(""))),
+            (Self::Map(map), _) => return Ok(map.content.get(&MapKey(key.clone())).cloned()),
+            (&Self::JsonMap(map, Type::Object(object)), Self::Str(name)) => (object
+                .field_by_identifier(name))
+            .and_then(|(name, ty)| Some((map.get(name).filter(|it| !it.is_null())?, ty))),
+            (&Self::JsonMap(map, ty), Self::Str(name)) => {
+                map.get(&**name).zip(Some(ty.child_type("")))
+            }
             _ => None,
         };
-        found.map(|(value, ty)| Self::typed(value, ty)).transpose()
+        found.map(|(value, ty)| Self::from_typed_json(value, ty)).transpose()
     }
 
     /// The result of `type(value)`.
@@ -293,12 +303,12 @@ impl<'a> Val<'a> {
     /// Converts the result of a mutation expression to JSON. The type name of each nested object must
     /// match its field path, as in `Object.spec`.
     pub(crate) fn to_json(&self) -> Result<Value> {
-        self.export(None, &mut Meter::default())
+        self.to_json_metered(None, &mut CostMeter::default())
     }
 
-    fn export(&self, path: Option<&str>, meter: &mut Meter) -> Result<Value> {
+    fn to_json_metered(&self, path: Option<&str>, meter: &mut CostMeter) -> Result<Value> {
         // A JSON value takes several times the memory of a CEL value.
-        meter.bytes(256 + 8 * self.weight() + path.map_or(0, str::len))?;
+        meter.charge_bytes(256 + 8 * self.length_or_one() + path.map_or(0, str::len))?;
         Ok(match self {
             Self::Null => Value::Null,
             Self::Bool(value) => (*value).into(),
@@ -308,33 +318,39 @@ impl<'a> Val<'a> {
             Self::Double(number) if number.is_finite() => (*number).into(),
             Self::Bytes(bytes) => STANDARD.encode(bytes).into(),
             Self::Quantity(quantity) => quantity.to_string().into(),
-            Self::Optional(Some(inner)) => inner.export(path, meter)?,
-            _ if self.is_list() => {
-                self.items()?.map(|item| item?.export(path, meter)).collect::<Result<_>>()?
-            }
-            _ if self.is_map() => Value::Object(self.export_map(path, meter)?),
-            _ => library::convert::string(self)
+            Self::Optional(Some(inner)) => inner.to_json_metered(path, meter)?,
+            _ if self.is_list() => self
+                .items()?
+                .map(|item| item?.to_json_metered(path, meter))
+                .collect::<Result<_>>()?,
+            _ if self.is_map() => Value::Object(self.map_to_json_metered(path, meter)?),
+            _ => library::convert::convert_to_string(self)
                 .map_err(|_| {
-                    failed(format!("a value of type {} has no JSON form", self.type_name()))
+                    evaluation_error(format!(
+                        "a value of type {} has no JSON form",
+                        self.type_name()
+                    ))
                 })?
                 .into(),
         })
     }
 
-    fn export_map(&self, path: Option<&str>, meter: &mut Meter) -> Result<Map> {
+    fn map_to_json_metered(&self, path: Option<&str>, meter: &mut CostMeter) -> Result<Map> {
         let object = Some(self.type_name()).filter(|name| is_apply_type(name));
         if let Some((name, path)) = object.zip(path).filter(|(name, path)| name != path) {
-            return Err(failed(format!(
+            return Err(evaluation_error(format!(
                 "type mismatch: unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
             )));
         }
         let mut map = Map::new();
         for entry in self.entries()? {
             let (key, value) = entry?;
-            let key = key.text().map_err(|_| failed("map keys in a patch must be strings"))?;
-            meter.bytes(8 * key.len())?;
+            let key = key
+                .try_as_str()
+                .map_err(|_| evaluation_error("map keys in a patch must be strings"))?;
+            meter.charge_bytes(8 * key.len())?;
             let inner = object.map(|name| format!("{name}.{key}"));
-            map.insert(key.to_owned(), value.export(inner.as_deref().or(path), meter)?);
+            map.insert(key.to_owned(), value.to_json_metered(inner.as_deref().or(path), meter)?);
         }
         Ok(map)
     }

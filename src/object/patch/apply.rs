@@ -6,7 +6,7 @@
 
 use super::fields::{Set, show};
 use super::managed::{self, Entry, Operation};
-use super::typed::{Changes, Walker};
+use super::typed::{Changes, SchemaWalker};
 use crate::object::schema::{Root, decode};
 use crate::object::status::{Cause, Details};
 use crate::object::{Gvk, Map, Status, Value, meta, time};
@@ -48,7 +48,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    fn entry(&self, operation: Operation, set: Set) -> Entry {
+    fn managed_fields_entry(&self, operation: Operation, set: Set) -> Entry {
         let name = if self.name.is_empty() { "unknown" } else { &self.name };
         Entry {
             manager: name.to_owned(),
@@ -60,13 +60,16 @@ impl Manager {
         }
     }
 
-    fn filter(&self, set: Set) -> Set {
+    fn without_reset_fields(&self, set: Set) -> Set {
         self.reset.iter().fold(set, |set, path| set.without(path))
     }
 
-    fn changes(&self, walker: Walker, old: &Value, new: &Value) -> Changes {
+    fn changed_fields(&self, walker: SchemaWalker, old: &Value, new: &Value) -> Changes {
         let changes = walker.compare(old, new);
-        Changes { set: self.filter(changes.set), removed: self.filter(changes.removed) }
+        Changes {
+            set: self.without_reset_fields(changes.set),
+            removed: self.without_reset_fields(changes.removed),
+        }
     }
 }
 
@@ -87,7 +90,7 @@ pub fn apply(
 ) -> Result<Value, Status> {
     let sent = config;
     let config = validate_config(root, config, writer)?;
-    let walker = Walker::new(root);
+    let walker = SchemaWalker::new(root);
     let empty = Value::Object(Map::new());
     let mut before = live.cloned().unwrap_or_else(|| empty.clone());
     let mut entries = managed::read(&before).ok_or_else(|| {
@@ -109,8 +112,8 @@ pub fn apply(
         }
         other => other,
     };
-    let (mut object, entries) = result.map_err(conflict)?;
-    if writer.name == "kubectl" && !last_applied(&object).is_empty() {
+    let (mut object, entries) = result.map_err(field_conflict_status)?;
+    if writer.name == "kubectl" && !last_applied_annotation(&object).is_empty() {
         sync_last_applied(&mut object, sent);
     }
     managed::write(&mut object, entries);
@@ -139,7 +142,7 @@ pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager
     if entries.is_empty() && live.is_some() {
         return;
     }
-    let mut entries = record_update(Walker::new(root), &before, new, entries, writer);
+    let mut entries = record_update(SchemaWalker::new(root), &before, new, entries, writer);
     managed::cap(&mut entries);
     managed::write(new, entries);
 }
@@ -154,7 +157,7 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
     if managed_fields.is_some_and(|value| !value.is_null()) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    let errors = Walker::new(root).validate(config);
+    let errors = SchemaWalker::new(root).validate(config);
     if !errors.is_empty() {
         let text = match errors.as_slice() {
             [item] => item.clone(),
@@ -179,23 +182,24 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
 
 /// Merges the configuration, prunes fields that the manager no longer applies, and updates ownership.
 fn merge_and_prune(
-    walker: Walker,
+    walker: SchemaWalker,
     live: &Value,
     config: &Value,
     mut entries: Vec<Entry>,
     writer: &Manager,
     force: bool,
 ) -> Result<(Value, Vec<Entry>), Vec<Conflict>> {
-    let mut own_entry = writer.entry(Operation::Apply, writer.filter(walker.fields(config)));
+    let mut own_entry = writer
+        .managed_fields_entry(Operation::Apply, writer.without_reset_fields(walker.fields(config)));
     let position = entries.iter().position(|entry| entry.same_manager(&own_entry));
     let last = position.map(|at| entries.remove(at));
     let merged = walker.merge(live, config);
     let last_set = last.as_ref().map(|entry| entry.set.clone()).unwrap_or_default();
     let owned = entries.iter().fold(own_entry.set.clone(), |all, entry| all.union(&entry.set));
     let object = prune_unapplied(walker, merged, &last_set, &owned);
-    let changes = writer.changes(walker, live, &object);
+    let changes = writer.changed_fields(walker, live, &object);
     transfer_ownership(&mut entries, &changes, force)?;
-    own_entry.set = strip_unowned(own_entry.set);
+    own_entry.set = strip_unownable_fields(own_entry.set);
     if object == *live {
         // The object's content is unchanged, so keep the timestamp of the previous `managedFields` entry.
         own_entry.time = last.and_then(|entry| entry.time);
@@ -206,21 +210,21 @@ fn merge_and_prune(
 
 /// Transfers the fields that an update changed to its manager.
 fn record_update(
-    walker: Walker,
+    walker: SchemaWalker,
     live: &Value,
     new: &Value,
     mut entries: Vec<Entry>,
     writer: &Manager,
 ) -> Vec<Entry> {
-    let changes = writer.changes(walker, live, new);
+    let changes = writer.changed_fields(walker, live, new);
     // Upstream first treats the current operation as a separate manager, so this manager's previous entry
     // also loses the changed fields and regains them below.
     let _ = transfer_ownership(&mut entries, &changes, true);
-    let set = strip_unowned(changes.set);
+    let set = strip_unownable_fields(changes.set);
     if set.is_empty() {
         return entries;
     }
-    let mut own_entry = writer.entry(Operation::Update, set);
+    let mut own_entry = writer.managed_fields_entry(Operation::Update, set);
     if let Some(at) = entries.iter().position(|entry| entry.same_manager(&own_entry)) {
         own_entry.set = own_entry.set.union(&entries.remove(at).set);
     }
@@ -255,7 +259,7 @@ fn transfer_ownership(
 }
 
 /// Removes fields that the manager applied last time but not now, unless another manager owns them.
-fn prune_unapplied(walker: Walker, merged: Value, last: &Set, owned: &Set) -> Value {
+fn prune_unapplied(walker: SchemaWalker, merged: Value, last: &Set, owned: &Set) -> Value {
     if last.is_empty() {
         return merged;
     }
@@ -271,7 +275,7 @@ fn prune_unapplied(walker: Walker, merged: Value, last: &Set, owned: &Set) -> Va
 }
 
 /// Removes the fields that no manager may own, such as `apiVersion`, `kind` and `metadata.name`.
-fn strip_unowned(mut set: Set) -> Set {
+fn strip_unownable_fields(mut set: Set) -> Set {
     for name in ["apiVersion", "kind", "metadata"] {
         set.remove_member(&[name]);
     }
@@ -281,14 +285,19 @@ fn strip_unowned(mut set: Set) -> Set {
     set
 }
 
-fn last_applied(object: &Value) -> &str {
+fn last_applied_annotation(object: &Value) -> &str {
     meta::text(object, &["metadata", "annotations", LAST_APPLIED])
 }
 
 /// Returns the fields that client-side apply set and that are unchanged since. kubectl's server-side
 /// apply may take them over without a conflict.
-fn allowed_by_last_applied(root: Root, walker: Walker, live: &Value, writer: &Manager) -> Set {
-    let Ok(last) = serde_json::from_str::<Value>(last_applied(live)) else {
+fn allowed_by_last_applied(
+    root: Root,
+    walker: SchemaWalker,
+    live: &Value,
+    writer: &Manager,
+) -> Set {
+    let Ok(last) = serde_json::from_str::<Value>(last_applied_annotation(live)) else {
         return Set::default();
     };
     if meta::text(&last, &["apiVersion"]) != writer.api_version
@@ -322,7 +331,7 @@ fn sync_last_applied(object: &mut Value, config: &Value) {
 }
 
 /// Builds the 409 response, with one cause per conflicting field.
-fn conflict(mut conflicts: Vec<Conflict>) -> Status {
+fn field_conflict_status(mut conflicts: Vec<Conflict>) -> Status {
     conflicts.sort_by(|a, b| a.manager.cmp(&b.manager));
     let message = match conflicts.as_slice() {
         [item] => format!(

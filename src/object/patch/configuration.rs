@@ -1,14 +1,18 @@
 //! Merges an apply configuration into an object without tracking field managers, as a
 //! MutatingAdmissionPolicy does.
 
-use super::typed::Walker;
+use super::typed::SchemaWalker;
 use crate::object::Value;
 use crate::object::schema::{ListKind, Root, Schemas, Type};
 
 /// Merges `configuration` into `object`. Atomic values are rejected, because setting one would silently
 /// replace the object's existing contents.
-pub(crate) fn merge(root: Root, object: &Value, configuration: &Value) -> Result<Value, String> {
-    let walker = Walker::new(root);
+pub(crate) fn merge_apply_configuration(
+    root: Root,
+    object: &Value,
+    configuration: &Value,
+) -> Result<Value, String> {
+    let walker = SchemaWalker::new(root);
     let errors = walker.validate(configuration);
     if !errors.is_empty() {
         return Err(format!(
@@ -17,7 +21,14 @@ pub(crate) fn merge(root: Root, object: &Value, configuration: &Value) -> Result
         ));
     }
     let mut atomic = Vec::new();
-    find_atomic(root.schemas, &Type::Struct(root.id), None, configuration, "", &mut atomic);
+    collect_atomic_paths(
+        root.schemas,
+        &Type::Struct(root.id),
+        None,
+        configuration,
+        "",
+        &mut atomic,
+    );
     if !atomic.is_empty() {
         let paths = atomic.join(", ");
         return Err(format!(
@@ -28,7 +39,7 @@ pub(crate) fn merge(root: Root, object: &Value, configuration: &Value) -> Result
 }
 
 /// Collects the paths of atomic values. `atomic` is the field's override of its type's atomicity.
-fn find_atomic(
+fn collect_atomic_paths(
     schemas: &Schemas,
     ty: &Type,
     atomic: Option<bool>,
@@ -42,7 +53,7 @@ fn find_atomic(
             found.extend(atomic.unwrap_or(definition.atomic).then(|| path.to_owned()));
             for (name, value) in fields {
                 let Some(field) = definition.field(name) else { continue };
-                find_atomic(
+                collect_atomic_paths(
                     schemas,
                     &field.ty,
                     field.atomic,
@@ -58,7 +69,14 @@ fn find_atomic(
         (Type::List(list), Value::Array(items)) => {
             found.extend((list.kind == ListKind::Atomic).then(|| path.to_owned()));
             for (index, item) in items.iter().enumerate() {
-                find_atomic(schemas, &list.item, None, item, &format!("{path}[{index}]"), found);
+                collect_atomic_paths(
+                    schemas,
+                    &list.item,
+                    None,
+                    item,
+                    &format!("{path}[{index}]"),
+                    found,
+                );
             }
         }
         _ => {}

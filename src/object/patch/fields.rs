@@ -9,10 +9,10 @@ use crate::object::{Map, Value};
 
 /// A set of field paths, stored as a tree. A node may be a member, have child members, or both.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Set(BTreeMap<String, Node>);
+pub struct Set(BTreeMap<String, FieldSetNode>);
 
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Node {
+struct FieldSetNode {
     member: bool,
     children: Set,
 }
@@ -67,7 +67,7 @@ impl Set {
     /// is empty.
     pub fn put(&mut self, step: impl FnOnce() -> String, member: bool, children: Set) {
         if member || !children.0.is_empty() {
-            self.0.insert(step(), Node { member, children });
+            self.0.insert(step(), FieldSetNode { member, children });
         }
     }
 
@@ -112,22 +112,27 @@ impl Set {
 
     /// Returns the paths that are in both sets.
     pub fn intersection(&self, other: &Set) -> Set {
-        self.zip(other, |ours, theirs| ours && theirs, |_| Set::default())
+        self.combine_sets(other, |ours, theirs| ours && theirs, |_| Set::default())
     }
 
     /// Returns the paths that are not in `other`. Removing a member keeps its children.
     pub fn difference(&self, other: &Set) -> Set {
-        self.zip(other, |ours, theirs| ours && !theirs, Set::clone)
+        self.combine_sets(other, |ours, theirs| ours && !theirs, Set::clone)
     }
 
-    fn zip(&self, other: &Set, member: fn(bool, bool) -> bool, unmatched: fn(&Set) -> Set) -> Set {
+    fn combine_sets(
+        &self,
+        other: &Set,
+        member: fn(bool, bool) -> bool,
+        unmatched: fn(&Set) -> Set,
+    ) -> Set {
         let mut out = BTreeMap::new();
         for (step, node) in &self.0 {
             let theirs = other.0.get(step);
-            let node = Node {
+            let node = FieldSetNode {
                 member: member(node.member, theirs.is_some_and(|node| node.member)),
                 children: match theirs {
-                    Some(theirs) => node.children.zip(&theirs.children, member, unmatched),
+                    Some(theirs) => node.children.combine_sets(&theirs.children, member, unmatched),
                     None => unmatched(&node.children),
                 },
             };
@@ -180,14 +185,14 @@ impl Set {
             let (is_named, below) = named(at, step);
             let children = node.children.with_named(below, named);
             let member = node.member || (is_named && !children.is_empty());
-            (step.clone(), Node { member, children })
+            (step.clone(), FieldSetNode { member, children })
         });
         Set(nodes.collect())
     }
 
     /// Returns the path of every member, parents before their children.
     pub fn paths(&self) -> Vec<Vec<String>> {
-        fn walk(set: &Set, prefix: &mut Vec<String>, out: &mut Vec<Vec<String>>) {
+        fn collect_member_paths(set: &Set, prefix: &mut Vec<String>, out: &mut Vec<Vec<String>>) {
             for (step, _) in set.0.iter().filter(|(_, node)| node.member) {
                 let mut path = prefix.clone();
                 path.push(step.clone());
@@ -195,12 +200,12 @@ impl Set {
             }
             for (step, node) in &set.0 {
                 prefix.push(step.clone());
-                walk(&node.children, prefix, out);
+                collect_member_paths(&node.children, prefix, out);
                 prefix.pop();
             }
         }
         let mut out = Vec::new();
-        walk(self, &mut Vec::new(), &mut out);
+        collect_member_paths(self, &mut Vec::new(), &mut out);
         out
     }
 
@@ -227,7 +232,7 @@ impl Set {
             }
             let children = Set::from_value(below);
             let member = children.0.is_empty() || below.get(".").is_some();
-            out.insert(step.clone(), Node { member, children });
+            out.insert(step.clone(), FieldSetNode { member, children });
         }
         Set(out)
     }
@@ -238,7 +243,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn set(value: Value) -> Set {
+    fn parse_field_set(value: Value) -> Set {
         Set::from_value(&value)
     }
 
@@ -246,8 +251,8 @@ mod tests {
     fn fields_v1_round_trips() {
         let value = json!({"f:spec": {"f:containers": {"k:{\"name\":\"a\"}": {
             ".": {}, "f:image": {}, "f:name": {}}}}, "f:finalizers": {".": {}, "v:\"x\"": {}}});
-        assert_eq!(set(value.clone()).to_value(), value);
-        let paths = set(value).paths();
+        assert_eq!(parse_field_set(value.clone()).to_value(), value);
+        let paths = parse_field_set(value).paths();
         assert_eq!(show(&paths[0]), ".finalizers");
         assert_eq!(show(&paths[1]), ".finalizers[=\"x\"]");
         assert_eq!(show(&paths[2]), ".spec.containers[name=\"a\"]");
@@ -255,8 +260,8 @@ mod tests {
 
     #[test]
     fn set_operations_compare_members() {
-        let a = set(json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}}));
-        let b = set(json!({"f:a": {"f:b": {}}}));
+        let a = parse_field_set(json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}}));
+        let b = parse_field_set(json!({"f:a": {"f:b": {}}}));
         assert_eq!(a.difference(&b).to_value(), json!({"f:a": {}, "f:c": {}}));
         assert_eq!(a.intersection(&b).to_value(), json!({"f:a": {"f:b": {}}}));
         assert_eq!(b.union(&a), a);

@@ -3,7 +3,7 @@
 //! This is implemented here to match what Kubernetes clients rely on: the limits on operations and copied
 //! bytes, negative indices, and `replace` on a missing field.
 
-use super::unprocessable;
+use super::unprocessable_patch_status;
 use crate::object::schema::decode::{depth, json_type_name};
 use crate::object::{Map, Status, Value};
 use crate::stdx::limits::{BODY_DEPTH_MAX, JSON_PATCH_COPY_BYTES_MAX, JSON_PATCH_OPERATIONS_MAX};
@@ -36,7 +36,7 @@ impl From<String> for Error {
 
 /// Running totals for the per-patch limits.
 #[derive(Default)]
-struct Cost {
+struct PatchLimitCounters {
     copied_bytes: usize,
     copied_values: usize,
     moved_values: usize,
@@ -51,7 +51,12 @@ fn count_values(value: &Value) -> usize {
 }
 
 /// Adds the values in `value` to `total`, which may not exceed `limit`.
-fn charge(total: &mut usize, value: &Value, limit: usize, kind: &str) -> Result<(), String> {
+fn count_against_limit(
+    total: &mut usize,
+    value: &Value,
+    limit: usize,
+    kind: &str,
+) -> Result<(), String> {
     *total += count_values(value);
     if *total > limit {
         return Err(format!(
@@ -66,7 +71,7 @@ fn charge(total: &mut usize, value: &Value, limit: usize, kind: &str) -> Result<
 pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
     try_apply(current, ops).map_err(|error| match error {
         Error::Rejected(status) => status,
-        error => unprocessable(error.to_string()),
+        error => unprocessable_patch_status(error.to_string()),
     })
 }
 
@@ -85,7 +90,7 @@ pub(crate) fn try_apply(current: &Value, ops: &Value) -> Result<Value, Error> {
         ))));
     }
     let mut document = current.clone();
-    let mut cost = Cost::default();
+    let mut cost = PatchLimitCounters::default();
     for op in ops {
         let Value::Object(op) = op else {
             let what = json_type_name(op);
@@ -111,7 +116,11 @@ pub fn unknown_fields(ops: &Value) -> Vec<String> {
     all
 }
 
-fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), Error> {
+fn apply_operation(
+    document: &mut Value,
+    op: &Map,
+    cost: &mut PatchLimitCounters,
+) -> Result<(), Error> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let text = |name: &str, missing: &str| match op.get(name) {
         Some(Value::String(text)) => Ok(text.as_str()),
@@ -122,11 +131,11 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
     let value = || op.get("value").cloned().unwrap_or_default();
     let result = match kind {
         "add" => add(document, path()?, value(), kind),
-        "remove" => take(document, path()?, kind).map(drop),
+        "remove" => remove_at_pointer(document, path()?, kind).map(drop),
         "replace" => replace(document, path()?, value()),
         "move" => {
-            let value = take(document, from()?, kind)?;
-            charge(&mut cost.moved_values, &value, MOVED_VALUES_MAX, kind)?;
+            let value = remove_at_pointer(document, from()?, kind)?;
+            count_against_limit(&mut cost.moved_values, &value, MOVED_VALUES_MAX, kind)?;
             add(document, path()?, value, kind)
         }
         "copy" => {
@@ -138,7 +147,7 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
                 Some(error) => format!("error in copy for from: '{from}': {error}"),
             })?;
             let value = value.unwrap_or(&Value::Null);
-            charge(&mut cost.copied_values, value, COPIED_VALUES_MAX, kind)?;
+            count_against_limit(&mut cost.copied_values, value, COPIED_VALUES_MAX, kind)?;
             let (value, copied) = (value.clone(), &mut cost.copied_bytes);
             *copied += value.to_string().len();
             if *copied > JSON_PATCH_COPY_BYTES_MAX {
@@ -149,7 +158,7 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
             }
             add(document, path()?, value, kind)
         }
-        "test" => return test(document, path()?, &value()),
+        "test" => return apply_test_operation(document, path()?, &value()),
         other => Err(format!("Unexpected kind: {other}")),
     };
     result.map_err(Error::Operation)
@@ -157,14 +166,14 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
 
 /// Resolves a JSON pointer to its parent container and last segment.
 fn resolve_parent<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)> {
-    let mut steps = path.strip_prefix('/')?.split('/').map(unescape);
+    let mut steps = path.strip_prefix('/')?.split('/').map(unescape_pointer_segment);
     let last = steps.next_back()?;
     let mut target = document;
     for step in steps {
         target = match target {
             Value::Object(map) => map.get_mut(&step)?,
             Value::Array(items) => {
-                let index = index(&step, items.len()).ok()?;
+                let index = parse_list_index(&step, items.len()).ok()?;
                 items.get_mut(index)?
             }
             _ => return None,
@@ -173,12 +182,12 @@ fn resolve_parent<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Va
     matches!(target, Value::Object(_) | Value::Array(_)).then_some((target, last))
 }
 
-fn unescape(step: &str) -> String {
+fn unescape_pointer_segment(step: &str) -> String {
     step.replace("~1", "/").replace("~0", "~")
 }
 
 /// Parses an index into a list of `length` items. Negative indices count from the end.
-fn index(step: &str, length: usize) -> Result<usize, String> {
+fn parse_list_index(step: &str, length: usize) -> Result<usize, String> {
     let number: i64 =
         step.parse().map_err(|_| format!("strconv.Atoi: parsing {step:?}: invalid syntax"))?;
     let invalid = || format!("Unable to access invalid index: {number}: invalid index referenced");
@@ -210,7 +219,7 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
         }
         Value::Array(items) if step == "-" => items.push(value),
         Value::Array(items) => {
-            let at = index(&step, items.len() + 1)
+            let at = parse_list_index(&step, items.len() + 1)
                 .map_err(|error| format!("error in {kind} for path: '{path}': {error}"))?;
             items.insert(at, value);
         }
@@ -219,7 +228,7 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
     Ok(())
 }
 
-fn take(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
+fn remove_at_pointer(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
     let (target, step) = resolve_parent(document, path).ok_or_else(|| match kind {
         "move" => format!(
             "move operation does not apply: doc is missing from path: {path}: missing value"
@@ -232,7 +241,7 @@ fn take(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
         Value::Object(map) => map
             .remove(&step)
             .ok_or_else(|| format!("Unable to remove nonexistent key: {step}: missing value")),
-        Value::Array(items) => index(&step, items.len()).map(|at| items.remove(at)),
+        Value::Array(items) => parse_list_index(&step, items.len()).map(|at| items.remove(at)),
         _ => Ok(Value::Null),
     };
     taken.map_err(|error| format!("error in {kind} for path: '{path}': {error}"))
@@ -259,7 +268,7 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
             map.insert(step, value);
         }
         Value::Array(items) => {
-            let at = index(&step, items.len()).map_err(|_| missing("key"))?;
+            let at = parse_list_index(&step, items.len()).map_err(|_| missing("key"))?;
             items[at] = value;
         }
         _ => {}
@@ -274,14 +283,14 @@ fn get<'d>(document: &'d mut Value, path: &str) -> Result<Option<&'d Value>, Opt
     match target {
         Value::Object(map) => Ok(map.get(&step)),
         Value::Array(items) => {
-            let at = index(&step, items.len()).map_err(Some)?;
+            let at = parse_list_index(&step, items.len()).map_err(Some)?;
             Ok(items.get(at))
         }
         _ => Err(None),
     }
 }
 
-fn test(document: &mut Value, path: &str, value: &Value) -> Result<(), Error> {
+fn apply_test_operation(document: &mut Value, path: &str, value: &Value) -> Result<(), Error> {
     let failed = || Err(Error::TestFailed(path.to_owned()));
     if path.is_empty() {
         return if document == value { Ok(()) } else { failed() };
@@ -302,7 +311,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn patched(ops: Value) -> Value {
+    fn apply_test_patch(ops: Value) -> Value {
         apply(&json!({"a": {"b": [1, 2, 3]}, "x/y": "z"}), &ops).unwrap()
     }
 
@@ -322,7 +331,7 @@ mod tests {
     #[test]
     fn each_operation_works() {
         assert_eq!(
-            patched(json!([
+            apply_test_patch(json!([
                 {"op": "test", "path": "/a/b/0", "value": 1},
                 {"op": "add", "path": "/a/b/1", "value": 9},
                 {"op": "add", "path": "/a/b/-", "value": 10},

@@ -65,7 +65,7 @@ impl Entry {
         self.display_name()
     }
 
-    fn read(value: &Value) -> Option<Entry> {
+    fn from_json(value: &Value) -> Option<Entry> {
         let text = |name| meta::text(value, &[name]).to_owned();
         let operation = match text("operation").as_str() {
             "Apply" => Operation::Apply,
@@ -85,7 +85,7 @@ impl Entry {
         })
     }
 
-    fn write(&self) -> Value {
+    fn to_json(&self) -> Value {
         let mut map = Map::new();
         let mut put = |name: &str, text: &str| {
             if !text.is_empty() {
@@ -106,7 +106,7 @@ impl Entry {
 /// Parses an object's managed fields. Returns `None` if any entry is malformed.
 pub fn read(object: &Value) -> Option<Vec<Entry>> {
     let entries = meta::at(object, &["metadata", "managedFields"]);
-    entries.and_then(Value::as_array).into_iter().flatten().map(Entry::read).collect()
+    entries.and_then(Value::as_array).into_iter().flatten().map(Entry::from_json).collect()
 }
 
 /// Returns whether the client asked to reset managed fields, with `[]` or `[{}]`.
@@ -140,7 +140,7 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
         };
         order(a).cmp(&order(b))
     });
-    let values: Vec<Value> = entries.iter().map(Entry::write).collect();
+    let values: Vec<Value> = entries.iter().map(Entry::to_json).collect();
     meta::set(object, &["metadata", "managedFields"], values);
 }
 

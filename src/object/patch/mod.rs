@@ -32,7 +32,7 @@ pub fn go_print(value: &Value) -> String {
 
 /// Builds the 422 response for a patch that cannot be applied. Upstream omits the reason; it is added
 /// here as a cause to help users find their mistake.
-fn unprocessable(reason: String) -> Status {
+fn unprocessable_patch_status(reason: String) -> Status {
     let message = "the server rejected our request due to an error in our request";
     let mut status = Status::failure(422, "Invalid", message);
     let cause = super::status::Cause { message: reason, ..Default::default() };

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use super::{go_print, unprocessable};
+use super::{go_print, unprocessable_patch_status};
 use crate::object::schema::{Root, Schemas, Strategy, Type};
 use crate::object::{Map, Status, Value};
 
@@ -25,18 +25,20 @@ pub fn apply(root: Root, current: &Value, patch: &Value) -> Result<Value, Status
         return Err(Status::bad_request("invalid JSON document"));
     };
     let current = current.as_object().cloned().unwrap_or_default();
-    let merge = Merge { schemas: root.schemas };
-    merge.map(current, patch.clone(), Shape::Typed(&Type::Struct(root.id))).map(Value::Object)
+    let merge = StrategicMerger { schemas: root.schemas };
+    merge
+        .merge_map(current, patch.clone(), OptionalSchemaType::Typed(&Type::Struct(root.id)))
+        .map(Value::Object)
 }
 
 /// The schema type of the value being merged, if known.
 #[derive(Clone, Copy)]
-enum Shape<'s> {
+enum OptionalSchemaType<'s> {
     Typed(&'s Type),
     Unknown,
 }
 
-struct Merge<'s> {
+struct StrategicMerger<'s> {
     schemas: &'s Schemas,
 }
 
@@ -47,25 +49,36 @@ static NO_STRATEGY: Strategy = Strategy {
     key: std::borrow::Cow::Borrowed(""),
 };
 
-impl<'s> Merge<'s> {
+impl<'s> StrategicMerger<'s> {
     /// Returns the type and patch strategy of the field `name`.
-    fn field(&self, shape: Shape<'s>, name: &str) -> (Shape<'s>, &'s Strategy) {
+    fn field_type_and_strategy(
+        &self,
+        shape: OptionalSchemaType<'s>,
+        name: &str,
+    ) -> (OptionalSchemaType<'s>, &'s Strategy) {
         match shape {
-            Shape::Typed(Type::Struct(id) | Type::SchemaOr(_, id)) => {
+            OptionalSchemaType::Typed(Type::Struct(id) | Type::SchemaOr(_, id)) => {
                 match self.schemas.get(*id).field(name) {
                     Some(field) => {
                         let strategy = field.strategy.as_deref().unwrap_or(&NO_STRATEGY);
-                        (Shape::Typed(&field.ty), strategy)
+                        (OptionalSchemaType::Typed(&field.ty), strategy)
                     }
-                    None => (Shape::Unknown, &NO_STRATEGY),
+                    None => (OptionalSchemaType::Unknown, &NO_STRATEGY),
                 }
             }
-            Shape::Typed(Type::Map(map)) => (Shape::Typed(&map.item), &NO_STRATEGY),
-            _ => (Shape::Unknown, &NO_STRATEGY),
+            OptionalSchemaType::Typed(Type::Map(map)) => {
+                (OptionalSchemaType::Typed(&map.item), &NO_STRATEGY)
+            }
+            _ => (OptionalSchemaType::Unknown, &NO_STRATEGY),
         }
     }
 
-    fn map(&self, mut original: Map, mut patch: Map, shape: Shape<'s>) -> Result<Map, Status> {
+    fn merge_map(
+        &self,
+        mut original: Map,
+        mut patch: Map,
+        shape: OptionalSchemaType<'s>,
+    ) -> Result<Map, Status> {
         if let Some(directive) = patch.remove(DIRECTIVE) {
             return match directive.as_str() {
                 Some("replace") => Ok(patch),
@@ -95,18 +108,21 @@ impl<'s> Merge<'s> {
                 insert_unmerged(&mut original, name, change, deletes);
                 continue;
             };
-            let (inner, strategy) = self.field(shape, name);
+            let (inner, strategy) = self.field_type_and_strategy(shape, name);
             let after = match (before, change) {
                 (Value::Object(before), Value::Object(change)) => {
-                    let opaque = matches!(inner, Shape::Unknown | Shape::Typed(Type::Any));
+                    let opaque = matches!(
+                        inner,
+                        OptionalSchemaType::Unknown | OptionalSchemaType::Typed(Type::Any)
+                    );
                     if strategy.replace || opaque {
                         insert_unmerged(&mut original, name, Value::Object(change), false);
                         continue;
                     }
-                    Value::Object(self.map(before, change, inner)?)
+                    Value::Object(self.merge_map(before, change, inner)?)
                 }
                 (Value::Array(before), Value::Array(change)) if strategy.merge || deletes => {
-                    Value::Array(self.list(before, change, inner, strategy, deletes)?)
+                    Value::Array(self.merge_list(before, change, inner, strategy, deletes)?)
                 }
                 // `$deleteFromPrimitiveList` has no effect on other types.
                 (before, _) if deletes => before,
@@ -126,7 +142,7 @@ impl<'s> Merge<'s> {
         &self,
         original: &mut Map,
         patch: &mut Map,
-        shape: Shape<'s>,
+        shape: OptionalSchemaType<'s>,
     ) -> Result<(), Status> {
         let prefix = ORDER.trim_end_matches('/');
         let keys: Vec<String> =
@@ -138,9 +154,9 @@ impl<'s> Merge<'s> {
             let Some(Value::Array(order)) = patch.remove(&key) else {
                 return Err(Status::bad_request(BAD_ORDER));
             };
-            let (inner, strategy) = self.field(shape, name);
-            let before = list_at(original.get(name))?;
-            let change = list_at(patch.get(name))?;
+            let (inner, strategy) = self.field_type_and_strategy(shape, name);
+            let before = as_optional_list(original.get(name))?;
+            let change = as_optional_list(patch.get(name))?;
             check_order(change.unwrap_or_default(), &order, &strategy.key)?;
             let merged = match (before, change) {
                 (None, None) => continue,
@@ -154,7 +170,7 @@ impl<'s> Merge<'s> {
                     }
                 }
                 (Some(before), Some(change)) if strategy.merge => {
-                    self.list(before.to_vec(), change.to_vec(), inner, strategy, false)?
+                    self.merge_list(before.to_vec(), change.to_vec(), inner, strategy, false)?
                 }
                 (Some(_), Some(change)) => change.to_vec(),
             };
@@ -166,17 +182,17 @@ impl<'s> Merge<'s> {
         Ok(())
     }
 
-    fn list(
+    fn merge_list(
         &self,
         before: Vec<Value>,
         change: Vec<Value>,
-        shape: Shape<'s>,
+        shape: OptionalSchemaType<'s>,
         strategy: &Strategy,
         deletes: bool,
     ) -> Result<Vec<Value>, Status> {
         if !items_are_maps(&before, &change)? {
             if deletes {
-                let deleted = KeyIndex::new(&change, "");
+                let deleted = MergeKeyIndex::new(&change, "");
                 return Ok(before
                     .into_iter()
                     .filter(|item| deleted.position(item).is_none())
@@ -192,14 +208,14 @@ impl<'s> Merge<'s> {
             return Err(Status::bad_request("cannot merge lists without merge key"));
         }
         let item = match shape {
-            Shape::Typed(Type::List(list)) => Shape::Typed(&list.item),
-            _ => Shape::Unknown,
+            OptionalSchemaType::Typed(Type::List(list)) => OptionalSchemaType::Typed(&list.item),
+            _ => OptionalSchemaType::Unknown,
         };
         let (before, change) = apply_item_directives(before, change, key)?;
         let mut merged = before.clone();
-        let mut positions = KeyIndex::new(&before, key);
+        let mut positions = MergeKeyIndex::new(&before, key);
         for patch_item in &change {
-            let value = key_of(patch_item, key)?;
+            let value = merge_key_value(patch_item, key)?;
             match positions.position(patch_item) {
                 None => {
                     positions.positions.insert(value.to_string(), merged.len());
@@ -208,7 +224,7 @@ impl<'s> Merge<'s> {
                 Some(at) => {
                     let existing = merged[at].as_object().cloned().unwrap_or_default();
                     let patch_item = patch_item.as_object().cloned().unwrap_or_default();
-                    merged[at] = Value::Object(self.map(existing, patch_item, item)?);
+                    merged[at] = Value::Object(self.merge_map(existing, patch_item, item)?);
                 }
             }
         }
@@ -246,7 +262,7 @@ fn retain_keys(original: &mut Map, patch: &mut Map) -> Result<(), Status> {
     Ok(())
 }
 
-fn list_at(value: Option<&Value>) -> Result<Option<&[Value]>, Status> {
+fn as_optional_list(value: Option<&Value>) -> Result<Option<&[Value]>, Status> {
     match value {
         None | Some(Value::Null) => Ok(None),
         Some(Value::Array(items)) => Ok(Some(items)),
@@ -259,7 +275,7 @@ fn items_are_maps(before: &[Value], change: &[Value]) -> Result<bool, Status> {
     let mut items = before.iter().chain(change);
     let Some(first) = items.next() else { return Ok(false) };
     if first.is_array() {
-        return Err(unprocessable("lists of lists are not supported".to_owned()));
+        return Err(unprocessable_patch_status("lists of lists are not supported".to_owned()));
     }
     if items.any(|item| std::mem::discriminant(item) != std::mem::discriminant(first)) {
         return Err(Status::bad_request("list element types are not identical"));
@@ -267,7 +283,7 @@ fn items_are_maps(before: &[Value], change: &[Value]) -> Result<bool, Status> {
     Ok(first.is_object())
 }
 
-fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Status> {
+fn merge_key_value<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Status> {
     item.get(key).ok_or_else(|| {
         Status::bad_request(format!(
             "map: {} does not contain declared merge key: {key}",
@@ -290,7 +306,7 @@ fn apply_item_directives(
         match item.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
             None => ordinary.push(item),
             Some("delete") => {
-                deleted.insert(key_of(&item, key)?.to_string());
+                deleted.insert(merge_key_value(&item, key)?.to_string());
             }
             Some("replace") => replace = true,
             Some("merge") => {
@@ -325,7 +341,7 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
         for entry in rest.by_ref() {
             let same = match key {
                 "" => item == entry,
-                key => key_of(item, key)? == key_of(entry, key)?,
+                key => merge_key_value(item, key)? == merge_key_value(entry, key)?,
             };
             if same {
                 found = true;
@@ -344,12 +360,12 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
 }
 
 /// Maps merge keys to list indices, so that very long lists do not take quadratic time.
-struct KeyIndex<'k> {
+struct MergeKeyIndex<'k> {
     key: &'k str,
     positions: HashMap<String, usize>,
 }
 
-impl<'k> KeyIndex<'k> {
+impl<'k> MergeKeyIndex<'k> {
     fn new(list: &[Value], key: &'k str) -> Self {
         let mut all = Self { key, positions: HashMap::with_capacity(list.len()) };
         for (index, item) in list.iter().enumerate() {
@@ -382,10 +398,10 @@ fn sort_merged(
 ) -> Result<Vec<Value>, Status> {
     if !key.is_empty() {
         for item in merged.iter().chain(order) {
-            key_of(item, key)?;
+            merge_key_value(item, key)?;
         }
     }
-    let (order, live) = (KeyIndex::new(order, key), KeyIndex::new(live, key));
+    let (order, live) = (MergeKeyIndex::new(order, key), MergeKeyIndex::new(live, key));
     let (mut named, mut rest): (Vec<Value>, Vec<Value>) =
         merged.into_iter().partition(|item| order.position(item).is_some());
     named.sort_by_cached_key(|item| order.position(item));
@@ -438,19 +454,20 @@ mod tests {
     use crate::object::schema::builtin;
     use serde_json::json;
 
-    fn patched(kind: &str, current: Value, patch: Value) -> Result<Value, Status> {
+    fn apply_test_patch(kind: &str, current: Value, patch: Value) -> Result<Value, Status> {
         apply(builtin().root_by_name(kind).unwrap(), &current, &patch)
     }
 
-    fn containers(current: Value, patch: Value) -> Value {
-        let result = patched("core.v1.PodSpec", json!({"containers": current}), patch).unwrap();
+    fn patch_containers(current: Value, patch: Value) -> Value {
+        let result =
+            apply_test_patch("core.v1.PodSpec", json!({"containers": current}), patch).unwrap();
         result["containers"].clone()
     }
 
     #[test]
     fn lists_merge_by_their_keys_and_new_items_come_first() {
         assert_eq!(
-            containers(
+            patch_containers(
                 json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]},
                     {"name": "b"}]),
                 json!({"containers": [{"name": "c"}, {"name": "a", "image": "2",
@@ -469,20 +486,23 @@ mod tests {
     fn items_are_deleted_and_lists_replaced_by_directive() {
         let two = json!([{"name": "a", "image": "1"}, {"name": "b"}]);
         let delete = json!({"containers": [{"name": "a", "$patch": "delete"}]});
-        assert_eq!(containers(two.clone(), delete), json!([{"name": "b"}]));
+        assert_eq!(patch_containers(two.clone(), delete), json!([{"name": "b"}]));
         let replace = json!({"containers": [{"name": "z"}, {"$patch": "replace"}]});
-        assert_eq!(containers(two.clone(), replace), json!([{"name": "z"}]));
+        assert_eq!(patch_containers(two.clone(), replace), json!([{"name": "z"}]));
         let whole = json!({"$patch": "replace", "containers": [{"name": "q"}]});
-        assert_eq!(containers(two.clone(), whole), json!([{"name": "q"}]));
-        let null =
-            patched("core.v1.PodSpec", json!({"containers": two}), json!({"containers": null}));
+        assert_eq!(patch_containers(two.clone(), whole), json!([{"name": "q"}]));
+        let null = apply_test_patch(
+            "core.v1.PodSpec",
+            json!({"containers": two}),
+            json!({"containers": null}),
+        );
         assert_eq!(null.unwrap(), json!({}));
     }
 
     #[test]
     fn an_order_directive_sorts_the_merged_list() {
         assert_eq!(
-            containers(
+            patch_containers(
                 json!([{"name": "a"}, {"name": "b"}, {"name": "live"}]),
                 json!({"$setElementOrder/containers":
                         [{"name": "new"}, {"name": "b"}, {"name": "a"}],
@@ -492,7 +512,7 @@ mod tests {
         );
         let wrong = json!({"$setElementOrder/containers": [{"name": "a"}],
             "containers": [{"name": "b"}]});
-        let status = patched("core.v1.PodSpec", json!({}), wrong).unwrap_err();
+        let status = apply_test_patch("core.v1.PodSpec", json!({}), wrong).unwrap_err();
         assert!(
             status.message.starts_with("The order in patch list:\n[map[name:b]]\n doesn't match")
         );
@@ -504,15 +524,19 @@ mod tests {
         let patch = json!({"$deleteFromPrimitiveList/finalizers": ["b"],
             "$setElementOrder/finalizers": ["a", "c", "d"], "finalizers": ["d"]});
         assert_eq!(
-            patched("meta.v1.ObjectMeta", current.clone(), patch).unwrap(),
+            apply_test_patch("meta.v1.ObjectMeta", current.clone(), patch).unwrap(),
             json!({"finalizers": ["a", "c", "d"]})
         );
         let add =
-            patched("meta.v1.ObjectMeta", current, json!({"finalizers": ["a", "x"]})).unwrap();
+            apply_test_patch("meta.v1.ObjectMeta", current, json!({"finalizers": ["a", "x"]}))
+                .unwrap();
         assert_eq!(add, json!({"finalizers": ["a", "x", "b", "c"]}));
         // Without a patch strategy, the list is replaced.
-        let args =
-            patched("core.v1.Container", json!({"args": ["a", "b"]}), json!({"args": ["c"]}));
+        let args = apply_test_patch(
+            "core.v1.Container",
+            json!({"args": ["a", "b"]}),
+            json!({"args": ["c"]}),
+        );
         assert_eq!(args.unwrap(), json!({"args": ["c"]}));
     }
 
@@ -522,17 +546,17 @@ mod tests {
             json!({"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}});
         let patch = json!({"strategy": {"$retainKeys": ["type"], "type": "Recreate"}});
         assert_eq!(
-            patched("apps.v1.DeploymentSpec", current.clone(), patch).unwrap(),
+            apply_test_patch("apps.v1.DeploymentSpec", current.clone(), patch).unwrap(),
             json!({"strategy": {"type": "Recreate"}})
         );
         let wrong = json!({"strategy": {"$retainKeys": ["type"], "rollingUpdate": {}}});
-        let status = patched("apps.v1.DeploymentSpec", current, wrong).unwrap_err();
+        let status = apply_test_patch("apps.v1.DeploymentSpec", current, wrong).unwrap_err();
         assert_eq!((status.code, status.message.as_str()), (400, BAD_RETAIN));
         let volumes = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
         let patch = json!({"volumes": [{"name": "v", "$retainKeys": ["name", "hostPath"],
             "hostPath": {"path": "/"}}]});
         assert_eq!(
-            patched("core.v1.PodSpec", volumes, patch).unwrap(),
+            apply_test_patch("core.v1.PodSpec", volumes, patch).unwrap(),
             json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]})
         );
     }
@@ -542,11 +566,12 @@ mod tests {
         let current = json!({"ports": [{"port": 80, "name": "http"}]});
         let patch = json!({"ports": [{"port": 443, "name": "https"}]});
         assert_eq!(
-            patched("core.v1.ServiceSpec", current.clone(), patch).unwrap(),
+            apply_test_patch("core.v1.ServiceSpec", current.clone(), patch).unwrap(),
             json!({"ports": [{"port": 443, "name": "https"}, {"port": 80, "name": "http"}]})
         );
         let status =
-            patched("core.v1.ServiceSpec", current, json!({"ports": [{"name": "x"}]})).unwrap_err();
+            apply_test_patch("core.v1.ServiceSpec", current, json!({"ports": [{"name": "x"}]}))
+                .unwrap_err();
         assert_eq!(status.message, "map: map[name:x] does not contain declared merge key: port");
     }
 
@@ -562,7 +587,7 @@ mod tests {
                 "$setElementOrder/containers": [{"name": "web"}],
                 "containers": [{"name": "web", "image": "a:2"}]}}}});
         assert_eq!(
-            patched("apps.v1.Deployment", live, patch).unwrap(),
+            apply_test_patch("apps.v1.Deployment", live, patch).unwrap(),
             json!({"metadata": {"name": "d", "annotations":
                     {"kubectl.kubernetes.io/last-applied-configuration": "new", "x": "y"}},
                 "spec": {"template": {"spec": {"containers":

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::LazyLock;
 
 use super::fields::{Set, field, item, key, show_step};
-use crate::object::schema::zeros::written_zero;
+use crate::object::schema::zeros::serialized_zero_value;
 use crate::object::schema::{Field, List, ListKind, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
@@ -40,7 +40,7 @@ impl Kind<'_> {
 
 /// Traverses values according to the schema of one root type.
 #[derive(Debug, Clone, Copy)]
-pub struct Walker<'s> {
+pub struct SchemaWalker<'s> {
     schemas: &'s Schemas,
     root: Kind<'s>,
     /// The merge semantics of values without a schema.
@@ -58,25 +58,25 @@ pub struct Changes {
 
 /// The changes at one node. Each pair is whether the node itself changed, and its changed children.
 #[derive(Debug, Default)]
-struct Delta {
+struct NodeChanges {
     set: (bool, Set),
     removed: (bool, Set),
 }
 
-impl Delta {
-    fn put(&mut self, step: impl Fn() -> String, below: Delta) {
+impl NodeChanges {
+    fn add_child_changes(&mut self, step: impl Fn() -> String, below: NodeChanges) {
         self.set.1.put(&step, below.set.0, below.set.1);
         self.removed.1.put(&step, below.removed.0, below.removed.1);
     }
 }
 
-impl<'s> Walker<'s> {
+impl<'s> SchemaWalker<'s> {
     pub fn new(root: Root<'s>) -> Self {
         let untyped = if root.is_custom() { Kind::Deduced } else { Kind::Leaf };
         Self { schemas: root.schemas, root: Kind::Struct(root.get()), untyped }
     }
 
-    fn kind(&self, ty: &'s Type, atomic: Option<bool>) -> Kind<'s> {
+    fn merge_kind_of_type(&self, ty: &'s Type, atomic: Option<bool>) -> Kind<'s> {
         match ty {
             Type::Struct(id) => {
                 let definition = self.schemas.get(*id);
@@ -93,24 +93,24 @@ impl<'s> Walker<'s> {
         }
     }
 
-    fn field_kind(&self, field: &'s Field) -> Kind<'s> {
-        self.kind(&field.ty, field.atomic)
+    fn merge_kind_of_field(&self, field: &'s Field) -> Kind<'s> {
+        self.merge_kind_of_type(&field.ty, field.atomic)
     }
 
     /// Returns the merge semantics of the child `name`, and whether it is a declared struct field.
-    fn child(&self, kind: Kind<'s>, name: &str) -> (Kind<'s>, bool) {
+    fn merge_kind_of_child(&self, kind: Kind<'s>, name: &str) -> (Kind<'s>, bool) {
         match kind {
             Kind::Struct(definition) => match definition.field(name) {
-                Some(field) => (self.field_kind(field), true),
+                Some(field) => (self.merge_kind_of_field(field), true),
                 None => (self.untyped, false),
             },
-            Kind::Map(item) => (self.kind(item, None), false),
+            Kind::Map(item) => (self.merge_kind_of_type(item, None), false),
             _ => (Kind::Leaf, false),
         }
     }
 
     /// Returns the path element of a list item. Missing key fields use their defaults.
-    fn step(&self, list: &List, value: &Value) -> Result<String, String> {
+    fn list_item_path_element(&self, list: &List, value: &Value) -> Result<String, String> {
         let ListKind::Map(keys) = &list.kind else {
             return match value {
                 Value::Object(_) => Err("associative list without keys has an element that's a \
@@ -151,9 +151,16 @@ impl<'s> Walker<'s> {
     }
 
     /// Returns the list's items with their path elements, skipping items that have no valid one.
-    fn items<'v>(&self, list: &List, value: Option<&'v Value>) -> Vec<(String, &'v Value)> {
+    fn items_with_path_elements<'v>(
+        &self,
+        list: &List,
+        value: Option<&'v Value>,
+    ) -> Vec<(String, &'v Value)> {
         let items = value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        items.iter().filter_map(|item| Some((self.step(list, item).ok()?, item))).collect()
+        items
+            .iter()
+            .filter_map(|item| Some((self.list_item_path_element(list, item).ok()?, item)))
+            .collect()
     }
 
     /// Groups the list's items by path element. Duplicate keys share a group.
@@ -163,7 +170,7 @@ impl<'s> Walker<'s> {
         value: Option<&'v Value>,
     ) -> BTreeMap<String, Vec<&'v Value>> {
         let mut all: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
-        for (step, item) in self.items(list, value) {
+        for (step, item) in self.items_with_path_elements(list, value) {
             all.entry(step).or_default().push(item);
         }
         all
@@ -171,28 +178,28 @@ impl<'s> Walker<'s> {
 
     /// Returns the set of fields present in `value`.
     pub fn fields(&self, value: &Value) -> Set {
-        self.collect(value, self.root).1
+        self.collect_field_set(value, self.root).1
     }
 
     /// Returns whether `value` is a leaf, and the set of its child fields.
-    fn collect(&self, value: &Value, kind: Kind<'s>) -> (bool, Set) {
+    fn collect_field_set(&self, value: &Value, kind: Kind<'s>) -> (bool, Set) {
         let kind = kind.resolve(&[Some(value)]);
         let mut set = Set::default();
         match (kind, value) {
             (Kind::Leaf, _) => return (true, set),
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 for (name, value) in map {
-                    let (child_kind, declared) = self.child(kind, name);
-                    let (member, fields) = self.collect(value, child_kind);
+                    let (child_kind, declared) = self.merge_kind_of_child(kind, name);
+                    let (member, fields) = self.collect_field_set(value, child_kind);
                     let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
                     set.put(|| field(name), member || empty || !declared, fields);
                 }
             }
             (Kind::List(list), Value::Array(_)) => {
-                let child_kind = self.kind(&list.item, None);
+                let child_kind = self.merge_kind_of_type(&list.item, None);
                 for (step, items) in self.group_by_step(list, Some(value)) {
                     let fields = match items.as_slice() {
-                        [only] => self.collect(only, child_kind).1,
+                        [only] => self.collect_field_set(only, child_kind).1,
                         _ => Set::default(),
                     };
                     set.put(|| step, true, fields);
@@ -209,8 +216,8 @@ impl<'s> Walker<'s> {
         Changes { set: delta.set.1, removed: delta.removed.1 }
     }
 
-    fn diff(&self, old: Option<&Value>, new: Option<&Value>, kind: Kind<'s>) -> Delta {
-        let mut out = Delta::default();
+    fn diff(&self, old: Option<&Value>, new: Option<&Value>, kind: Kind<'s>) -> NodeChanges {
+        let mut out = NodeChanges::default();
         if old.is_some() && old == new {
             return out;
         }
@@ -229,10 +236,10 @@ impl<'s> Walker<'s> {
                 let new = new.and_then(Value::as_object).unwrap_or(&empty);
                 let added_keys = new.keys().filter(|name| !old.contains_key(*name));
                 for name in old.keys().chain(added_keys) {
-                    let (child_kind, _) = self.child(kind, name);
-                    let absent = if both { implicit_zero(kind, name) } else { None };
+                    let (child_kind, _) = self.merge_kind_of_child(kind, name);
+                    let absent = if both { implicit_go_zero_value(kind, name) } else { None };
                     let (old, new) = (old.get(name).or(absent), new.get(name).or(absent));
-                    out.put(|| field(name), self.diff(old, new, child_kind));
+                    out.add_child_changes(|| field(name), self.diff(old, new, child_kind));
                 }
             }
         }
@@ -249,10 +256,10 @@ impl<'s> Walker<'s> {
         old: Option<&Value>,
         new: Option<&Value>,
         list: &'s List,
-        out: &mut Delta,
+        out: &mut NodeChanges,
     ) {
         let (old, mut new) = (self.group_by_step(list, old), self.group_by_step(list, new));
-        let child_kind = self.kind(&list.item, None);
+        let child_kind = self.merge_kind_of_type(&list.item, None);
         let pairs: Vec<_> = old
             .into_iter()
             .map(|(step, before)| {
@@ -268,12 +275,12 @@ impl<'s> Walker<'s> {
                 }
                 // Items with duplicate keys are compared as one atomic value.
                 ([_, _, ..], [_, _, ..]) => {
-                    Delta { set: (before != after, Set::default()), ..Delta::default() }
+                    NodeChanges { set: (before != after, Set::default()), ..NodeChanges::default() }
                 }
                 ([_, _, ..], after) => {
                     let mut delta = match after {
                         [only] => self.diff(None, Some(only), child_kind),
-                        _ => Delta::default(),
+                        _ => NodeChanges::default(),
                     };
                     delta.removed.0 = true;
                     delta
@@ -281,13 +288,13 @@ impl<'s> Walker<'s> {
                 (before, _) => {
                     let mut delta = match before {
                         [only] => self.diff(Some(only), None, child_kind),
-                        _ => Delta::default(),
+                        _ => NodeChanges::default(),
                     };
                     delta.set.0 = true;
                     delta
                 }
             };
-            out.put(|| step.clone(), delta);
+            out.add_child_changes(|| step.clone(), delta);
         }
     }
 
@@ -315,7 +322,7 @@ impl<'s> Walker<'s> {
         let live = live.and_then(Value::as_object).unwrap_or(&empty);
         let config = config.and_then(Value::as_object).unwrap_or(&empty);
         for name in live.keys().chain(config.keys().filter(|name| !live.contains_key(*name))) {
-            let (child_kind, _) = self.child(kind, name);
+            let (child_kind, _) = self.merge_kind_of_child(kind, name);
             if let Some(value) = self.merge_values(live.get(name), config.get(name), child_kind) {
                 out.insert(name.clone(), value);
             }
@@ -331,8 +338,11 @@ impl<'s> Walker<'s> {
         config: Option<&Value>,
         list: &'s List,
     ) -> Vec<Value> {
-        let (live, config) = (self.items(list, live), self.items(list, config));
-        let child_kind = self.kind(&list.item, None);
+        let (live, config) = (
+            self.items_with_path_elements(list, live),
+            self.items_with_path_elements(list, config),
+        );
+        let child_kind = self.merge_kind_of_type(&list.item, None);
         let mut live_by_step: HashMap<&str, Vec<&Value>> = HashMap::new();
         for (step, value) in &live {
             live_by_step.entry(step).or_default().push(value);
@@ -406,7 +416,7 @@ impl<'s> Walker<'s> {
                     if removed.has_step(&step) {
                         continue;
                     }
-                    let (child_kind, _) = self.child(kind, name);
+                    let (child_kind, _) = self.merge_kind_of_child(kind, name);
                     let value = match removed.below(&step) {
                         Some(removed) => self.remove_fields(value, removed, child_kind),
                         None => value.clone(),
@@ -416,9 +426,11 @@ impl<'s> Walker<'s> {
                 Value::Object(out)
             }
             (Kind::List(list), Value::Array(items)) => {
-                let child_kind = self.kind(&list.item, None);
+                let child_kind = self.merge_kind_of_type(&list.item, None);
                 let retained = items.iter().filter_map(|value| {
-                    let Ok(step) = self.step(list, value) else { return Some(value.clone()) };
+                    let Ok(step) = self.list_item_path_element(list, value) else {
+                        return Some(value.clone());
+                    };
                     if removed.has_step(&step) {
                         return None;
                     }
@@ -440,10 +452,10 @@ impl<'s> Walker<'s> {
             kind,
         ) {
             (Some(name), kind) => {
-                let (child_kind, declared) = self.child(kind, name);
+                let (child_kind, declared) = self.merge_kind_of_child(kind, name);
                 (declared, child_kind)
             }
-            (None, Kind::List(list)) => (false, self.kind(&list.item, None)),
+            (None, Kind::List(list)) => (false, self.merge_kind_of_type(&list.item, None)),
             (None, _) => (false, Kind::Leaf),
         })
     }
@@ -451,11 +463,17 @@ impl<'s> Walker<'s> {
     /// Checks an apply configuration against the schema and returns upstream's error messages.
     pub fn validate(&self, config: &Value) -> Vec<String> {
         let mut errors = Vec::new();
-        self.check(config, self.root, &mut String::new(), &mut errors);
+        self.validate_against_schema(config, self.root, &mut String::new(), &mut errors);
         errors
     }
 
-    fn check(&self, value: &Value, kind: Kind<'s>, path: &mut String, errors: &mut Vec<String>) {
+    fn validate_against_schema(
+        &self,
+        value: &Value,
+        kind: Kind<'s>,
+        path: &mut String,
+        errors: &mut Vec<String>,
+    ) {
         let colon = |path: &str| if path.is_empty() { String::new() } else { format!("{path}: ") };
         let length = path.len();
         match (kind, value) {
@@ -480,7 +498,7 @@ impl<'s> Walker<'s> {
             (Kind::List(list), Value::Array(items)) => {
                 let mut seen: HashSet<String> = HashSet::new();
                 for (index, value) in items.iter().enumerate() {
-                    match self.step(list, value) {
+                    match self.list_item_path_element(list, value) {
                         Err(error) => {
                             errors.push(format!("{}element {index}: {error}", colon(path)))
                         }
@@ -493,7 +511,12 @@ impl<'s> Walker<'s> {
                                 ));
                             }
                             path.push_str(&element);
-                            self.check(value, self.kind(&list.item, None), path, errors);
+                            self.validate_against_schema(
+                                value,
+                                self.merge_kind_of_type(&list.item, None),
+                                path,
+                                errors,
+                            );
                             path.truncate(length);
                         }
                     }
@@ -520,9 +543,9 @@ impl<'s> Walker<'s> {
             Kind::Map(item) => Some(item),
             _ => None,
         };
-        match (self.child(kind, name).0, ty) {
+        match (self.merge_kind_of_child(kind, name).0, ty) {
             (Kind::Leaf, Some(ty)) => self.check_leaf(value, ty, path, errors),
-            (child_kind, _) => self.check(value, child_kind, path, errors),
+            (child_kind, _) => self.validate_against_schema(value, child_kind, path, errors),
         }
     }
 
@@ -531,10 +554,15 @@ impl<'s> Walker<'s> {
         let expected = match (ty, value) {
             (_, Value::Null) => return,
             (Type::Struct(id), _) => {
-                return self.check(value, Kind::Struct(self.schemas.get(*id)), path, errors);
+                return self.validate_against_schema(
+                    value,
+                    Kind::Struct(self.schemas.get(*id)),
+                    path,
+                    errors,
+                );
             }
             (Type::Map(map), Value::Object(_)) => {
-                return self.check(value, Kind::Map(&map.item), path, errors);
+                return self.validate_against_schema(value, Kind::Map(&map.item), path, errors);
             }
             (Type::List(list), Value::Array(items)) => {
                 for (index, value) in items.iter().enumerate() {
@@ -569,7 +597,7 @@ impl<'s> Walker<'s> {
 
 /// Returns what Go serializes for an unset field of an existing struct. Non-pointer structs are empty
 /// rather than absent, so the first manager to set a field in one does not own the struct itself.
-fn implicit_zero<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
+fn implicit_go_zero_value<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     static EMPTY: LazyLock<Value> = LazyLock::new(|| Value::Object(Map::new()));
     static NULL: Value = Value::Null;
     let Kind::Struct(definition) = kind else { return None };
@@ -580,7 +608,7 @@ fn implicit_zero<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
         Type::Struct(_) if field.default.as_deref() == Some(&EMPTY) => Some(&EMPTY),
         // Custom resource types have no name and no Go struct.
         _ if definition.name.is_empty() => None,
-        _ => written_zero(definition.go_name(), field),
+        _ => serialized_zero_value(definition.go_name(), field),
     }
 }
 

@@ -17,45 +17,45 @@ impl Root<'_> {
 }
 
 /// Builds the types of one CRD version. Non-structural parts accept any value.
-pub(crate) fn merge_types(gvk: &Gvk, open_api: &Value, preserve: bool) -> Schemas {
-    let mut builder = Builder { structs: Vec::new(), metadata: Type::Any };
+pub(crate) fn build_crd_merge_schemas(gvk: &Gvk, open_api: &Value, preserve: bool) -> Schemas {
+    let mut builder = CrdSchemaBuilder { structs: Vec::new(), metadata: Type::Any };
     if let Some(root) = builtin().root_by_name(OBJECT_META) {
         let mut metadata = Type::Struct(root.id);
-        builder.import(&mut metadata);
+        builder.import_builtin_structs(&mut metadata);
         builder.metadata = metadata;
     }
-    let root = builder.object(open_api, preserve || open_api[PRESERVE] == true, true);
-    builder.add(Struct { kinds: vec![gvk.clone()], ..root });
+    let root = builder.struct_from_schema(open_api, preserve || open_api[PRESERVE] == true, true);
+    builder.add_struct(Struct { kinds: vec![gvk.clone()], ..root });
     builder.structs.shrink_to_fit();
     Schemas::new(builder.structs)
 }
 
-struct Builder {
+struct CrdSchemaBuilder {
     structs: Vec<Struct>,
     metadata: Type,
 }
 
-impl Builder {
-    fn add(&mut self, one: Struct) -> Type {
+impl CrdSchemaBuilder {
+    fn add_struct(&mut self, one: Struct) -> Type {
         self.structs.push(one);
         Type::Struct(self.structs.len() as u32 - 1)
     }
 
     /// Copies the built-in structs that `ty` refers to, and rewrites their ids.
-    fn import(&mut self, ty: &mut Type) {
+    fn import_builtin_structs(&mut self, ty: &mut Type) {
         match ty {
             Type::Struct(id) => {
                 let mut copy = builtin().get(*id).clone();
-                copy.fields.iter_mut().for_each(|field| self.import(&mut field.ty));
-                *ty = self.add(copy);
+                copy.fields.iter_mut().for_each(|field| self.import_builtin_structs(&mut field.ty));
+                *ty = self.add_struct(copy);
             }
-            Type::List(list) => self.import(&mut list.item),
-            Type::Map(map) => self.import(&mut map.item),
+            Type::List(list) => self.import_builtin_structs(&mut list.item),
+            Type::Map(map) => self.import_builtin_structs(&mut map.item),
             _ => {}
         }
     }
 
-    fn ty(&mut self, schema: &Value, preserve: bool) -> Type {
+    fn type_from_schema(&mut self, schema: &Value, preserve: bool) -> Type {
         let preserve = preserve || schema[PRESERVE] == true;
         let embedded = schema["x-kubernetes-embedded-resource"] == true;
         match meta::text(schema, &["type"]) {
@@ -65,25 +65,25 @@ impl Builder {
             "number" => Type::Double,
             "string" => Type::String(""),
             "array" => {
-                let item = self.ty(&schema["items"], preserve);
+                let item = self.type_from_schema(&schema["items"], preserve);
                 Type::List(Box::new(List { item, kind: list_kind(schema) }))
             }
             "object" if schema["additionalProperties"].is_object() && !embedded => {
-                let item = self.ty(&schema["additionalProperties"], preserve);
+                let item = self.type_from_schema(&schema["additionalProperties"], preserve);
                 Type::Map(Box::new(MapOf { item, atomic: is_atomic(schema) }))
             }
             "object" => {
-                let object = self.object(schema, preserve, embedded);
-                self.add(object)
+                let object = self.struct_from_schema(schema, preserve, embedded);
+                self.add_struct(object)
             }
             _ => Type::Any,
         }
     }
 
-    fn object(&mut self, schema: &Value, preserve: bool, embedded: bool) -> Struct {
+    fn struct_from_schema(&mut self, schema: &Value, preserve: bool, embedded: bool) -> Struct {
         let mut fields = BTreeMap::new();
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            let mut one = field(name, self.ty(property, preserve));
+            let mut one = new_struct_field(name, self.type_from_schema(property, preserve));
             // Server-side apply needs defaults only for list map keys, which are scalars.
             let default = property.get("default").filter(|it| !it.is_object() && !it.is_array());
             one.default = default.cloned().map(Box::new);
@@ -91,8 +91,10 @@ impl Builder {
             fields.insert(name.as_str(), one);
         }
         if embedded {
-            fields.extend(["apiVersion", "kind"].map(|name| (name, field(name, Type::String("")))));
-            fields.insert("metadata", field("metadata", self.metadata.clone()));
+            fields.extend(
+                ["apiVersion", "kind"].map(|name| (name, new_struct_field(name, Type::String("")))),
+            );
+            fields.insert("metadata", new_struct_field("metadata", self.metadata.clone()));
         }
         Struct {
             preserve: preserve || fields.is_empty() || schema["additionalProperties"] == true,
@@ -121,7 +123,7 @@ fn list_kind(schema: &Value) -> ListKind {
     }
 }
 
-fn field(name: &str, ty: Type) -> Field {
+fn new_struct_field(name: &str, ty: Type) -> Field {
     Field {
         name: name.to_owned().into(),
         ty,

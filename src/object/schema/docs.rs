@@ -11,7 +11,7 @@ use crate::object::Value;
 
 /// The descriptions of one type.
 #[derive(Debug, Default)]
-pub(super) struct Docs {
+pub(super) struct TypeDescriptions {
     /// The description of the type itself.
     pub text: Option<String>,
     /// Field descriptions by JSON name.
@@ -20,22 +20,22 @@ pub(super) struct Docs {
 
 /// Returns the descriptions of all types reachable from `groups`, such as `apps/v1`. An empty slice means
 /// all groups.
-pub(super) fn for_groups(groups: &[String]) -> BTreeMap<String, Docs> {
+pub(super) fn descriptions_for_groups(groups: &[String]) -> BTreeMap<String, TypeDescriptions> {
     let mut all = BTreeMap::new();
-    for (name, schema) in definitions(groups) {
+    for (name, schema) in openapi_definitions(groups) {
         let text = |schema: &Value| schema["description"].as_str().map(str::to_owned);
         let properties = schema["properties"].as_object().into_iter().flatten();
         let fields =
             properties.filter_map(|(name, schema)| Some((name.clone(), text(schema)?))).collect();
-        all.insert(name, Docs { text: text(&schema), fields });
+        all.insert(name, TypeDescriptions { text: text(&schema), fields });
     }
     all
 }
 
 /// Returns the k8s-openapi schemas by full name.
-pub(super) fn definitions(groups: &[String]) -> BTreeMap<String, Value> {
+pub(super) fn openapi_definitions(groups: &[String]) -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::openapi3());
-    register_meta(&mut generator);
+    register_meta_types(&mut generator);
     for (name, register) in GROUPS {
         if groups.is_empty() || groups.iter().any(|group| group == name) {
             register(&mut generator);
@@ -44,7 +44,7 @@ pub(super) fn definitions(groups: &[String]) -> BTreeMap<String, Value> {
     generator.take_definitions(false).into_iter().collect()
 }
 
-fn register_meta(generator: &mut SchemaGenerator) {
+fn register_meta_types(generator: &mut SchemaGenerator) {
     use apimachinery::pkg::apis::meta::v1 as meta;
     generator.subschema_for::<meta::DeleteOptions>();
     generator.subschema_for::<meta::Status>();

@@ -7,44 +7,44 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 
-use super::wire::{MAGIC, put_bytes, put_fixed64, put_number};
+use super::wire::{MAGIC, put_bytes, put_fixed64, put_varint_field};
 use super::{Field, Or, Root, Schemas, Struct, Type, yaml_out};
 use crate::object::{Gvk, Map, Value, time};
 
-pub(crate) use super::openapi_protobuf::openapi_v2;
+pub(crate) use super::openapi_protobuf::encode_openapi_v2;
 
 const META_GROUP: &str = "meta.k8s.io";
 
 /// Encodes an object as protobuf with its envelope. Values that do not match the schema are omitted.
 pub fn protobuf(gvk: &Gvk, value: &Value, root: Root) -> Vec<u8> {
-    envelope(gvk, &message(value, root))
+    wrap_in_envelope(gvk, &encode_root_message(value, root))
 }
 
 /// Like [`protobuf`], for a built-in kind or `PartialObjectMetadata`. Returns `None` for other kinds.
-pub(crate) fn builtin(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
-    Some(envelope(gvk, &builtin_message(gvk, value)?))
+pub(crate) fn encode_builtin_object(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
+    Some(wrap_in_envelope(gvk, &encode_builtin_message(gvk, value)?))
 }
 
 /// Encodes a list of objects of kind `item`, converting one item at a time.
-pub(crate) fn builtin_list(
+pub(crate) fn encode_builtin_list(
     item: &Gvk,
     metadata: &Value,
     items: &mut dyn Iterator<Item = Value>,
 ) -> Option<Vec<u8>> {
-    builtin_message(item, &Value::Null)?;
+    encode_builtin_message(item, &Value::Null)?;
     let is_swapped = item.group == META_GROUP && item.version == "v1beta1";
     let (metadata_number, items_number) = if is_swapped { (2, 1) } else { (1, 2) };
     let list_meta = super::builtin().root_by_name("meta.v1.ListMeta")?;
     let mut raw = Vec::new();
-    put_bytes(&mut raw, metadata_number, &message(metadata, list_meta));
+    put_bytes(&mut raw, metadata_number, &encode_root_message(metadata, list_meta));
     for value in items {
-        put_bytes(&mut raw, items_number, &builtin_message(item, &value)?);
+        put_bytes(&mut raw, items_number, &encode_builtin_message(item, &value)?);
     }
-    Some(envelope(&Gvk { kind: format!("{}List", item.kind), ..item.clone() }, &raw))
+    Some(wrap_in_envelope(&Gvk { kind: format!("{}List", item.kind), ..item.clone() }, &raw))
 }
 
 /// Encodes a protobuf watch frame: a length prefix and a `WatchEvent`. `object` includes its envelope.
-pub(crate) fn watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
     let (mut frame, mut extension) = (vec![0; 4], Vec::new());
     put_bytes(&mut extension, 1, object);
     put_bytes(&mut frame, 1, event_type.as_bytes());
@@ -54,26 +54,27 @@ pub(crate) fn watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn builtin_message(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
+fn encode_builtin_message(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
     let schemas = super::builtin();
     if gvk.group != META_GROUP || gvk.kind != "PartialObjectMetadata" {
-        return Some(message(value, schemas.root(gvk)?));
+        return Some(encode_root_message(value, schemas.root(gvk)?));
     }
-    let metadata = message(&value["metadata"], schemas.root_by_name("meta.v1.ObjectMeta")?);
+    let metadata =
+        encode_root_message(&value["metadata"], schemas.root_by_name("meta.v1.ObjectMeta")?);
     let mut raw = Vec::new();
     put_bytes(&mut raw, 1, &metadata);
     Some(raw)
 }
 
-fn message(value: &Value, root: Root) -> Vec<u8> {
+fn encode_root_message(value: &Value, root: Root) -> Vec<u8> {
     let mut raw = Vec::new();
     if let Value::Object(map) = value {
-        Writer { schemas: root.schemas }.message(root.get(), map, &mut raw);
+        ProtobufWriter { schemas: root.schemas }.write_message(root.get(), map, &mut raw);
     }
     raw
 }
 
-fn envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
+fn wrap_in_envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
     let mut kind = Vec::new();
     put_bytes(&mut kind, 1, gvk.api_version().as_bytes());
     put_bytes(&mut kind, 2, gvk.kind.as_bytes());
@@ -89,15 +90,15 @@ fn envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
 
 /// Encodes a value as YAML, indenting lists as kubectl does.
 pub fn yaml(value: &Value) -> String {
-    yaml_out::write(value)
+    yaml_out::to_yaml_document(value)
 }
 
-struct Writer<'s> {
+struct ProtobufWriter<'s> {
     schemas: &'s Schemas,
 }
 
-impl Writer<'_> {
-    fn message(&self, definition: &Struct, map: &Map, out: &mut Vec<u8>) {
+impl ProtobufWriter<'_> {
+    fn write_message(&self, definition: &Struct, map: &Map, out: &mut Vec<u8>) {
         // Collect the fields of inlined Go structs first, then write them as nested messages.
         let mut inlined: BTreeMap<[u16; 2], Vec<u8>> = BTreeMap::new();
         for (name, value) in map {
@@ -105,12 +106,17 @@ impl Writer<'_> {
                 continue;
             };
             match field.numbers {
-                [number, 0, _] => self.field(field, number, value, out),
+                [number, 0, _] => self.write_field(field, number, value, out),
                 [outer, number, 0] => {
-                    self.field(field, number, value, inlined.entry([outer, 0]).or_default());
+                    self.write_field(field, number, value, inlined.entry([outer, 0]).or_default());
                 }
                 [outer, inner, number] => {
-                    self.field(field, number, value, inlined.entry([outer, inner]).or_default());
+                    self.write_field(
+                        field,
+                        number,
+                        value,
+                        inlined.entry([outer, inner]).or_default(),
+                    );
                 }
             }
         }
@@ -127,11 +133,11 @@ impl Writer<'_> {
         }
     }
 
-    fn field(&self, field: &Field, number: u16, value: &Value, out: &mut Vec<u8>) {
+    fn write_field(&self, field: &Field, number: u16, value: &Value, out: &mut Vec<u8>) {
         match (&field.ty, value) {
             (Type::List(list), Value::Array(items)) => {
                 for item in items {
-                    self.value(&list.item, number, item, out);
+                    self.write_value(&list.item, number, item, out);
                 }
             }
             (Type::Map(definition), Value::Object(entries)) => {
@@ -142,25 +148,25 @@ impl Writer<'_> {
                         (Type::List(list), Value::Array(items)) => {
                             let mut inner = Vec::new();
                             for item in items {
-                                self.value(&list.item, 1, item, &mut inner);
+                                self.write_value(&list.item, 1, item, &mut inner);
                             }
                             put_bytes(&mut entry, 2, &inner);
                         }
-                        (item, value) => self.value(item, 2, value, &mut entry),
+                        (item, value) => self.write_value(item, 2, value, &mut entry),
                     }
                     put_bytes(out, number, &entry);
                 }
             }
-            (ty, value) => self.value(ty, number, value, out),
+            (ty, value) => self.write_value(ty, number, value, out),
         }
     }
 
-    fn value(&self, ty: &Type, number: u16, value: &Value, out: &mut Vec<u8>) {
+    fn write_value(&self, ty: &Type, number: u16, value: &Value, out: &mut Vec<u8>) {
         let engine = base64::engine::general_purpose::STANDARD;
         match (ty, value) {
-            (Type::Bool, Value::Bool(value)) => put_number(out, number, u64::from(*value)),
+            (Type::Bool, Value::Bool(value)) => put_varint_field(out, number, u64::from(*value)),
             (Type::Int32 | Type::Int64, Value::Number(value)) => {
-                put_number(out, number, value.as_i64().unwrap_or(0) as u64);
+                put_varint_field(out, number, value.as_i64().unwrap_or(0) as u64);
             }
             (Type::Double, Value::Number(value)) => {
                 put_fixed64(out, number, value.as_f64().unwrap_or(0.0).to_bits());
@@ -171,30 +177,30 @@ impl Writer<'_> {
             }
             (Type::Struct(id), Value::Object(map)) => {
                 let mut inner = Vec::new();
-                self.message(self.schemas.get(*id), map, &mut inner);
+                self.write_message(self.schemas.get(*id), map, &mut inner);
                 put_bytes(out, number, &inner);
             }
             (Type::SchemaOr(or, id), value) => {
-                put_bytes(out, number, &self.schema_or(*or, *id, value));
+                put_bytes(out, number, &self.encode_schema_union(*or, *id, value));
             }
             (_, Value::Null) => {}
-            (ty, value) => put_bytes(out, number, &wrapper_message(ty, value)),
+            (ty, value) => put_bytes(out, number, &encode_wrapper_message(ty, value)),
         }
     }
 
-    fn schema_or(&self, or: Or, id: u32, value: &Value) -> Vec<u8> {
+    fn encode_schema_union(&self, or: Or, id: u32, value: &Value) -> Vec<u8> {
         let mut out = Vec::new();
         let schema = if or == Or::Bool { 2 } else { 1 };
         if or == Or::Bool {
             // Upstream's decoder also sets `allows` when a schema is given.
-            put_number(&mut out, 1, u64::from(*value != Value::Bool(false)));
+            put_varint_field(&mut out, 1, u64::from(*value != Value::Bool(false)));
         }
         match value {
-            Value::Object(_) => self.value(&Type::Struct(id), schema, value, &mut out),
+            Value::Object(_) => self.write_value(&Type::Struct(id), schema, value, &mut out),
             Value::Array(items) => {
                 let item = if or == Or::Strings { Type::String("") } else { Type::Struct(id) };
                 for element in items {
-                    self.value(&item, 2, element, &mut out);
+                    self.write_value(&item, 2, element, &mut out);
                 }
             }
             _ => {}
@@ -204,24 +210,24 @@ impl Writer<'_> {
 }
 
 /// Encodes a type that is a message in protobuf but a single value in JSON, such as `Time`.
-fn wrapper_message(ty: &Type, value: &Value) -> Vec<u8> {
+fn encode_wrapper_message(ty: &Type, value: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     match (ty, value) {
         (Type::Time | Type::MicroTime, Value::String(text)) => {
             if let Some(at) = time::parse(text) {
-                put_number(&mut out, 1, at.as_nanosecond().div_euclid(1_000_000_000) as u64);
-                put_number(&mut out, 2, at.as_nanosecond().rem_euclid(1_000_000_000) as u64);
+                put_varint_field(&mut out, 1, at.as_nanosecond().div_euclid(1_000_000_000) as u64);
+                put_varint_field(&mut out, 2, at.as_nanosecond().rem_euclid(1_000_000_000) as u64);
             }
         }
         (Type::Quantity, Value::String(text)) => put_bytes(&mut out, 1, text.as_bytes()),
         (Type::IntOrString, Value::String(text)) => {
-            put_number(&mut out, 1, 1);
-            put_number(&mut out, 2, 0);
+            put_varint_field(&mut out, 1, 1);
+            put_varint_field(&mut out, 2, 0);
             put_bytes(&mut out, 3, text.as_bytes());
         }
         (Type::IntOrString, Value::Number(value)) => {
-            put_number(&mut out, 1, 0);
-            put_number(&mut out, 2, value.as_i64().unwrap_or(0) as u64);
+            put_varint_field(&mut out, 1, 0);
+            put_varint_field(&mut out, 2, value.as_i64().unwrap_or(0) as u64);
             put_bytes(&mut out, 3, b"");
         }
         (Type::Any | Type::Fields, value) => {

@@ -17,11 +17,13 @@ const JSON_WORDS: [&str; 16] = [
 ];
 
 /// Lowers the precision of numbers: serde_json may round the last bit differently.
-fn rounded(value: Value) -> Value {
+fn round_numbers_to_f32(value: Value) -> Value {
     match value {
         Value::Number(number) => json!({"number": number.as_f64().map(|n| n as f32)}),
-        Value::Array(items) => items.into_iter().map(rounded).collect(),
-        Value::Object(map) => map.into_iter().map(|(key, value)| (key, rounded(value))).collect(),
+        Value::Array(items) => items.into_iter().map(round_numbers_to_f32).collect(),
+        Value::Object(map) => {
+            map.into_iter().map(|(key, value)| (key, round_numbers_to_f32(value))).collect()
+        }
         other => other,
     }
 }
@@ -31,7 +33,9 @@ fn json_parser_agrees_with_serde_json() {
     run(&JSON, &JSON_WORDS, |input| {
         let (ours, text) = (decode::deep_json(input), String::from_utf8_lossy(input));
         match serde_json::from_str::<Value>(&text) {
-            Ok(theirs) => assert_eq!(ours.clone().map(rounded), Ok(rounded(theirs))),
+            Ok(theirs) => {
+                assert_eq!(ours.clone().map(round_numbers_to_f32), Ok(round_numbers_to_f32(theirs)))
+            }
             // Like Go, we accept lone surrogates. serde_json does so only when it skips a value.
             Err(_) if ours.is_ok() => {
                 serde_json::from_str::<serde::de::IgnoredAny>(&text).unwrap();
@@ -47,7 +51,11 @@ fn written_yaml_is_read_back_by_libyaml() {
     run(&JSON, &JSON_WORDS, |input| {
         let Ok(value) = decode::deep_json(input) else { return false };
         let text = encode::yaml(&value);
-        assert_eq!(rounded(serde_yaml::from_str(&text).expect(&text)), rounded(value), "{text}");
+        assert_eq!(
+            round_numbers_to_f32(serde_yaml::from_str(&text).expect(&text)),
+            round_numbers_to_f32(value),
+            "{text}"
+        );
         true
     });
 }

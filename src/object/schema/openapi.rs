@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::docs::{self, Docs};
+use super::docs::{self, TypeDescriptions};
 use super::{Field, ListKind, Schemas, Struct, Type, builtin};
 use crate::object::{Gvk, Map, Value, meta};
 
@@ -69,7 +69,11 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
     groups.push(format!("{group}/{version}"));
     groups.sort();
     groups.dedup();
-    let writer = Writer { schemas, docs: docs::for_groups(&groups), style: Style::V3 };
+    let writer = SchemaWriter {
+        schemas,
+        docs: docs::descriptions_for_groups(&groups),
+        style: OpenApiVersion::V3,
+    };
     let roots = kinds.into_iter().filter_map(|gvk| schemas.root(gvk));
     let common = COMMON.iter().filter_map(|name| schemas.root_by_name(name));
     let mut out =
@@ -81,7 +85,11 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
 /// Builds the `definitions` of `/openapi/v2`, which cover every built-in type.
 pub fn v2_definitions() -> Value {
     let schemas = builtin();
-    let writer = Writer { schemas, docs: docs::for_groups(&[]), style: Style::V2 };
+    let writer = SchemaWriter {
+        schemas,
+        docs: docs::descriptions_for_groups(&[]),
+        style: OpenApiVersion::V2,
+    };
     let all = schemas.names().filter_map(|name| schemas.root_by_name(name));
     let mut out = writer.reachable_schemas(all.map(|root| root.id).collect(), &|_| true);
     out.insert(PATCH.to_owned(), writer.primitive_schema(PATCH));
@@ -117,10 +125,10 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
                 _ => continue,
             };
             let target = all.entry(path.clone()).or_default();
-            target.insert(method.to_owned(), operation(resource, verb, method));
+            target.insert(method.to_owned(), operation_for_verb(resource, verb, method));
             if resource.namespaced && *verb == "list" {
                 let all_namespaces = all.entry(format!("{prefix}/{plural}")).or_default();
-                all_namespaces.insert("get".to_owned(), operation(resource, verb, "get"));
+                all_namespaces.insert("get".to_owned(), operation_for_verb(resource, verb, "get"));
             }
         }
     }
@@ -140,7 +148,7 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
     all.into_iter().map(|(path, operations)| (path, Value::Object(operations))).collect()
 }
 
-fn operation(resource: &Resource, verb: &str, method: &str) -> Value {
+fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
     let kind = resource.kind;
     let name = builtin().root(kind).map(|root| root.get().name.clone().into_owned());
     let name = match (verb, name) {
@@ -195,7 +203,7 @@ fn operation(resource: &Resource, verb: &str, method: &str) -> Value {
 }
 
 /// Converts one item of [`paths`] to OpenAPI v2.
-pub(crate) fn v2_path(mut item: Value) -> Value {
+pub(crate) fn path_item_to_v2(mut item: Value) -> Value {
     fn inline_schemas(holder: &mut Value) {
         let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
         for parameter in parameters.into_iter().flatten().filter_map(Value::as_object_mut) {
@@ -205,7 +213,7 @@ pub(crate) fn v2_path(mut item: Value) -> Value {
         }
     }
     /// Returns the media types of a `content` map, and the schema that they share.
-    fn split(content: &Value) -> (Value, Value) {
+    fn media_types_and_schema(content: &Value) -> (Value, Value) {
         let entries = || content.as_object().into_iter().flatten();
         let target = entries().find_map(|(_, media)| media["schema"]["$ref"].as_str());
         let target = target.map(|it| it.replacen("components/schemas", "definitions", 1));
@@ -216,10 +224,11 @@ pub(crate) fn v2_path(mut item: Value) -> Value {
     for operation in item.as_object_mut().into_iter().flat_map(Map::values_mut) {
         inline_schemas(operation);
         if let Some(content) = meta::remove(operation, &["responses", "200", "content"]) {
-            (operation["produces"], operation["responses"]["200"]["schema"]) = split(&content);
+            (operation["produces"], operation["responses"]["200"]["schema"]) =
+                media_types_and_schema(&content);
         }
         if let Some(body) = meta::remove(operation, &["requestBody"]) {
-            let (types, schema) = split(&body["content"]);
+            let (types, schema) = media_types_and_schema(&body["content"]);
             operation["consumes"] = types;
             if let Some(list) = operation["parameters"].as_array_mut() {
                 list.push(
@@ -239,18 +248,18 @@ const PATCH_TYPES: [&str; 4] = [
 ];
 
 #[derive(Clone, Copy, PartialEq)]
-enum Style {
+enum OpenApiVersion {
     V2,
     V3,
 }
 
-struct Writer<'s> {
+struct SchemaWriter<'s> {
     schemas: &'s Schemas,
-    docs: BTreeMap<String, Docs>,
-    style: Style,
+    docs: BTreeMap<String, TypeDescriptions>,
+    style: OpenApiVersion,
 }
 
-impl Writer<'_> {
+impl SchemaWriter<'_> {
     /// Returns the schemas of the given structs and of every type that they reference.
     fn reachable_schemas(&self, mut pending: Vec<u32>, is_included: &dyn Fn(&Gvk) -> bool) -> Map {
         let mut out = Map::new();
@@ -259,7 +268,7 @@ impl Writer<'_> {
             if out.contains_key(parent.name.as_ref()) {
                 continue;
             }
-            out.insert(parent.name.clone().into_owned(), self.object(parent, is_included));
+            out.insert(parent.name.clone().into_owned(), self.struct_schema(parent, is_included));
             for field in &parent.fields {
                 self.collect_references(&field.ty, parent, &mut pending, &mut out);
             }
@@ -291,7 +300,7 @@ impl Writer<'_> {
         }
     }
 
-    fn object(&self, parent: &Struct, is_included: &dyn Fn(&Gvk) -> bool) -> Value {
+    fn struct_schema(&self, parent: &Struct, is_included: &dyn Fn(&Gvk) -> bool) -> Value {
         let docs = self.docs.get(parent.name.as_ref());
         let mut out = Map::new();
         let mut put = |name: &str, value: Value| out.insert(name.to_owned(), value);
@@ -310,7 +319,7 @@ impl Writer<'_> {
                     Some(docs) => docs.fields.get(name).map(String::as_str),
                     None => self.list_field_description(name),
                 };
-                (name.to_owned(), self.field(field, parent, text))
+                (name.to_owned(), self.field_schema(field, parent, text))
             });
             put("properties", Value::Object(fields.collect()));
         }
@@ -343,10 +352,10 @@ impl Writer<'_> {
         }
     }
 
-    fn field(&self, field: &Field, parent: &Struct, text: Option<&str>) -> Value {
-        let mut schema = self.ty(&field.ty, parent);
-        let default = field.default.as_deref().filter(|_| self.style == Style::V3);
-        if self.style == Style::V3
+    fn field_schema(&self, field: &Field, parent: &Struct, text: Option<&str>) -> Value {
+        let mut schema = self.type_schema(&field.ty, parent);
+        let default = field.default.as_deref().filter(|_| self.style == OpenApiVersion::V3);
+        if self.style == OpenApiVersion::V3
             && schema.get("$ref").is_some()
             && (text.is_some() || default.is_some())
         {
@@ -380,17 +389,17 @@ impl Writer<'_> {
         schema
     }
 
-    fn reference(&self, name: &str) -> Value {
+    fn ref_schema(&self, name: &str) -> Value {
         let target = match self.style {
-            Style::V2 => "#/definitions/",
-            Style::V3 => "#/components/schemas/",
+            OpenApiVersion::V2 => "#/definitions/",
+            OpenApiVersion::V3 => "#/components/schemas/",
         };
         json!({"$ref": format!("{target}{name}")})
     }
 
-    fn ty(&self, ty: &Type, parent: &Struct) -> Value {
+    fn type_schema(&self, ty: &Type, parent: &Struct) -> Value {
         if let Some(name) = primitive_name(ty, parent) {
-            return self.reference(&name);
+            return self.ref_schema(&name);
         }
         match ty {
             Type::Bool => json!({"type": "boolean"}),
@@ -399,17 +408,17 @@ impl Writer<'_> {
             Type::Double => json!({"type": "number", "format": "double"}),
             Type::String(_) => json!({"type": "string"}),
             Type::Bytes => json!({"type": "string", "format": "byte"}),
-            Type::Struct(id) => self.reference(&self.schemas.get(*id).name),
+            Type::Struct(id) => self.ref_schema(&self.schemas.get(*id).name),
             Type::Map(map) => {
-                let mut out =
-                    json!({"type": "object", "additionalProperties": self.ty(&map.item, parent)});
+                let mut out = json!({"type": "object", "additionalProperties": self.type_schema(&map.item, parent)});
                 if map.atomic {
                     out["x-kubernetes-map-type"] = "atomic".into();
                 }
                 out
             }
             Type::List(list) => {
-                let mut out = json!({"type": "array", "items": self.ty(&list.item, parent)});
+                let mut out =
+                    json!({"type": "array", "items": self.type_schema(&list.item, parent)});
                 let kind = match &list.kind {
                     ListKind::Atomic => "atomic",
                     ListKind::Set => "set",
@@ -431,11 +440,15 @@ impl Writer<'_> {
     /// Returns the schema of a type that is a primitive in the table, such as `Quantity`.
     fn primitive_schema(&self, name: &str) -> Value {
         let mut schema = match (name.rsplit('.').next().unwrap_or(""), self.style) {
-            ("Quantity", Style::V3) => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
-            ("IntOrString", Style::V3) => json!({"format": "int-or-string",
+            ("Quantity", OpenApiVersion::V3) => {
+                json!({"oneOf": [{"type": "string"}, {"type": "number"}]})
+            }
+            ("IntOrString", OpenApiVersion::V3) => json!({"format": "int-or-string",
                 "oneOf": [{"type": "integer"}, {"type": "string"}]}),
-            ("IntOrString", Style::V2) => json!({"type": "string", "format": "int-or-string"}),
-            ("Quantity", Style::V2) => json!({"type": "string"}),
+            ("IntOrString", OpenApiVersion::V2) => {
+                json!({"type": "string", "format": "int-or-string"})
+            }
+            ("Quantity", OpenApiVersion::V2) => json!({"type": "string"}),
             ("Time" | "MicroTime", _) => json!({"type": "string", "format": "date-time"}),
             ("RawExtension" | "FieldsV1" | "Patch", _) => json!({"type": "object"}),
             _ => json!({}),
@@ -475,17 +488,17 @@ fn primitive_name(ty: &Type, parent: &Struct) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn references<'v>(value: &'v Value, out: &mut Vec<&'v str>) {
+    fn collect_ref_targets<'v>(value: &'v Value, out: &mut Vec<&'v str>) {
         match value {
             Value::Object(map) => {
                 for (name, value) in map {
                     match value.as_str() {
                         Some(text) if name == "$ref" => out.push(text),
-                        _ => references(value, out),
+                        _ => collect_ref_targets(value, out),
                     }
                 }
             }
-            Value::Array(items) => items.iter().for_each(|item| references(item, out)),
+            Value::Array(items) => items.iter().for_each(|item| collect_ref_targets(item, out)),
             _ => {}
         }
     }
@@ -494,7 +507,7 @@ mod tests {
     fn group_schemas_resolve_all_references_and_have_descriptions() {
         let schemas = v3_schemas("apps", "v1", std::iter::empty());
         let mut names = Vec::new();
-        references(&schemas, &mut names);
+        collect_ref_targets(&schemas, &mut names);
         for name in names {
             let name = name.strip_prefix("#/components/schemas/").unwrap();
             assert!(schemas.get(name).is_some(), "{name} is missing");

@@ -2,7 +2,7 @@
 //!
 //! The tables give the field numbers of `OpenAPIv2.proto` for the keys that Kubernetes publishes.
 
-use super::wire::{put_bytes, put_fixed64, put_number};
+use super::wire::{put_bytes, put_fixed64, put_varint_field};
 use crate::object::Value;
 use Encoding::{
     AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped,
@@ -118,63 +118,66 @@ const SCHEMA: Fields = &[
 ];
 
 /// Encodes an OpenAPI v2 document as protobuf.
-pub(crate) fn openapi_v2(document: &Value) -> Vec<u8> {
-    message(DOCUMENT, document)
+pub(crate) fn encode_openapi_v2(document: &Value) -> Vec<u8> {
+    encode_message(DOCUMENT, document)
 }
 
-fn message(fields: Fields, object: &Value) -> Vec<u8> {
+fn encode_message(fields: Fields, object: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     for (key, value) in object.as_object().into_iter().flatten() {
         let key_in_table = if key.starts_with(EXTENSIONS) { EXTENSIONS } else { key.as_str() };
         match (fields.iter().find(|(name, ..)| *name == key_in_table), value) {
-            (Some((EXTENSIONS, number, form)), _) => put_named(&mut out, *number, key, form, value),
-            (Some(("enum", number, form)), Value::Array(items)) => {
-                items.iter().for_each(|item| put(&mut out, *number, form, item));
+            (Some((EXTENSIONS, number, form)), _) => {
+                write_named_entry(&mut out, *number, key, form, value)
             }
-            (Some((_, number, form)), _) => put(&mut out, *number, form, value),
+            (Some(("enum", number, form)), Value::Array(items)) => {
+                items.iter().for_each(|item| write_field(&mut out, *number, form, item));
+            }
+            (Some((_, number, form)), _) => write_field(&mut out, *number, form, value),
             (None, _) => {}
         }
     }
     out
 }
 
-fn put_named(out: &mut Vec<u8>, number: u16, name: &str, form: &Encoding, value: &Value) {
+fn write_named_entry(out: &mut Vec<u8>, number: u16, name: &str, form: &Encoding, value: &Value) {
     let mut pair = Vec::new();
     put_bytes(&mut pair, 1, name.as_bytes());
-    put(&mut pair, 2, form, value);
+    write_field(&mut pair, 2, form, value);
     put_bytes(out, number, &pair);
 }
 
-fn put(out: &mut Vec<u8>, number: u16, form: &Encoding, value: &Value) {
+fn write_field(out: &mut Vec<u8>, number: u16, form: &Encoding, value: &Value) {
     let mut inner = Vec::new();
     match (form, value) {
         (Any, _) => put_bytes(&mut inner, 2, super::encode::yaml(value).as_bytes()),
-        (Wrapped(field, form), _) => put(&mut inner, *field, form, value),
+        (Wrapped(field, form), _) => write_field(&mut inner, *field, form, value),
         (_, Value::Array(items)) => {
-            return items.iter().for_each(|item| put(out, number, form, item));
+            return items.iter().for_each(|item| write_field(out, number, form, item));
         }
         (Plain, Value::String(text)) => return put_bytes(out, number, text.as_bytes()),
-        (Plain, Value::Bool(flag)) => return put_number(out, number, u64::from(*flag)),
+        (Plain, Value::Bool(flag)) => return put_varint_field(out, number, u64::from(*flag)),
         (Plain, Value::Number(n)) => {
-            return put_number(out, number, n.as_i64().unwrap_or(0) as u64);
+            return put_varint_field(out, number, n.as_i64().unwrap_or(0) as u64);
         }
         (Double, Value::Number(n)) => {
             return put_fixed64(out, number, n.as_f64().unwrap_or(0.0).to_bits());
         }
-        (Message(fields), _) => inner = message(fields, value),
-        (Schema, _) => inner = message(SCHEMA, value),
+        (Message(fields), _) => inner = encode_message(fields, value),
+        (Schema, _) => inner = encode_message(SCHEMA, value),
         (Named(field, form), Value::Object(map)) => {
-            map.iter().for_each(|(name, value)| put_named(&mut inner, *field, name, form, value));
+            map.iter()
+                .for_each(|(name, value)| write_named_entry(&mut inner, *field, name, form, value));
         }
-        (AdditionalProperties, Value::Bool(_)) => put(&mut inner, 2, &Plain, value),
-        (AdditionalProperties, _) => put(&mut inner, 1, &Schema, value),
+        (AdditionalProperties, Value::Bool(_)) => write_field(&mut inner, 2, &Plain, value),
+        (AdditionalProperties, _) => write_field(&mut inner, 1, &Schema, value),
         (Parameter, _) => {
             let form = match value["in"].as_str() {
                 Some("body") => Wrapped(1, &BODY_PARAMETER),
                 Some("path") => Wrapped(2, &Wrapped(4, &PATH_PARAMETER)),
                 _ => Wrapped(2, &Wrapped(3, &QUERY_PARAMETER)),
             };
-            put(&mut inner, 1, &form, value);
+            write_field(&mut inner, 1, &form, value);
         }
         (Plain | Double | Named(..), _) => return,
     }
@@ -189,23 +192,23 @@ mod tests {
     use crate::object::schema::wire;
 
     /// Descends through nested messages by field number, taking the first match at each level.
-    fn at<'a>(message: &'a [u8], path: &[u16]) -> &'a [u8] {
+    fn nested_message_at_path<'a>(message: &'a [u8], path: &[u16]) -> &'a [u8] {
         path.iter().fold(message, |bytes, wanted| {
-            let found = wire::Fields(bytes).flatten().find(|(number, _)| number == wanted);
+            let found = wire::FieldReader(bytes).flatten().find(|(number, _)| number == wanted);
             found.unwrap().1.bytes().unwrap()
         })
     }
 
     #[test]
     fn encoding_uses_gnostic_field_numbers() {
-        let bytes = openapi_v2(&json!({
+        let bytes = encode_openapi_v2(&json!({
             "paths": {"/a": {"patch": {"parameters": [{"in": "query", "name": "dryRun"}]}}},
             "definitions": {"A": {"x-kinds": [{"kind": "A"}], "properties": {
                 "b": {"type": "array", "items": {"enum": ["c", "d"]}}}}}}));
-        assert_eq!(at(&bytes, &[8, 2, 2, 8, 8, 1, 2, 3, 4]), b"dryRun");
-        let schema = at(&bytes, &[9, 1, 2]);
-        assert_eq!(at(schema, &[31, 2, 2]), b"- kind: A\n");
-        assert_eq!(at(schema, &[25, 1, 2, 22, 1]), b"array");
-        assert_eq!(at(schema, &[25, 1, 2, 23, 1, 20, 2]), b"c\n");
+        assert_eq!(nested_message_at_path(&bytes, &[8, 2, 2, 8, 8, 1, 2, 3, 4]), b"dryRun");
+        let schema = nested_message_at_path(&bytes, &[9, 1, 2]);
+        assert_eq!(nested_message_at_path(schema, &[31, 2, 2]), b"- kind: A\n");
+        assert_eq!(nested_message_at_path(schema, &[25, 1, 2, 22, 1]), b"array");
+        assert_eq!(nested_message_at_path(schema, &[25, 1, 2, 23, 1, 20, 2]), b"c\n");
     }
 }

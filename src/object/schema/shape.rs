@@ -10,7 +10,7 @@ impl Root<'_> {
     /// Applies schema defaults recursively. Also removes optional empty lists and maps from built-in
     /// kinds, because Go omits them.
     pub fn default(&self, value: &mut Value) {
-        default_struct(self.schemas, self.get(), value);
+        apply_struct_defaults(self.schemas, self.get(), value);
     }
 
     /// Removes fields that the schema does not declare.
@@ -22,11 +22,11 @@ impl Root<'_> {
     /// false` from an object that it reads and writes back. That must not count as a change, or it would
     /// trigger a rollout.
     pub fn keep_zeros(&self, new: &mut Value, old: &Value) {
-        keep_zeros(self.schemas, self.get(), new, old);
+        preserve_old_zero_values(self.schemas, self.get(), new, old);
     }
 }
 
-fn default_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
+fn apply_struct_defaults(schemas: &Schemas, definition: &Struct, value: &mut Value) {
     let Value::Object(map) = value else { return };
     for field in &definition.fields {
         if let Some(default) = &field.default {
@@ -43,7 +43,7 @@ fn default_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
             }
         }
         let Some(inner) = map.get_mut(field.name.as_ref()) else { continue };
-        walk(schemas, &field.ty, inner, default_struct);
+        for_each_struct_value(schemas, &field.ty, inner, apply_struct_defaults);
         if !definition.name.is_empty()
             && !field.required
             && field.default.is_none()
@@ -62,7 +62,7 @@ fn is_empty(field: &Field, value: &Value) -> bool {
     }
 }
 
-fn keep_zeros(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Value) {
+fn preserve_old_zero_values(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Value) {
     let (Value::Object(new), Value::Object(old)) = (new, old) else { return };
     let is_unset = |name: &str, value: &Value| {
         definition.field(name).is_some_and(|field| field.is_unset(value))
@@ -83,7 +83,7 @@ fn keep_zeros(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Val
 fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value) {
     match (ty, new, old) {
         (Type::Struct(id) | Type::SchemaOr(_, id), new, old) => {
-            keep_zeros(schemas, schemas.get(*id), new, old);
+            preserve_old_zero_values(schemas, schemas.get(*id), new, old);
         }
         (Type::List(list), Value::Array(new), Value::Array(old)) => {
             for (new, old) in new.iter_mut().zip(old) {
@@ -112,12 +112,17 @@ fn prune_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
     }
     for (name, inner) in map.iter_mut() {
         if let Some(field) = definition.field(name) {
-            walk(schemas, &field.ty, inner, prune_struct);
+            for_each_struct_value(schemas, &field.ty, inner, prune_struct);
         }
     }
 }
 
-fn walk(schemas: &Schemas, ty: &Type, value: &mut Value, each: fn(&Schemas, &Struct, &mut Value)) {
+fn for_each_struct_value(
+    schemas: &Schemas,
+    ty: &Type,
+    value: &mut Value,
+    each: fn(&Schemas, &Struct, &mut Value),
+) {
     match (ty, value) {
         (Type::Struct(id), value) => each(schemas, schemas.get(*id), value),
         (Type::SchemaOr(_, id), value @ Value::Object(_)) => each(schemas, schemas.get(*id), value),
@@ -128,12 +133,12 @@ fn walk(schemas: &Schemas, ty: &Type, value: &mut Value, each: fn(&Schemas, &Str
         }
         (Type::List(list), Value::Array(items)) => {
             for item in items {
-                walk(schemas, &list.item, item, each);
+                for_each_struct_value(schemas, &list.item, item, each);
             }
         }
         (Type::Map(map), Value::Object(values)) => {
             for item in values.values_mut() {
-                walk(schemas, &map.item, item, each);
+                for_each_struct_value(schemas, &map.item, item, each);
             }
         }
         _ => {}

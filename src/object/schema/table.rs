@@ -44,13 +44,14 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     for line in text.lines() {
         match line.strip_prefix(' ') {
             None => {
-                let (definition, type_package) = header(line);
+                let (definition, type_package) = parse_struct_header(line);
                 package = type_package;
                 all.push(definition);
             }
             Some(rest) => {
                 let parser = Parser { ids: &ids, package };
-                if let (Some(field), Some(definition)) = (parser.field(rest), all.last_mut()) {
+                if let (Some(field), Some(definition)) = (parser.parse_field(rest), all.last_mut())
+                {
                     definition.fields.push(field);
                 }
             }
@@ -62,7 +63,7 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     all
 }
 
-fn header(line: &'static str) -> (Struct, &'static str) {
+fn parse_struct_header(line: &'static str) -> (Struct, &'static str) {
     let mut words = line.split(' ');
     let short = words.next().unwrap_or("");
     let mut definition = Struct { name: full_name(short).into(), ..Struct::default() };
@@ -85,14 +86,14 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn field(&self, line: &'static str) -> Option<Field> {
+    fn parse_field(&self, line: &'static str) -> Option<Field> {
         let (line, default) = match line.split_once(" =") {
             Some((line, json)) => (line, Some(Box::new(serde_json::from_str(json).ok()?))),
             None => (line, None),
         };
         let mut words = line.split(' ');
         let name = words.next()?;
-        let mut ty = self.ty(words.next()?)?;
+        let mut ty = self.parse_type(words.next()?)?;
         let (path, holder) = {
             let word = words.next()?;
             word.split_once(':').unwrap_or((word, ""))
@@ -143,19 +144,19 @@ impl Parser<'_> {
         })
     }
 
-    fn ty(&self, text: &'static str) -> Option<Type> {
+    fn parse_type(&self, text: &'static str) -> Option<Type> {
         if let Some(item) = text.strip_prefix("[]") {
-            let item = self.ty(item)?;
+            let item = self.parse_type(item)?;
             return Some(Type::List(Box::new(List { item, kind: ListKind::Atomic })));
         }
         if let Some(item) = text.strip_prefix("{}") {
-            let item = self.ty(item)?;
+            let item = self.parse_type(item)?;
             return Some(Type::Map(Box::new(MapOf { item, atomic: false })));
         }
-        self.named_type(text)
+        self.parse_named_type(text)
     }
 
-    fn named_type(&self, text: &'static str) -> Option<Type> {
+    fn parse_named_type(&self, text: &'static str) -> Option<Type> {
         let schema = |or| {
             let id = self.ids.get("apiextensions.v1.JSONSchemaProps")?;
             Some(Type::SchemaOr(or, *id))

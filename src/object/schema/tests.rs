@@ -5,7 +5,7 @@ use serde_json::json;
 use super::decode::{self, Validation};
 use super::*;
 
-fn round_trip(value: Value) {
+fn assert_protobuf_round_trip(value: Value) {
     let gvk = crate::object::meta::gvk(&value).unwrap();
     let root = builtin().root(&gvk).unwrap();
     let body = serde_json::to_vec(&value).unwrap();
@@ -18,7 +18,7 @@ fn round_trip(value: Value) {
 
 #[test]
 fn objects_round_trip_through_protobuf() {
-    round_trip(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a",
+    assert_protobuf_round_trip(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a",
         "creationTimestamp": "2026-01-01T00:00:00Z", "labels": {"a": "", "b": "c"},
         "managedFields": [{"manager": "m", "fieldsV1": {"f:spec": {".": {}}}}]},
         "spec": {"hostNetwork": true, "terminationGracePeriodSeconds": 0, "containers": [{
@@ -30,25 +30,35 @@ fn objects_round_trip_through_protobuf() {
             "volumes": [{"name": "v", "emptyDir": {}},
                 {"name": "p", "projected": {"sources": [{"configMap": {"name": "x"}}]}}]},
         "status": {"podIPs": [{"ip": "10.0.0.1"}]}}));
-    round_trip(json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"},
+    assert_protobuf_round_trip(
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"},
         "spec": {"replicas": 0, "selector": {"matchLabels": {"a": "b"}},
             "strategy": {"rollingUpdate": {"maxSurge": "25%", "maxUnavailable": 1}},
-            "template": {"metadata": {}, "spec": {"containers": [{"name": "c"}]}}}}));
-    round_trip(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"},
-        "spec": {"clusterIPs": ["10.43.0.1"], "ports": [{"port": 80, "targetPort": "web"}]}}));
-    round_trip(json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "AAEC", "b": ""}}));
-    round_trip(json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
-        "metadata": {}, "spec": {}, "status": {"user": {"extra": {"k": ["a", "b"]}}}}));
-    round_trip(json!({"apiVersion": "admissionregistration.k8s.io/v1",
+            "template": {"metadata": {}, "spec": {"containers": [{"name": "c"}]}}}}),
+    );
+    assert_protobuf_round_trip(
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"},
+        "spec": {"clusterIPs": ["10.43.0.1"], "ports": [{"port": 80, "targetPort": "web"}]}}),
+    );
+    assert_protobuf_round_trip(
+        json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "AAEC", "b": ""}}),
+    );
+    assert_protobuf_round_trip(
+        json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+        "metadata": {}, "spec": {}, "status": {"user": {"extra": {"k": ["a", "b"]}}}}),
+    );
+    assert_protobuf_round_trip(json!({"apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "ValidatingAdmissionPolicy", "spec": {"matchConstraints": {"resourceRules":
             [{"apiGroups": ["a"], "operations": ["CREATE"], "resourceNames": ["n"]}]}}}));
-    round_trip(json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    assert_protobuf_round_trip(
+        json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "a.b"}, "spec": {"group": "b", "scope": "Namespaced",
             "names": {"kind": "A", "plural": "as"}, "versions": [{"name": "v1", "served": true,
             "storage": false, "schema": {"openAPIV3Schema": {"type": "object", "properties": {
                 "n": {"maximum": 1.5, "minLength": 0, "default": {"a": [1]}},
                 "b": {"additionalProperties": false},
-                "c": {"items": {"x-kubernetes-int-or-string": true}, "enum": ["a", 1]}}}}}]}}));
+                "c": {"items": {"x-kubernetes-int-or-string": true}, "enum": ["a", 1]}}}}}]}}),
+    );
 }
 
 #[test]
@@ -85,7 +95,7 @@ fn malformed_protobuf_is_rejected() {
 #[test]
 fn the_table_agrees_with_k8s_openapi_on_names() {
     let mut compared = 0;
-    for (name, schema) in docs::definitions(&[]) {
+    for (name, schema) in docs::openapi_definitions(&[]) {
         let Some(root) = builtin().root_by_name(&name) else { continue };
         let theirs: Vec<&String> =
             schema["properties"].as_object().into_iter().flat_map(|map| map.keys()).collect();

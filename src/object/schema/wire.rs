@@ -8,17 +8,17 @@ pub(super) const MAGIC: &[u8] = b"k8s\0";
 
 /// One field's payload.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Payload<'a> {
+pub(super) enum FieldPayload<'a> {
     Varint(u64),
     Fixed64(u64),
     Bytes(&'a [u8]),
     Fixed32(u32),
 }
 
-impl<'a> Payload<'a> {
+impl<'a> FieldPayload<'a> {
     pub(super) fn bytes(self) -> Result<&'a [u8], String> {
         match self {
-            Payload::Bytes(bytes) => Ok(bytes),
+            FieldPayload::Bytes(bytes) => Ok(bytes),
             other => Err(format!("proto: wrong wireType for a length-delimited field: {other:?}")),
         }
     }
@@ -29,17 +29,17 @@ impl<'a> Payload<'a> {
 
     pub(super) fn varint(self) -> Result<u64, String> {
         match self {
-            Payload::Varint(number) => Ok(number),
+            FieldPayload::Varint(number) => Ok(number),
             other => Err(format!("proto: wrong wireType for an integer: {other:?}")),
         }
     }
 }
 
 /// Iterates over the fields of one message.
-pub(super) struct Fields<'a>(pub &'a [u8]);
+pub(super) struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
+impl<'a> FieldReader<'a> {
+    fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], String> {
         if length > self.0.len() {
             return Err("unexpected EOF".to_owned());
         }
@@ -48,10 +48,10 @@ impl<'a> Fields<'a> {
         Ok(taken)
     }
 
-    pub(super) fn varint(&mut self) -> Result<u64, String> {
+    pub(super) fn read_varint(&mut self) -> Result<u64, String> {
         let mut number = 0u64;
         for shift in (0..70).step_by(7) {
-            let byte = self.take(1)?[0];
+            let byte = self.read_bytes(1)?[0];
             number |= u64::from(byte & 0x7f).checked_shl(shift).unwrap_or(0);
             if byte < 0x80 {
                 return Ok(number);
@@ -60,24 +60,24 @@ impl<'a> Fields<'a> {
         Err("proto: integer overflow".to_owned())
     }
 
-    fn field(&mut self) -> Result<(u16, Payload<'a>), String> {
-        let key = self.varint()?;
+    fn read_field(&mut self) -> Result<(u16, FieldPayload<'a>), String> {
+        let key = self.read_varint()?;
         let number = u16::try_from(key >> 3).unwrap_or(u16::MAX);
         let payload = match key & 7 {
-            0 => Payload::Varint(self.varint()?),
+            0 => FieldPayload::Varint(self.read_varint()?),
             1 => {
                 let mut bytes = [0; 8];
-                bytes.copy_from_slice(self.take(8)?);
-                Payload::Fixed64(u64::from_le_bytes(bytes))
+                bytes.copy_from_slice(self.read_bytes(8)?);
+                FieldPayload::Fixed64(u64::from_le_bytes(bytes))
             }
             2 => {
-                let length = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
-                Payload::Bytes(self.take(length)?)
+                let length = usize::try_from(self.read_varint()?).unwrap_or(usize::MAX);
+                FieldPayload::Bytes(self.read_bytes(length)?)
             }
             5 => {
                 let mut bytes = [0; 4];
-                bytes.copy_from_slice(self.take(4)?);
-                Payload::Fixed32(u32::from_le_bytes(bytes))
+                bytes.copy_from_slice(self.read_bytes(4)?);
+                FieldPayload::Fixed32(u32::from_le_bytes(bytes))
             }
             other => return Err(format!("proto: illegal wireType {other}")),
         };
@@ -88,14 +88,14 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u16, Payload<'a>), String>;
+impl<'a> Iterator for FieldReader<'a> {
+    type Item = Result<(u16, FieldPayload<'a>), String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
             return None;
         }
-        let field = self.field();
+        let field = self.read_field();
         if field.is_err() {
             self.0 = &[];
         }
@@ -112,7 +112,7 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Appends a field that holds a varint.
-pub(super) fn put_number(out: &mut Vec<u8>, field: u16, number: u64) {
+pub(super) fn put_varint_field(out: &mut Vec<u8>, field: u16, number: u64) {
     put_varint(out, u64::from(field) << 3);
     put_varint(out, number);
 }

@@ -6,13 +6,13 @@
 use crate::object::Value;
 
 /// Serializes one document. List items have the same indentation as their key.
-pub(super) fn write(value: &Value) -> String {
+pub(super) fn to_yaml_document(value: &Value) -> String {
     let mut out = String::new();
     match value {
-        Value::Object(map) if !map.is_empty() => block(value, 0, &mut out),
-        Value::Array(items) if !items.is_empty() => block(value, 0, &mut out),
+        Value::Object(map) if !map.is_empty() => write_block_collection(value, 0, &mut out),
+        Value::Array(items) if !items.is_empty() => write_block_collection(value, 0, &mut out),
         scalar => {
-            inline(scalar, 0, &mut out);
+            write_inline_value(scalar, 0, &mut out);
             out.push('\n');
         }
     }
@@ -20,7 +20,7 @@ pub(super) fn write(value: &Value) -> String {
 }
 
 /// Writes a non-empty map or list. The caller has already indented the first line.
-fn block(value: &Value, indent: usize, out: &mut String) {
+fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
     let mut first = true;
     let mut begin = |out: &mut String| {
         if !std::mem::take(&mut first) {
@@ -32,16 +32,20 @@ fn block(value: &Value, indent: usize, out: &mut String) {
             for (name, value) in map {
                 begin(out);
                 match name.contains('\n') {
-                    true => out.push_str(&quoted(name)),
-                    false => text(name, 0, out),
+                    true => out.push_str(&double_quote(name)),
+                    false => write_string_scalar(name, 0, out),
                 }
                 out.push(':');
                 match value {
-                    Value::Object(map) if !map.is_empty() => nested(value, indent + 2, out),
-                    Value::Array(items) if !items.is_empty() => nested(value, indent, out),
+                    Value::Object(map) if !map.is_empty() => {
+                        write_nested_block(value, indent + 2, out)
+                    }
+                    Value::Array(items) if !items.is_empty() => {
+                        write_nested_block(value, indent, out)
+                    }
                     scalar => {
                         out.push(' ');
-                        inline(scalar, indent + 2, out);
+                        write_inline_value(scalar, indent + 2, out);
                         out.push('\n');
                     }
                 }
@@ -52,10 +56,14 @@ fn block(value: &Value, indent: usize, out: &mut String) {
                 begin(out);
                 out.push_str("- ");
                 match item {
-                    Value::Object(map) if !map.is_empty() => block(item, indent + 2, out),
-                    Value::Array(items) if !items.is_empty() => block(item, indent + 2, out),
+                    Value::Object(map) if !map.is_empty() => {
+                        write_block_collection(item, indent + 2, out)
+                    }
+                    Value::Array(items) if !items.is_empty() => {
+                        write_block_collection(item, indent + 2, out)
+                    }
                     scalar => {
-                        inline(scalar, indent + 2, out);
+                        write_inline_value(scalar, indent + 2, out);
                         out.push('\n');
                     }
                 }
@@ -65,23 +73,23 @@ fn block(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
-fn nested(value: &Value, indent: usize, out: &mut String) {
+fn write_nested_block(value: &Value, indent: usize, out: &mut String) {
     out.push('\n');
     out.extend(std::iter::repeat_n(' ', indent));
-    block(value, indent, out);
+    write_block_collection(value, indent, out);
 }
 
-fn inline(value: &Value, indent: usize, out: &mut String) {
+fn write_inline_value(value: &Value, indent: usize, out: &mut String) {
     match value {
         Value::Object(_) => out.push_str("{}"),
         Value::Array(_) => out.push_str("[]"),
-        Value::String(value) => text(value, indent, out),
+        Value::String(value) => write_string_scalar(value, indent, out),
         other => out.push_str(&other.to_string()),
     }
 }
 
 /// Returns a double-quoted scalar with unprintable characters escaped.
-fn quoted(value: &str) -> String {
+fn double_quote(value: &str) -> String {
     let json = Value::from(value).to_string();
     let mut out = String::with_capacity(json.len());
     for character in json.chars() {
@@ -99,14 +107,14 @@ fn is_unprintable(character: char) -> bool {
         || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
-fn text(value: &str, indent: usize, out: &mut String) {
+fn write_string_scalar(value: &str, indent: usize, out: &mut String) {
     let special =
         has_unsafe_whitespace(value) || value.chars().any(|c| is_unprintable(c) && c != '\n');
     if value.contains('\n') && !special {
-        return literal(value, indent, out);
+        return write_literal_block(value, indent, out);
     }
-    if special || value.is_empty() || is_ambiguous(value) {
-        out.push_str(&quoted(value));
+    if special || value.is_empty() || parses_as_non_string(value) {
+        out.push_str(&double_quote(value));
     } else if needs_quotes(value) {
         out.push('\'');
         out.push_str(&value.replace('\'', "''"));
@@ -121,7 +129,7 @@ fn has_unsafe_whitespace(value: &str) -> bool {
     value.contains('\n') && (value.starts_with([' ', '\n', '\t']) || value.contains(" \n"))
 }
 
-fn literal(value: &str, indent: usize, out: &mut String) {
+fn write_literal_block(value: &str, indent: usize, out: &mut String) {
     let body = value.strip_suffix('\n');
     out.push_str(match body {
         None => "|-",
@@ -156,7 +164,7 @@ fn needs_quotes(value: &str) -> bool {
 
 /// Returns whether YAML 1.1 or 1.2 would read the string as a number, boolean, null, timestamp or merge
 /// key.
-fn is_ambiguous(value: &str) -> bool {
+fn parses_as_non_string(value: &str) -> bool {
     const WORDS: [&str; 14] = [
         "null", "~", "true", "false", "yes", "no", "on", "off", "y", "n", "<<", ".inf", "-.inf",
         ".nan",
@@ -225,7 +233,7 @@ list:
 time: \"2026-01-01T00:00:00Z\"
 zero: null
 ";
-        assert_eq!(write(&value), text);
+        assert_eq!(to_yaml_document(&value), text);
     }
 
     proptest::proptest! {
@@ -237,7 +245,7 @@ zero: null
             // serde_yaml does not distinguish a quoted `<<` from a merge key.
             for text in [any, special].into_iter().filter(|text| text != "<<") {
                 let value = json!({text.as_str(): [text.as_str(), [text.as_str()]], "k": text});
-                let written = write(&value);
+                let written = to_yaml_document(&value);
                 let read = yaml_documents(written.as_bytes());
                 proptest::prop_assert_eq!(read, Ok(vec![value]), "{}", written);
             }

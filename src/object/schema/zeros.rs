@@ -47,7 +47,7 @@ fn normalize_struct(schemas: &Schemas, definition: &Struct, map: &mut Map) {
             None => {}
         }
         if let Some(mut value) =
-            default(owner, field).or_else(|| written_zero(owner, field).cloned())
+            default(owner, field).or_else(|| serialized_zero_value(owner, field).cloned())
         {
             normalize(schemas, &field.ty, &mut value);
             map.insert(name.to_owned(), value);
@@ -91,7 +91,7 @@ fn default(owner: &str, field: &Field) -> Option<Value> {
 }
 
 /// Returns what Go serializes for an unset field of the struct `owner`, or `None` if it is omitted.
-pub(crate) fn written_zero<'a>(owner: &str, field: &'a Field) -> Option<&'a Value> {
+pub(crate) fn serialized_zero_value<'a>(owner: &str, field: &'a Field) -> Option<&'a Value> {
     static NULL: Value = Value::Null;
     static NUMBER: LazyLock<Value> = LazyLock::new(|| 0.into());
     static QUANTITY: LazyLock<Value> = LazyLock::new(|| "0".into());

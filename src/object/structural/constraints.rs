@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use regex::Regex;
 
 use super::path::{Path, ROOT_FIELD};
-use super::{Schema, formats, list, names, validate};
+use super::{Schema, formats, keyword_array, keyword_strings, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, cel, meta};
 
@@ -28,8 +28,8 @@ enum Constraint {
         exclusive: bool,
     },
     MultipleOf(f64),
-    MinSize(Unit, usize),
-    MaxSize(Unit, usize),
+    MinSize(LengthUnit, usize),
+    MaxSize(LengthUnit, usize),
     /// `additionalProperties: false`, which is allowed only without `properties`.
     NoProperties,
     AllOf(Box<[Schema]>),
@@ -39,13 +39,13 @@ enum Constraint {
 }
 
 #[derive(Clone, Copy)]
-enum Unit {
+enum LengthUnit {
     Characters,
     Items,
     Properties,
 }
 
-impl Unit {
+impl LengthUnit {
     fn count(self, value: &Value) -> Option<usize> {
         match self {
             Self::Characters => value.as_str().map(|text| text.chars().count()),
@@ -74,11 +74,12 @@ impl Constraint {
     fn compile(source: &Value, keyword: &str) -> Option<Self> {
         let value = &source[keyword];
         let size = || validate::as_integer(value).map(|size| size.try_into().unwrap_or(0));
-        let items = Some(list(source, keyword)).filter(|items| !items.is_empty());
-        let schemas = || Some(items?.iter().map(|one| Schema::node(one, false, None)).collect());
+        let items = Some(keyword_array(source, keyword)).filter(|items| !items.is_empty());
+        let schemas =
+            || Some(items?.iter().map(|one| Schema::compile_node(one, false, None)).collect());
         let exclusive = |keyword: &str| source[keyword] == true;
         Some(match keyword {
-            "required" => Self::Required(names(source, keyword)),
+            "required" => Self::Required(keyword_strings(source, keyword)),
             "enum" => {
                 let canonical = |one: &Value| validate::as_integer(one).map(Value::from);
                 let values = items?.iter().map(|one| canonical(one).unwrap_or_else(|| one.clone()));
@@ -87,7 +88,9 @@ impl Constraint {
             "pattern" => Self::Pattern(value.as_str()?.into(), OnceLock::new()),
             "format" => match (meta::text(source, &["type"]), value.as_str()?) {
                 ("integer", "int32") => Self::Int32,
-                ("" | "string", name) => Self::Format(name.into(), formats::find(name)?),
+                ("" | "string", name) => {
+                    Self::Format(name.into(), formats::validator_for_format(name)?)
+                }
                 _ => return None,
             },
             "minimum" => {
@@ -97,19 +100,21 @@ impl Constraint {
                 Self::Maximum { bound: value.as_f64()?, exclusive: exclusive("exclusiveMaximum") }
             }
             "multipleOf" => Self::MultipleOf(value.as_f64()?),
-            "minLength" => Self::MinSize(Unit::Characters, size()?),
-            "maxLength" => Self::MaxSize(Unit::Characters, size()?),
-            "minItems" => Self::MinSize(Unit::Items, size()?),
-            "maxItems" => Self::MaxSize(Unit::Items, size()?),
-            "minProperties" => Self::MinSize(Unit::Properties, size()?),
-            "maxProperties" => Self::MaxSize(Unit::Properties, size()?),
+            "minLength" => Self::MinSize(LengthUnit::Characters, size()?),
+            "maxLength" => Self::MaxSize(LengthUnit::Characters, size()?),
+            "minItems" => Self::MinSize(LengthUnit::Items, size()?),
+            "maxItems" => Self::MaxSize(LengthUnit::Items, size()?),
+            "minProperties" => Self::MinSize(LengthUnit::Properties, size()?),
+            "maxProperties" => Self::MaxSize(LengthUnit::Properties, size()?),
             "additionalProperties" if *value == false && source["properties"].is_null() => {
                 Self::NoProperties
             }
             "allOf" => Self::AllOf(schemas()?),
             "anyOf" => Self::AnyOf(schemas()?),
             "oneOf" => Self::OneOf(schemas()?),
-            "not" if value.is_object() => Self::Not(Box::new(Schema::node(value, false, None))),
+            "not" if value.is_object() => {
+                Self::Not(Box::new(Schema::compile_node(value, false, None)))
+            }
             _ => return None,
         })
     }
@@ -126,7 +131,7 @@ impl Constraint {
             Self::Required(names) => {
                 let map = value.as_object()?;
                 for name in names.iter().filter(|name| !map.contains_key(&***name)) {
-                    errors.push(FieldError::required(Path::Field(path, name).field(), ""));
+                    errors.push(FieldError::required(Path::Field(path, name).to_field_path(), ""));
                 }
                 None
             }
@@ -134,44 +139,45 @@ impl Constraint {
                 let text = |one: &Value| one.as_str().map_or_else(|| one.to_string(), Into::into);
                 let texts: Vec<String> = allowed.iter().map(text).collect();
                 let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-                FieldError::not_supported(path.field(), value.clone(), &texts)
+                FieldError::not_supported(path.to_field_path(), value.clone(), &texts)
             }),
             Self::Format(name, is_valid) => (!is_valid(value.as_str()?)).then(|| {
                 let detail = format!("{path} in body must be of type {name}: {value}");
-                FieldError::type_invalid(path.field(), value.clone(), detail)
+                FieldError::type_invalid(path.to_field_path(), value.clone(), detail)
             }),
             Self::MaxSize(unit, max) => {
                 let count = unit.count(value).filter(|count| count > max)?;
                 Some(match unit {
-                    Unit::Characters => FieldError::too_long(path.field(), *max),
-                    _ => FieldError::too_many(path.field(), count, *max),
+                    LengthUnit::Characters => FieldError::too_long(path.to_field_path(), *max),
+                    _ => FieldError::too_many(path.to_field_path(), count, *max),
                 })
             }
             Self::NoProperties => {
                 let name = value.as_object()?.keys().next()?;
                 let detail = format!("{path}.{name} in body is a forbidden property");
-                Some(FieldError::invalid(path.field(), name.as_str(), detail))
+                Some(FieldError::invalid(path.to_field_path(), name.as_str(), detail))
             }
             Self::AllOf(_) | Self::AnyOf(_) | Self::OneOf(_) | Self::Not(_) => {
-                let detail = self.check_operator(value, path, errors)?;
+                let detail = self.check_logical_operator(value, path, errors)?;
                 Some(FieldError::invalid(ROOT_FIELD, "", format!("\"{path}\" must {detail}")))
             }
             _ => {
-                let detail = format!("{path} in body should {}", self.unmet_bound(value)?);
-                let count = Unit::Items.count(value).or(Unit::Properties.count(value));
+                let detail =
+                    format!("{path} in body should {}", self.bound_violation_message(value)?);
+                let count = LengthUnit::Items.count(value).or(LengthUnit::Properties.count(value));
                 let shown = count.map_or_else(|| value.clone(), Value::from);
-                Some(FieldError::invalid(path.field(), shown, detail))
+                Some(FieldError::invalid(path.to_field_path(), shown, detail))
             }
         }
     }
 
     /// Returns the "should ..." message if the value violates a bound.
-    fn unmet_bound(&self, value: &Value) -> Option<String> {
+    fn bound_violation_message(&self, value: &Value) -> Option<String> {
         let or_equal = |exclusive: bool| if exclusive { "" } else { "or equal to " };
         match *self {
             Self::Pattern(ref pattern, ref compiled) => {
                 let text = value.as_str()?;
-                match compiled.get_or_init(|| cel::go_regex(pattern)) {
+                match compiled.get_or_init(|| cel::compile_go_regex(pattern)) {
                     Ok(regex) => (!regex.is_match(text)).then(|| format!("match '{pattern}'")),
                     Err(error) => Some(format!("match '{pattern}', which is invalid: {error}")),
                 }
@@ -195,9 +201,9 @@ impl Constraint {
                 (factor <= 0.0 || !whole).then(|| format!("be a multiple of {factor}"))
             }
             Self::MinSize(unit, min) => (unit.count(value)? < min).then(|| match unit {
-                Unit::Characters => format!("be at least {min} chars long"),
-                Unit::Items => format!("have at least {min} items"),
-                Unit::Properties => format!("have at least {min} properties"),
+                LengthUnit::Characters => format!("be at least {min} chars long"),
+                LengthUnit::Items => format!("have at least {min} items"),
+                LengthUnit::Properties => format!("have at least {min} properties"),
             }),
             _ => None,
         }
@@ -205,7 +211,7 @@ impl Constraint {
 
     /// Returns the "must ..." message if the value violates a logical operator such as `anyOf` or
     /// `oneOf`. Also reports the errors of the subschema that came closest to matching.
-    fn check_operator(
+    fn check_logical_operator(
         &self,
         value: &Value,
         path: &Path<'_>,
@@ -213,7 +219,7 @@ impl Constraint {
     ) -> Option<String> {
         let check = |schema: &Schema| {
             let mut errors = Vec::new();
-            validate::value(schema, value, None, path, &mut errors);
+            validate::validate_value(schema, value, None, path, &mut errors);
             errors
         };
         match self {
@@ -222,7 +228,8 @@ impl Constraint {
             }
             Self::AllOf(all) => {
                 let before = errors.len();
-                all.iter().for_each(|schema| validate::value(schema, value, None, path, errors));
+                all.iter()
+                    .for_each(|schema| validate::validate_value(schema, value, None, path, errors));
                 (errors.len() > before).then(|| "validate all the schemas (allOf)".to_owned())
             }
             Self::AnyOf(all) => {

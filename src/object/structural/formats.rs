@@ -10,7 +10,7 @@ use crate::object::selector::{is_dns_label, is_dns_subdomain};
 pub(crate) type Check = fn(&str) -> bool;
 
 /// Returns the validator for an OpenAPI `format` name. Dashes are ignored: `date-time` is `datetime`.
-pub(crate) fn find(name: &str) -> Option<Check> {
+pub(crate) fn validator_for_format(name: &str) -> Option<Check> {
     let check: Check = match name.replace('-', "").as_str() {
         "bsonobjectid" => |text| is_hex(text, 24),
         "byte" => |text| base64::engine::general_purpose::STANDARD.decode(text).is_ok(),
@@ -35,7 +35,9 @@ pub(crate) fn find(name: &str) -> Option<Check> {
         "mac" => is_mac,
         "password" => |_| true,
         "rgbcolor" => is_rgb_color,
-        "ssn" => |text| text.len() == 11 && digits(text).is_some_and(|all| all.len() == 9),
+        "ssn" => {
+            |text| text.len() == 11 && parse_grouped_digits(text).is_some_and(|all| all.len() == 9)
+        }
         "uri" => |text| text.starts_with('/') || url::Url::parse(text).is_ok(),
         "uuid" => |text| uuid_version(text).is_some(),
         "uuid3" => |text| uuid_version(text) == Some(3),
@@ -116,7 +118,7 @@ fn uuid_version(text: &str) -> Option<usize> {
 }
 
 /// The digits of a number that may be grouped by spaces and dashes.
-fn digits(text: &str) -> Option<Vec<u32>> {
+fn parse_grouped_digits(text: &str) -> Option<Vec<u32>> {
     text.chars().filter(|one| !matches!(one, ' ' | '-')).map(|one| one.to_digit(10)).collect()
 }
 
@@ -125,19 +127,23 @@ fn weighted_sum(digits: &[u32], weights: impl Iterator<Item = u32>) -> u32 {
 }
 
 fn is_isbn10(text: &str) -> bool {
-    let Some(mut all) = digits(text.strip_suffix('X').unwrap_or(text)) else { return false };
+    let Some(mut all) = parse_grouped_digits(text.strip_suffix('X').unwrap_or(text)) else {
+        return false;
+    };
     all.extend(text.ends_with('X').then_some(10));
     all.len() == 10 && weighted_sum(&all, 1..).is_multiple_of(11)
 }
 
 fn is_isbn13(text: &str) -> bool {
-    let Some(all) = digits(text) else { return false };
+    let Some(all) = parse_grouped_digits(text) else { return false };
     all.len() == 13 && weighted_sum(&all, [1, 3].into_iter().cycle()).is_multiple_of(10)
 }
 
 /// Validates a credit card number by its length and Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
-    let Some(all) = digits(text).filter(|all| (13..=16).contains(&all.len())) else { return false };
+    let Some(all) = parse_grouped_digits(text).filter(|all| (13..=16).contains(&all.len())) else {
+        return false;
+    };
     let products = all.iter().rev().zip([1, 2].iter().cycle()).map(|(digit, by)| digit * by);
     products.map(|product| product / 10 + product % 10).sum::<u32>().is_multiple_of(10)
 }

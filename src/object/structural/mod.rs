@@ -59,25 +59,25 @@ enum ListType {
 impl Schema {
     /// Compiles the `openAPIV3Schema` of one version.
     pub(crate) fn compile(source: &Value) -> Self {
-        Self::node(source, true, None)
+        Self::compile_node(source, true, None)
     }
 
     /// Compiles one schema node. `cel_type` is its CEL type if that was already built as part of an
     /// ancestor's, so that each type is built once.
-    fn node(source: &Value, is_root: bool, cel_type: Option<cel::Type>) -> Self {
-        let rules = list(source, "x-kubernetes-validations");
+    fn compile_node(source: &Value, is_root: bool, cel_type: Option<cel::Type>) -> Self {
+        let rules = keyword_array(source, "x-kubernetes-validations");
         let cel_type = match cel_type {
             None if !rules.is_empty() => cel::Type::from_schema(source, is_root),
             inherited => inherited,
         };
         let element = |name: &str| {
             let source = source.get(name).filter(|source| !source.is_null())?;
-            let cel_type = cel_type.as_ref().and_then(cel::Type::element);
-            Some(Box::new(Self::node(source, false, cel_type)))
+            let cel_type = cel_type.as_ref().and_then(cel::Type::element_type);
+            Some(Box::new(Self::compile_node(source, false, cel_type)))
         };
         let property = |(name, source): (&String, &Value)| {
-            let cel_type = cel_type.as_ref().and_then(|parent| parent.property(name));
-            (name.as_str().into(), Self::node(source, false, cel_type))
+            let cel_type = cel_type.as_ref().and_then(|parent| parent.property_type(name));
+            (name.as_str().into(), Self::compile_node(source, false, cel_type))
         };
         let properties: Box<[(Box<str>, Self)]> =
             source["properties"].as_object().into_iter().flatten().map(property).collect();
@@ -99,7 +99,7 @@ impl Schema {
             default: source.get("default").filter(|one| !one.is_null()).cloned().map(Box::new),
             list_type: match meta::text(source, &["x-kubernetes-list-type"]) {
                 "set" => ListType::Set,
-                "map" => ListType::Map(names(source, "x-kubernetes-list-map-keys")),
+                "map" => ListType::Map(keyword_strings(source, "x-kubernetes-list-map-keys")),
                 _ => ListType::Atomic,
             },
             constraints: Constraints::compile(source),
@@ -111,7 +111,7 @@ impl Schema {
     }
 
     /// The schema of an object's field or of a map's value.
-    pub(crate) fn member(&self, name: &str) -> Option<&Self> {
+    pub(crate) fn property_schema(&self, name: &str) -> Option<&Self> {
         match self.properties.binary_search_by(|(known, _)| (**known).cmp(name)) {
             Ok(index) => Some(&self.properties[index].1),
             Err(_) => self.additional.as_deref(),
@@ -119,7 +119,7 @@ impl Schema {
     }
 
     /// The schema of a list's items.
-    pub(crate) fn items(&self) -> Option<&Self> {
+    pub(crate) fn item_schema(&self) -> Option<&Self> {
         self.items.as_deref()
     }
 
@@ -144,7 +144,7 @@ impl Schema {
     /// Validates an object. In an update, errors in unchanged values are ignored (ratcheting).
     pub(crate) fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        validate::value(self, new, old, &Path::Root, &mut errors);
+        validate::validate_value(self, new, old, &Path::Root, &mut errors);
         if self.has_rules {
             rules::validate(self, new, old, &mut { cel::COST_BUDGET }, &mut errors);
         }
@@ -155,7 +155,7 @@ impl Schema {
     /// `budget`.
     pub(crate) fn validate_default(&self, default: &Value, budget: &mut u64) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        validate::value(self, default, None, &Path::Root, &mut errors);
+        validate::validate_value(self, default, None, &Path::Root, &mut errors);
         if self.has_rules && errors.is_empty() {
             rules::validate(self, default, None, budget, &mut errors);
         }
@@ -173,10 +173,10 @@ fn type_name(source: &Value) -> &'static str {
 /// The valid values of the OpenAPI `type` keyword.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-fn list<'a>(source: &'a Value, keyword: &str) -> &'a [Value] {
+fn keyword_array<'a>(source: &'a Value, keyword: &str) -> &'a [Value] {
     source[keyword].as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn names(source: &Value, keyword: &str) -> Box<[Box<str>]> {
-    list(source, keyword).iter().filter_map(Value::as_str).map(Box::from).collect()
+fn keyword_strings(source: &Value, keyword: &str) -> Box<[Box<str>]> {
+    keyword_array(source, keyword).iter().filter_map(Value::as_str).map(Box::from).collect()
 }

@@ -24,7 +24,7 @@ pub(super) fn prune(
                 }
                 return true;
             }
-            let Some(member) = schema.member(name) else {
+            let Some(member) = schema.property_schema(name) else {
                 if !preserve {
                     unknown.push(path.to_string());
                 }
@@ -35,7 +35,7 @@ pub(super) fn prune(
         }),
         Value::Array(items) => {
             let untyped = Schema::default();
-            let schema = schema.items().unwrap_or(&untyped);
+            let schema = schema.item_schema().unwrap_or(&untyped);
             for (index, item) in items.iter_mut().enumerate() {
                 prune(schema, item, preserve, &Path::Index(path, index), unknown);
             }
@@ -71,16 +71,16 @@ const DEFAULT_BYTES_MAX: usize = 4 << 20;
 
 pub(super) fn apply_defaults(schema: &Schema, value: &mut Value) -> bool {
     let mut added = 0;
-    fill(schema, value, &mut added);
+    fill_missing_defaults(schema, value, &mut added);
     added > 0
 }
 
-fn fill(schema: &Schema, value: &mut Value, added: &mut usize) {
+fn fill_missing_defaults(schema: &Schema, value: &mut Value, added: &mut usize) {
     if *added > DEFAULT_BYTES_MAX {
         return;
     }
     if let (Value::Null, false, Some(default)) = (&*value, schema.nullable, &schema.default) {
-        *added += size(default);
+        *added += min_json_size(default);
         *value = Value::clone(default);
     }
     match value {
@@ -89,19 +89,19 @@ fn fill(schema: &Schema, value: &mut Value, added: &mut usize) {
                 if let Some(default) = &property.default
                     && !map.contains_key(&**name)
                 {
-                    *added += name.len() + 4 + size(default);
+                    *added += name.len() + 4 + min_json_size(default);
                     map.insert(name.to_string(), Value::clone(default));
                 }
             }
             for (name, value) in map {
-                if let Some(member) = schema.member(name) {
-                    fill(member, value, added);
+                if let Some(member) = schema.property_schema(name) {
+                    fill_missing_defaults(member, value, added);
                 }
             }
         }
         Value::Array(items) if schema.has_defaults => {
-            if let Some(schema) = schema.items() {
-                items.iter_mut().for_each(|item| fill(schema, item, added));
+            if let Some(schema) = schema.item_schema() {
+                items.iter_mut().for_each(|item| fill_missing_defaults(schema, item, added));
             }
         }
         _ => {}
@@ -109,11 +109,13 @@ fn fill(schema: &Schema, value: &mut Value, added: &mut usize) {
 }
 
 /// A lower bound of a value's size as JSON.
-fn size(value: &Value) -> usize {
+fn min_json_size(value: &Value) -> usize {
     1 + match value {
         Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(|item| 1 + size(item)).sum(),
-        Value::Object(map) => map.iter().map(|(name, value)| name.len() + 4 + size(value)).sum(),
+        Value::Array(items) => items.iter().map(|item| 1 + min_json_size(item)).sum(),
+        Value::Object(map) => {
+            map.iter().map(|(name, value)| name.len() + 4 + min_json_size(value)).sum()
+        }
         _ => 0,
     }
 }

@@ -17,7 +17,7 @@ pub(crate) const ROOT_FIELD: &str = "<nil>";
 
 impl Path<'_> {
     /// Formats the path for the `field` of a validation error.
-    pub(super) fn field(&self) -> String {
+    pub(super) fn to_field_path(&self) -> String {
         if matches!(self, Self::Root) { ROOT_FIELD.to_owned() } else { self.to_string() }
     }
 }
@@ -36,7 +36,7 @@ impl fmt::Display for Path<'_> {
 
 /// Resolves a path such as `.spec.labels['a.b']` in a schema. Returns the path as errors show it,
 /// and the schema of its field.
-pub(crate) fn resolve<'a>(
+pub(crate) fn resolve_in_schema<'a>(
     mut path: &str,
     mut schema: &'a Value,
 ) -> Result<(String, &'a Value), &'static str> {

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use super::Schema;
 use super::path::{self, Path, ROOT_FIELD};
 use super::validate::{ERRORS_MAX, OldItems};
-use crate::object::cel::{self, EvalError, Expected, Program};
+use crate::object::cel::{self, EvalError, Program, ValidationRuleField};
 use crate::object::status::{ErrorType, FieldError};
 use crate::object::{Value, meta};
 
@@ -30,7 +30,7 @@ pub(super) struct Rule {
 impl Rule {
     pub(super) fn new(source: &Value, node: &Value, self_type: Option<cel::Type>) -> Self {
         let text = |name| meta::text(source, &[name]).trim();
-        let field_path = path::resolve(text("fieldPath"), node).map(|(shown, _)| shown);
+        let field_path = path::resolve_in_schema(text("fieldPath"), node).map(|(shown, _)| shown);
         Self {
             expression: text("rule").into(),
             message: text("message").into(),
@@ -49,14 +49,18 @@ impl Rule {
         }
     }
 
-    fn compile(&self, expression: &str, expected: Expected) -> Result<Box<Program>, String> {
+    fn compile(
+        &self,
+        expression: &str,
+        expected: ValidationRuleField,
+    ) -> Result<Box<Program>, String> {
         let self_type = self.self_type.as_ref().ok_or("the schema does not support rules")?;
         cel::compile_rule(expression, self_type, self.optional_old_self, expected).map(Box::new)
     }
 
     /// The error for a value that the rule rejects.
-    fn failure(&self, at: NewAndOld<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
-        let compile = || self.compile(&self.message_expression, Expected::String).ok();
+    fn violation_error(&self, at: NewAndOld<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
+        let compile = || self.compile(&self.message_expression, ValidationRuleField::String).ok();
         let program = self.message_program.get_or_init(compile).as_ref();
         let computed = program.and_then(|one| one.eval_message(at.new, at.old, budget).ok());
         let is_usable =
@@ -68,8 +72,8 @@ impl Rule {
             None => self.message.to_string(),
         };
         let field = match &*self.field_path {
-            "" => path.field(),
-            relative => Path::Field(path, relative).field(),
+            "" => path.to_field_path(),
+            relative => Path::Field(path, relative).to_field_path(),
         };
         if self.reason == ErrorType::Invalid && (at.new.is_object() || at.new.is_array()) {
             return FieldError::invalid_omitting_value(field, detail);
@@ -77,7 +81,7 @@ impl Rule {
         FieldError { field, fault: self.reason, value: at.new.clone(), detail }
     }
 
-    fn describe(&self, error: &EvalError) -> String {
+    fn eval_error_message(&self, error: &EvalError) -> String {
         let rule = if self.message.is_empty() { &self.expression } else { &self.message };
         match error {
             EvalError::Budget => error.to_string(),
@@ -112,7 +116,7 @@ pub(super) fn validate(
         return;
     }
     let values = NewAndOld { new, old, unchanged: old == Some(new) };
-    let _ = Evaluation { budget, errors }.visit(schema, values, &Path::Root);
+    let _ = RuleEvaluator { budget, errors }.evaluate_subtree(schema, values, &Path::Root);
 }
 
 #[derive(Clone, Copy)]
@@ -130,15 +134,20 @@ impl<'a> NewAndOld<'a> {
     }
 }
 
-struct Evaluation<'a> {
+struct RuleEvaluator<'a> {
     budget: &'a mut u64,
     errors: &'a mut Vec<FieldError>,
 }
 
-impl Evaluation<'_> {
+impl RuleEvaluator<'_> {
     /// Evaluates the rules of this schema node and its descendants. Returns `Break` when a CEL cost limit
     /// is exceeded.
-    fn visit(&mut self, schema: &Schema, at: NewAndOld<'_>, path: &Path<'_>) -> ControlFlow<()> {
+    fn evaluate_subtree(
+        &mut self,
+        schema: &Schema,
+        at: NewAndOld<'_>,
+        path: &Path<'_>,
+    ) -> ControlFlow<()> {
         if at.new.is_null() || self.errors.len() >= ERRORS_MAX {
             return ControlFlow::Continue(());
         }
@@ -146,15 +155,25 @@ impl Evaluation<'_> {
             self.evaluate(rule, schema, at, path)?;
         }
         for (name, new) in at.new.as_object().into_iter().flatten() {
-            let Some(member) = schema.member(name).filter(|one| one.has_rules) else { continue };
+            let Some(member) = schema.property_schema(name).filter(|one| one.has_rules) else {
+                continue;
+            };
             let is_map = schema.properties.is_empty();
             let path = if is_map { Path::Key(path, name) } else { Path::Field(path, name) };
-            self.visit(member, at.child(new, at.old.and_then(|old| old.get(name))), &path)?;
+            self.evaluate_subtree(
+                member,
+                at.child(new, at.old.and_then(|old| old.get(name))),
+                &path,
+            )?;
         }
-        if let Some(item) = schema.items().filter(|item| item.has_rules) {
+        if let Some(item) = schema.item_schema().filter(|item| item.has_rules) {
             let old_items = OldItems::new(schema, at.old);
             for (index, new) in at.new.as_array().into_iter().flatten().enumerate() {
-                self.visit(item, at.child(new, old_items.find(new)), &Path::Index(path, index))?;
+                self.evaluate_subtree(
+                    item,
+                    at.child(new, old_items.find(new)),
+                    &Path::Index(path, index),
+                )?;
             }
         }
         ControlFlow::Continue(())
@@ -167,8 +186,8 @@ impl Evaluation<'_> {
         at: NewAndOld<'_>,
         path: &Path<'_>,
     ) -> ControlFlow<()> {
-        let invalid = |detail| FieldError::invalid(path.field(), schema.type_name, detail);
-        let compile = || rule.compile(&rule.expression, Expected::Bool);
+        let invalid = |detail| FieldError::invalid(path.to_field_path(), schema.type_name, detail);
+        let compile = || rule.compile(&rule.expression, ValidationRuleField::Bool);
         let program = match rule.program.get_or_init(compile) {
             Ok(program) => program,
             Err(error) => {
@@ -183,9 +202,9 @@ impl Evaluation<'_> {
         };
         match applies.then(|| program.eval_rule(at.new, at.old, self.budget)) {
             None | Some(Ok(true)) => {}
-            Some(Ok(false)) => self.errors.push(rule.failure(at, path, self.budget)),
+            Some(Ok(false)) => self.errors.push(rule.violation_error(at, path, self.budget)),
             Some(Err(error)) => {
-                self.errors.push(invalid(rule.describe(&error)));
+                self.errors.push(invalid(rule.eval_error_message(&error)));
                 if !matches!(error, EvalError::Failed(_)) {
                     return ControlFlow::Break(());
                 }

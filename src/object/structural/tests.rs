@@ -8,7 +8,7 @@ fn schema_of(spec: &Value) -> Schema {
     Schema::compile(&json!({"type": "object", "properties": {"spec": spec}}))
 }
 
-fn errors(spec: &Value, new: Value, old: Option<Value>) -> Vec<String> {
+fn validation_errors(spec: &Value, new: Value, old: Option<Value>) -> Vec<String> {
     let old = old.map(|old| json!({"spec": old}));
     let errors = schema_of(spec).validate(&json!({"spec": new}), old.as_ref());
     errors.iter().map(ToString::to_string).collect()
@@ -59,7 +59,7 @@ fn defaults_in_a_long_list_use_bounded_memory() {
     let item = json!({"type": "string", "default": "x".repeat(1 << 20)});
     let mut object = json!({"spec": vec![Value::Null; 100]});
     schema_of(&json!({"type": "array", "items": item})).apply_defaults(&mut object);
-    assert_eq!(list(&object, "spec").iter().filter(|item| item.is_string()).count(), 4);
+    assert_eq!(keyword_array(&object, "spec").iter().filter(|item| item.is_string()).count(), 4);
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn each_constraint_accepts_and_rejects() {
          {"apiVersion": "v1"}, "spec.kind: Required value"],
     ]);
     for case in cases.as_array().unwrap() {
-        assert_eq!(errors(&case[0], case[1].clone(), None), [""; 0], "{case}");
-        let found = errors(&case[0], case[2].clone(), None).join("\n");
+        assert_eq!(validation_errors(&case[0], case[1].clone(), None), [""; 0], "{case}");
+        let found = validation_errors(&case[0], case[2].clone(), None).join("\n");
         assert!(found.contains(case[3].as_str().unwrap()), "{case}: {found}");
     }
 }
@@ -115,7 +115,7 @@ fn each_format_accepts_and_rejects() {
         ("uri", "https://example.org/a", "example.org"),
         ("uuid4", "00000000-0000-4000-8000-000000000000", "00000000-0000-1000-8000-000000000000"),
     ] {
-        let check = formats::find(name).unwrap();
+        let check = formats::validator_for_format(name).unwrap();
         assert_eq!((check(valid), check(invalid)), (true, false), "{name}");
     }
 }
@@ -132,7 +132,7 @@ fn ratcheting_follows_the_keys_of_a_map_list() {
     });
     let update = |size: i64| {
         let new = json!([{"name": "b", "size": 2}, {"name": "a", "size": size}]);
-        errors(&spec, new, Some(json!([{"name": "a", "size": 7}])))
+        validation_errors(&spec, new, Some(json!([{"name": "a", "size": 7}])))
     };
     assert_eq!(update(7), [""; 0]);
     assert_eq!(update(4), ["spec[1].size: Invalid value: 4: may not shrink"]);
@@ -148,15 +148,20 @@ fn a_rule_chooses_its_message_reason_and_field() {
             "reason": "FieldValueForbidden", "fieldPath": "['size']",
         }],
     });
-    assert_eq!(errors(&spec, json!({"size": 3}), None), ["spec.size: Forbidden: 3 is too large"]);
-    assert!(errors(&spec, json!({}), None)[0].contains("no such key: size evaluating rule"));
-    assert!(errors(&spec, json!({"size": "a"}), None)[1].contains("were not checked"));
+    assert_eq!(
+        validation_errors(&spec, json!({"size": 3}), None),
+        ["spec.size: Forbidden: 3 is too large"]
+    );
+    assert!(
+        validation_errors(&spec, json!({}), None)[0].contains("no such key: size evaluating rule")
+    );
+    assert!(validation_errors(&spec, json!({"size": "a"}), None)[1].contains("were not checked"));
 }
 
 #[test]
 fn an_invalid_stored_schema_rejects_objects() {
     let rules = json!([{"rule": "No Such!"}]);
     let spec = json!({"type": "string", "pattern": "(", "x-kubernetes-validations": rules});
-    let found = errors(&spec, json!("a"), None);
+    let found = validation_errors(&spec, json!("a"), None);
     assert!(found[0].contains("which is invalid") && found[1].contains("rule compile error"));
 }

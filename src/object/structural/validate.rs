@@ -11,7 +11,7 @@ use crate::object::{Value, meta};
 /// Validation stops at this many errors.
 pub(super) const ERRORS_MAX: usize = 1000;
 
-pub(super) fn value(
+pub(super) fn validate_value(
     schema: &Schema,
     new: &Value,
     old: Option<&Value>,
@@ -28,24 +28,33 @@ pub(super) fn value(
     match new {
         Value::Object(map) => {
             for (name, member) in map {
-                if let Some(schema) = schema.member(name) {
+                if let Some(schema) = schema.property_schema(name) {
                     let old = old.and_then(|old| old.get(name));
-                    value(schema, member, old, &Path::Field(path, name), errors);
+                    validate_value(schema, member, old, &Path::Field(path, name), errors);
                 }
             }
             if schema.is_embedded {
-                check_embedded(new, path, errors);
+                check_embedded_resource(new, path, errors);
             }
         }
         Value::Array(items) => {
-            let Some(item_schema) = schema.items() else { return };
+            let Some(item_schema) = schema.item_schema() else { return };
             let old_items = OldItems::new(schema, old);
             for (index, item) in items.iter().enumerate() {
-                value(item_schema, item, old_items.find(item), &Path::Index(path, index), errors);
+                validate_value(
+                    item_schema,
+                    item,
+                    old_items.find(item),
+                    &Path::Index(path, index),
+                    errors,
+                );
             }
-            let found = duplicates(schema, new);
-            if !found.is_empty() && old.is_none_or(|old| duplicates(schema, old).is_empty()) {
-                let error = |(at, key)| FieldError::duplicate(Path::Index(path, at).field(), key);
+            let found = find_duplicate_items(schema, new);
+            if !found.is_empty()
+                && old.is_none_or(|old| find_duplicate_items(schema, old).is_empty())
+            {
+                let error =
+                    |(at, key)| FieldError::duplicate(Path::Index(path, at).to_field_path(), key);
                 errors.extend(found.into_iter().map(error));
             }
         }
@@ -72,16 +81,16 @@ fn check_type(expected: &str, value: &Value, path: &Path<'_>, errors: &mut Vec<F
     };
     if expected != actual && !expected.is_empty() && !expected.contains(actual) {
         let detail = format!("{path} in body must be of type {expected}: {actual:?}");
-        errors.push(FieldError::type_invalid(path.field(), actual, detail));
+        errors.push(FieldError::type_invalid(path.to_field_path(), actual, detail));
     }
 }
 
-fn key_of<'a>(keys: &[Box<str>], item: &'a Value) -> Vec<&'a Value> {
+fn list_map_key<'a>(keys: &[Box<str>], item: &'a Value) -> Vec<&'a Value> {
     keys.iter().map(|key| &item[&**key]).collect()
 }
 
 /// Returns the index and key of the second item with each duplicated key.
-fn duplicates(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
+fn find_duplicate_items(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
     let keys = match &schema.list_type {
         ListType::Atomic => return Vec::new(),
         ListType::Set => None,
@@ -89,7 +98,7 @@ fn duplicates(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
     };
     let (mut counts, mut found) = (HashMap::new(), Vec::new());
     for (index, item) in list.as_array().into_iter().flatten().enumerate() {
-        let key = keys.map_or_else(|| vec![item], |keys| key_of(keys, item));
+        let key = keys.map_or_else(|| vec![item], |keys| list_map_key(keys, item));
         let count: &mut usize = counts.entry(key).or_default();
         *count += 1;
         if *count == 2 && found.len() < ERRORS_MAX {
@@ -114,16 +123,19 @@ impl<'a> OldItems<'a> {
         let (ListType::Map(keys), Some(Value::Array(items))) = (&schema.list_type, old) else {
             return Self::default();
         };
-        Self { keys, by_key: items.iter().rev().map(|item| (key_of(keys, item), item)).collect() }
+        Self {
+            keys,
+            by_key: items.iter().rev().map(|item| (list_map_key(keys, item), item)).collect(),
+        }
     }
 
     pub(super) fn find(&self, item: &'a Value) -> Option<&'a Value> {
-        self.by_key.get(&key_of(self.keys, item)).copied()
+        self.by_key.get(&list_map_key(self.keys, item)).copied()
     }
 }
 
-fn check_embedded(object: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
-    let field = |name| Path::Field(path, name).field();
+fn check_embedded_resource(object: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+    let field = |name| Path::Field(path, name).to_field_path();
     for name in ["apiVersion", "kind"] {
         let Some(value) = object.get(name) else {
             errors.push(FieldError::required(field(name), ""));

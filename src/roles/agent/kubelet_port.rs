@@ -24,7 +24,7 @@ const RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_secs(2), Duration::from_secs(600)));
 
 /// Opens the port and keeps its certificate current; `None` if `port` is 0 or cannot be opened.
-pub(super) async fn open(
+pub(super) async fn try_open_listener(
     port: u16,
     owner: Owner,
     directory: &Path,

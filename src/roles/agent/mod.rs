@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::process::{Signals, notify_systemd};
+use super::process::{ShutdownSignals, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
@@ -29,7 +29,7 @@ use crate::stdx::tasks::Tasks;
 /// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
-    let mut signals = Signals::new()?;
+    let mut signals = ShutdownSignals::new()?;
     let stop = tasks.stop_token();
     let end = tokio::select! {
         started = start(&options, kubelet_port, &tasks) => match started {
@@ -58,7 +58,7 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
     let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
-    crate::stdx::format::check(&options.data_dir)?;
+    crate::stdx::format::check_format_version(&options.data_dir)?;
     let directory = options.data_dir.join(DIRECTORY);
     let files = Files::open(directory.clone())?;
     lock_directory(&directory)?;
@@ -76,7 +76,7 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
     let agent = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
     let mut urls = masters.all()?.into_iter();
     let server = urls.next().context("--join is empty")?;
-    let access = Access { server, others: urls.collect(), ..identity.access() };
+    let access = Access { server, others: urls.collect(), ..identity.api_client_credentials() };
     let http = Http::new(&access, agent, tasks.clone())?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
@@ -87,10 +87,10 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
         http.clone(),
         tasks,
     );
-    let cluster = settings::for_agent(&client, &directory, tasks).await?;
-    let (ip, ca_pem) = (options.node_ip(), identity.pinned().ca_pem);
+    let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
+    let (ip, ca_pem) = (options.node_ip(), identity.client_tls_options().ca_pem);
     let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
-    let kubelet = kubelet_port::open(port, owner, &directory, tasks).await;
+    let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
     let node_options = node::Options {
         name: name.clone(),
         ip,
@@ -107,7 +107,8 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
         clock,
     };
     let started = node::start(node_options, tasks).await?;
-    let credentials: tunnel::node::Credentials = Arc::new(move || Ok(identity.pinned()));
+    let credentials: tunnel::node::Credentials =
+        Arc::new(move || Ok(identity.client_tls_options()));
     tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
     started.ready().await;
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");

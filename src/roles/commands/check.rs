@@ -4,8 +4,8 @@ use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
-use super::host::{Role, running};
-use super::inventory::Inventory;
+use super::host::{Role, running_role};
+use super::inventory::HostInventory;
 use crate::net;
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{CheckOptions, HostOptions};
@@ -26,30 +26,38 @@ struct CheckResult {
     state: Result<String, String>,
 }
 
-fn finding(what: &'static str, state: Result<String, String>) -> CheckResult {
+fn check_result(what: &'static str, state: Result<String, String>) -> CheckResult {
     CheckResult { what, state }
 }
 
 /// Runs `clusterd check` and returns the exit code.
 pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
     let options = check.host;
-    let running = running(&options.data_dir)?;
-    let role = running.or_else(|| Role::of(&options.data_dir));
-    let mut findings = vec![finding("root", root())];
-    findings.push(finding("network", network(&options)));
-    findings.push(finding("docker", docker(&options.docker_host).await));
-    findings.push(finding("cgroups", cgroups(Path::new("/sys/fs/cgroup"))));
-    findings.push(finding("overlay", overlay()));
-    findings.push(finding("forwarding", forwarding()));
+    let running = running_role(&options.data_dir)?;
+    let role = running.or_else(|| Role::from_data_dir(&options.data_dir));
+    let mut findings = vec![check_result("root", check_running_as_root())];
+    findings.push(check_result("network", check_network(&options)));
+    findings.push(check_result("docker", check_docker(&options.docker_host).await));
+    findings.push(check_result("cgroups", check_cgroups(Path::new("/sys/fs/cgroup"))));
+    findings.push(check_result("overlay", check_overlayfs()));
+    findings.push(check_result("forwarding", check_ip_forwarding()));
     // Only masters need listening ports.
     if !check.agent && !matches!(role, Some(Role::Agent)) {
         let running = running.is_some();
-        findings.push(finding("API port", port(options.https_port, running, "--https-port")));
-        findings.push(finding("node port", port(options.kubelet_port, running, "--kubelet-port")));
+        findings.push(check_result(
+            "API port",
+            check_port_available(options.https_port, running, "--https-port"),
+        ));
+        findings.push(check_result(
+            "node port",
+            check_port_available(options.kubelet_port, running, "--kubelet-port"),
+        ));
     }
-    findings.push(finding("clock", clock(jiff::Timestamp::now().as_second())));
-    findings.push(finding("disk", disk(&options.data_dir)));
-    findings.extend(encryption(&options.data_dir).map(|state| finding("encryption", state)));
+    findings.push(check_result("clock", check_clock(jiff::Timestamp::now().as_second())));
+    findings.push(check_result("disk", check_disk_space(&options.data_dir)));
+    findings.extend(
+        check_store_encryption(&options.data_dir).map(|state| check_result("encryption", state)),
+    );
     let mut text = String::new();
     for CheckResult { what, state } in &findings {
         let (mark, message) = match state {
@@ -58,27 +66,29 @@ pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
         };
         text.push_str(&format!("{mark}  {what:<10}  {message}\n"));
     }
-    let resources = Inventory::find(&options, &[]).await;
+    let resources = HostInventory::inspect_host(&options, &[]).await;
     let state =
         running.map(|role| format!("; {} is running", role.description())).unwrap_or_default();
     match resources.lines.is_empty() && resources.unknown.is_empty() {
         true => text.push_str("\nNo clusterd resources found on this host.\n"),
-        false => text
-            .push_str(&format!("\nclusterd resources on this host{state}:\n{}", resources.text())),
+        false => text.push_str(&format!(
+            "\nclusterd resources on this host{state}:\n{}",
+            resources.to_text()
+        )),
     }
     std::io::stdout().write_all(text.as_bytes())?;
     let failed = findings.iter().any(|finding| finding.state.is_err());
     Ok(if failed { EXIT_FAILURE } else { 0 })
 }
 
-fn root() -> Result<String, String> {
+fn check_running_as_root() -> Result<String, String> {
     match rustix::process::geteuid().is_root() {
         true => Ok("running as root".to_owned()),
         false => Err("the node needs root: run it with sudo".to_owned()),
     }
 }
 
-fn network(options: &HostOptions) -> Result<String, String> {
+fn check_network(options: &HostOptions) -> Result<String, String> {
     let problems = net::preflight(options.cluster_cidr, options.service_cidr);
     match problems.is_empty() {
         true => Ok("nftables and veth work, the address ranges are free".to_owned()),
@@ -86,7 +96,7 @@ fn network(options: &HostOptions) -> Result<String, String> {
     }
 }
 
-async fn docker(host: &str) -> Result<String, String> {
+async fn check_docker(host: &str) -> Result<String, String> {
     let hint = "install Docker Engine and start it (scripts/up does), or set --docker-host";
     let info = match DockerEngine::new(host) {
         Ok(engine) => engine.info().await,
@@ -104,7 +114,7 @@ async fn docker(host: &str) -> Result<String, String> {
     }
 }
 
-fn cgroups(root: &Path) -> Result<String, String> {
+fn check_cgroups(root: &Path) -> Result<String, String> {
     let Ok(available) = std::fs::read_to_string(root.join("cgroup.controllers")) else {
         let missing: Vec<&str> =
             CONTROLLERS.into_iter().filter(|one| !root.join(one).is_dir()).collect();
@@ -125,7 +135,7 @@ fn cgroups(root: &Path) -> Result<String, String> {
     }
 }
 
-fn overlay() -> Result<String, String> {
+fn check_overlayfs() -> Result<String, String> {
     let known = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
     match known.split_whitespace().any(|word| word == "overlay") {
         true => Ok("the kernel has overlayfs".to_owned()),
@@ -133,7 +143,7 @@ fn overlay() -> Result<String, String> {
     }
 }
 
-fn forwarding() -> Result<String, String> {
+fn check_ip_forwarding() -> Result<String, String> {
     let path = "/proc/sys/net/ipv4/ip_forward";
     match std::fs::read_to_string(path) {
         Ok(text) if text.trim() == "1" => Ok("IPv4 forwarding is enabled".to_owned()),
@@ -150,7 +160,7 @@ fn forwarding() -> Result<String, String> {
     }
 }
 
-fn port(port: u16, running: bool, flag: &str) -> Result<String, String> {
+fn check_port_available(port: u16, running: bool, flag: &str) -> Result<String, String> {
     match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
         Ok(_) => Ok(format!("{port} is free")),
         Err(_) if running => Ok(format!("{port} is in use by the running server")),
@@ -160,7 +170,7 @@ fn port(port: u16, running: bool, flag: &str) -> Result<String, String> {
     }
 }
 
-fn clock(seconds: i64) -> Result<String, String> {
+fn check_clock(seconds: i64) -> Result<String, String> {
     match seconds >= CLOCK_MIN_SECONDS {
         true => Ok("the system time is set".to_owned()),
         false => {
@@ -170,7 +180,7 @@ fn clock(seconds: i64) -> Result<String, String> {
     }
 }
 
-fn disk(data: &Path) -> Result<String, String> {
+fn check_disk_space(data: &Path) -> Result<String, String> {
     let existing = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     let stat = rustix::fs::statvfs(existing)
         .map_err(|error| format!("cannot inspect {}: {error}", existing.display()))?;
@@ -186,7 +196,7 @@ fn disk(data: &Path) -> Result<String, String> {
 }
 
 /// Describes the encryption state of the store, or returns `None` if there is no store.
-fn encryption(data: &Path) -> Option<Result<String, String>> {
+fn check_store_encryption(data: &Path) -> Option<Result<String, String>> {
     let store = data.join("store");
     if !store.exists() {
         return None;
@@ -212,12 +222,16 @@ mod tests {
     fn failed_checks_include_a_fix() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("cgroup.controllers"), "cpu pids\n").unwrap();
-        let message = cgroups(dir.path()).unwrap_err();
+        let message = check_cgroups(dir.path()).unwrap_err();
         assert!(message.contains("memory") && message.contains("subtree_control"), "{message}");
-        assert!(clock(0).is_err() && clock(CLOCK_MIN_SECONDS).is_ok());
+        assert!(check_clock(0).is_err() && check_clock(CLOCK_MIN_SECONDS).is_ok());
         let taken = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let number = taken.local_addr().unwrap().port();
-        assert!(port(number, false, "--https-port").unwrap_err().contains("--https-port"));
-        assert!(port(number, true, "--https-port").is_ok());
+        assert!(
+            check_port_available(number, false, "--https-port")
+                .unwrap_err()
+                .contains("--https-port")
+        );
+        assert!(check_port_available(number, true, "--https-port").is_ok());
     }
 }

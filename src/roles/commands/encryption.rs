@@ -9,8 +9,8 @@ use http_body_util::Full;
 
 use super::output::Output;
 use crate::client::http::Http;
-use crate::ctl::Global;
-use crate::membership::encryption::{PATH, Report};
+use crate::ctl::GlobalFlags;
+use crate::membership::encryption::{MasterEncryptionStatus, PATH};
 use crate::object::Value;
 use crate::stdx::tasks::Tasks;
 use serde_json::json;
@@ -19,15 +19,15 @@ use serde_json::json;
 #[derive(Args, Debug)]
 pub struct Command {
     #[command(flatten)]
-    global: Global,
+    global: GlobalFlags,
     #[command(flatten)]
     output: Output,
     #[command(subcommand)]
-    action: Action,
+    action: EncryptionSubcommand,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
-enum Action {
+enum EncryptionSubcommand {
     /// Show each master's current key and whether older keys are still in use
     Status,
     /// Generate a new key on each master and re-encrypt all data in the background
@@ -37,16 +37,17 @@ enum Action {
 /// Runs the subcommand and returns the exit code.
 pub async fn run(options: Command) -> anyhow::Result<i32> {
     let agent = concat!("clusterd-encryption/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&options.global.access()?, agent, Tasks::new())?;
-    let method = if options.action == Action::Rotate { Method::POST } else { Method::GET };
+    let http = Http::new(&options.global.load_cluster_access()?, agent, Tasks::new())?;
+    let method =
+        if options.action == EncryptionSubcommand::Rotate { Method::POST } else { Method::GET };
     let request = Request::builder().method(method).uri(PATH).body(Full::new(Bytes::new()))?;
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
-    options.output.print(&table(&response)?, &to_json(&response)?)?;
+    options.output.print(&format_status_table(&response)?, &to_json(&response)?)?;
     Ok(0)
 }
 
-fn table(response: &Value) -> anyhow::Result<String> {
-    let masters: Vec<Report> = serde_json::from_value(response["masters"].clone())?;
+fn format_status_table(response: &Value) -> anyhow::Result<String> {
+    let masters: Vec<MasterEncryptionStatus> = serde_json::from_value(response["masters"].clone())?;
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "MASTER\tKEY\tSINCE\tSTATE")?;
     for report in masters {
@@ -61,8 +62,8 @@ fn table(response: &Value) -> anyhow::Result<String> {
 }
 
 fn to_json(response: &Value) -> anyhow::Result<Value> {
-    let reports: Vec<Report> = serde_json::from_value(response["masters"].clone())?;
-    let master = |report: Report| {
+    let reports: Vec<MasterEncryptionStatus> = serde_json::from_value(response["masters"].clone())?;
+    let master = |report: MasterEncryptionStatus| {
         let state = match (response["order"] == *report.request_id, report.settled) {
             (false, _) => "rotationPending",
             (true, false) => "reencrypting",
@@ -87,7 +88,7 @@ mod tests {
         ] {
             let report = json!({"name": "m", "order": request_id, "key": "k", "since": since, "settled": settled});
             let response = json!({"order": "new", "masters": [report]});
-            assert!(table(&response).unwrap().trim_end().ends_with(cell));
+            assert!(format_status_table(&response).unwrap().trim_end().ends_with(cell));
             let master = json!({"name": "m", "keyId": "k", "keyCreatedAt": since, "state": state});
             assert_eq!(to_json(&response).unwrap(), json!({"masters": [master]}));
         }

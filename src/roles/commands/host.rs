@@ -14,7 +14,7 @@ pub(super) enum Role {
 
 impl Role {
     /// Returns the role that last used the data directory `data`.
-    pub(super) fn of(data: &Path) -> Option<Self> {
+    pub(super) fn from_data_dir(data: &Path) -> Option<Self> {
         let has = |name: &str| data.join(name).exists();
         match (has("store"), has(agent::DIRECTORY)) {
             (true, _) => Some(Self::Server),
@@ -33,12 +33,12 @@ impl Role {
 
 /// Returns whether a server or an agent is running on `data`.
 pub(super) fn is_running(data: &Path) -> anyhow::Result<bool> {
-    Ok(running(data)?.is_some())
+    Ok(running_role(data)?.is_some())
 }
 
 /// Returns whether a server or an agent is running on `data`, if either is. A server holds the store's
 /// lock file, and an agent holds a separate one.
-pub(super) fn running(data: &Path) -> anyhow::Result<Option<Role>> {
+pub(super) fn running_role(data: &Path) -> anyhow::Result<Option<Role>> {
     if agent::is_running(data)? {
         return Ok(Some(Role::Agent));
     }
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn the_role_is_detected_from_the_data_directory() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Role::of(dir.path()), None);
+        assert_eq!(Role::from_data_dir(dir.path()), None);
         std::fs::create_dir(dir.path().join(agent::DIRECTORY)).unwrap();
-        assert_eq!(Role::of(dir.path()), Some(Role::Agent));
-        assert_eq!(running(dir.path()).unwrap(), None);
+        assert_eq!(Role::from_data_dir(dir.path()), Some(Role::Agent));
+        assert_eq!(running_role(dir.path()).unwrap(), None);
         std::fs::create_dir(dir.path().join("store")).unwrap();
-        assert_eq!(Role::of(dir.path()), Some(Role::Server));
+        assert_eq!(Role::from_data_dir(dir.path()), Some(Role::Server));
     }
 }

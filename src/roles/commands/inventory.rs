@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use crate::roles::cli::HostOptions;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
-use crate::runtime::node::cleanup::{self, Artifacts};
+use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
 /// What clusterd has created on this host, one line per item.
 #[derive(Default)]
-pub(super) struct Inventory {
+pub(super) struct HostInventory {
     pub(super) lines: Vec<String>,
     /// Categories that could not be inspected, with the error.
     pub(super) unknown: Vec<String>,
@@ -23,7 +23,7 @@ pub(super) struct Inventory {
 }
 
 /// Returns the directories with user data in `dir`, each with the name of the flag that removes it.
-fn user_data(dir: &Path) -> Vec<(&'static str, PathBuf)> {
+fn user_data_dirs(dir: &Path) -> Vec<(&'static str, PathBuf)> {
     let storage = dir.join(STORAGE);
     let has_volumes = match std::fs::read_dir(&storage) {
         Ok(mut entries) => entries.next().is_some(),
@@ -33,12 +33,12 @@ fn user_data(dir: &Path) -> Vec<(&'static str, PathBuf)> {
     snapshots.into_iter().chain(has_volumes.then_some(("volumes", storage))).collect()
 }
 
-impl Inventory {
+impl HostInventory {
     /// Inspects the host. The directories in `preserved` are reported as preserved.
-    pub(super) async fn find(options: &HostOptions, preserved: &[PathBuf]) -> Self {
+    pub(super) async fn inspect_host(options: &HostOptions, preserved: &[PathBuf]) -> Self {
         let mut found = Self::default();
         let resources = match DockerEngine::new(&options.docker_host) {
-            Ok(engine) => Artifacts::find(&engine, &options.node_name).await,
+            Ok(engine) => CreatedContainersAndImages::find(&engine, &options.node_name).await,
             Err(error) => Err(error),
         };
         match resources {
@@ -56,13 +56,13 @@ impl Inventory {
             }
             Err(error) => found.unknown.push(format!("mounts: {error}")),
         }
-        found.lines.extend(LogLinks::of(&options.data_dir).describe());
+        found.lines.extend(LogLinks::for_data_dir(&options.data_dir).describe());
         match net::inventory() {
             Ok(lines) => found.lines.extend(lines),
             Err(error) => found.unknown.push(format!("network: {error:#}")),
         }
-        found.lines.extend(data_line(&options.data_dir));
-        for (what, dir) in user_data(&options.data_dir) {
+        found.lines.extend(describe_data_dir(&options.data_dir));
+        for (what, dir) in user_data_dirs(&options.data_dir) {
             let line = format!("{what} in {}", dir.display());
             match preserved.contains(&dir) {
                 true => {
@@ -81,7 +81,7 @@ impl Inventory {
         found
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let known = self.lines.iter().map(|line| format!("  {line}\n"));
         let unknown = self.unknown.iter().map(|line| format!("  cannot inspect {line}\n"));
         known.chain(unknown).collect()
@@ -97,16 +97,20 @@ pub(super) fn entries_except(dir: &Path, preserved: &[PathBuf]) -> std::io::Resu
 }
 
 /// Returns the user data directories that `uninstall` preserves with these flags.
-pub(super) fn preserved(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
+pub(super) fn preserved_dirs(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
     let is_selected = |what: &str| if what == "snapshots" { snapshots } else { volumes };
-    user_data(dir).into_iter().filter(|(what, _)| !is_selected(what)).map(|(_, dir)| dir).collect()
+    user_data_dirs(dir)
+        .into_iter()
+        .filter(|(what, _)| !is_selected(what))
+        .map(|(_, dir)| dir)
+        .collect()
 }
 
 /// Returns the inventory line for the data directory. If the directory is a mount point, it belongs to
 /// the user, so only its contents are listed.
-pub(super) fn data_line(dir: &Path) -> Option<String> {
+pub(super) fn describe_data_dir(dir: &Path) -> Option<String> {
     let mounted = cleanup::is_mount_point(dir).unwrap_or_default();
-    let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();
+    let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data_dirs(dir).into_iter().unzip();
     let except = (!names.is_empty()).then(|| format!(" except its {}", names.join(" and ")));
     let is_empty = || entries_except(dir, &preserved).is_ok_and(|paths| paths.is_empty());
     match (dir.exists(), mounted || except.is_some()) {

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::output::Output;
 use crate::api::masters::files::{self, STORE};
 use crate::client::http::Http;
-use crate::ctl::Global;
+use crate::ctl::GlobalFlags;
 use crate::membership::endpoints::members::MEMBERS;
 use crate::membership::endpoints::version;
 use crate::object::{Value, meta};
@@ -24,15 +24,15 @@ use crate::{config, store};
 #[derive(Args, Debug)]
 pub struct Member {
     #[command(flatten)]
-    global: Global,
+    global: GlobalFlags,
     #[command(flatten)]
     output: Output,
     #[command(subcommand)]
-    action: Action,
+    action: MemberSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum MemberSubcommand {
     /// List the masters with their Raft role and replication lag
     List,
     /// Promote a learner to voter; a learner does this automatically once it has caught up
@@ -55,11 +55,11 @@ enum Action {
     /// Recover from permanent quorum loss or a corrupt Raft log. Run it on a stopped master to show its
     /// log position; add --others-are-gone to make it the only member. Writes that only the other masters
     /// had are lost, and those masters must rejoin
-    Recover(Recover),
+    Recover(RecoverOptions),
 }
 
 #[derive(Args, Debug)]
-struct Recover {
+struct RecoverOptions {
     /// The master's data directory
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
@@ -87,19 +87,19 @@ const NEXT_STEPS_WITHOUT_LOG: &str = "\
 /// Runs the subcommand and returns the exit code.
 pub async fn run(options: Member) -> anyhow::Result<i32> {
     let (method, body) = match &options.action {
-        Action::Recover(recover) => {
+        MemberSubcommand::Recover(recover) => {
             let recovery = self::recover(recover)?;
             options.output.print(&recovery.text(), &recovery.json())?;
             return Ok(0);
         }
-        Action::Version { raise } => (Method::POST, json!({"raise": raise})),
-        Action::List => (Method::GET, Value::Null),
-        Action::Promote { member } => (Method::POST, json!({"promote": member})),
-        Action::Remove { member } => (Method::DELETE, json!({"member": member})),
+        MemberSubcommand::Version { raise } => (Method::POST, json!({"raise": raise})),
+        MemberSubcommand::List => (Method::GET, Value::Null),
+        MemberSubcommand::Promote { member } => (Method::POST, json!({"promote": member})),
+        MemberSubcommand::Remove { member } => (Method::DELETE, json!({"member": member})),
     };
-    let is_version = matches!(options.action, Action::Version { .. });
+    let is_version = matches!(options.action, MemberSubcommand::Version { .. });
     let agent = concat!("clusterd-member/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&options.global.access()?, agent, Tasks::new())?;
+    let http = Http::new(&options.global.load_cluster_access()?, agent, Tasks::new())?;
     let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(&body)?.into() };
     let request = Request::builder()
         .method(method)
@@ -109,14 +109,16 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
     match is_version {
         true => options.output.print(&version_table(&response)?, &version_json(&response))?,
-        false => options.output.print(&table(&response)?, &members_json(&response))?,
+        false => {
+            options.output.print(&format_member_table(&response)?, &members_json(&response))?
+        }
     }
     Ok(0)
 }
 
 /// The result of `member recover`.
 #[derive(Debug)]
-struct Recovery {
+struct RecoveryReport {
     /// The end of the log, or the position of the flushed state if the log is corrupt.
     position: store::Position,
     log_error: Option<String>,
@@ -124,9 +126,9 @@ struct Recovery {
     cluster_id: Option<String>,
 }
 
-impl Recovery {
+impl RecoveryReport {
     /// Reads the position of the flushed state, for a store whose log is corrupt.
-    fn without_log(dir: &Path, log_error: String) -> anyhow::Result<Self> {
+    fn from_flushed_state(dir: &Path, log_error: String) -> anyhow::Result<Self> {
         let position = store::last_flushed_position(dir)
             .context("the state cannot be read either: restore a snapshot")?;
         Ok(Self { position, log_error: Some(log_error), cluster_id: None })
@@ -165,12 +167,14 @@ impl Recovery {
     }
 }
 
-fn recover(options: &Recover) -> anyhow::Result<Recovery> {
-    crate::stdx::format::check(&options.data_dir)?;
+fn recover(options: &RecoverOptions) -> anyhow::Result<RecoveryReport> {
+    crate::stdx::format::check_format_version(&options.data_dir)?;
     let dir = options.data_dir.join(STORE);
     let mut recovery = match store::last_log_position(&dir) {
-        Err(store::Error::Corrupt(error)) => Recovery::without_log(&dir, error.to_string())?,
-        position => Recovery { position: position?, log_error: None, cluster_id: None },
+        Err(store::Error::Corrupt(error)) => {
+            RecoveryReport::from_flushed_state(&dir, error.to_string())?
+        }
+        position => RecoveryReport { position: position?, log_error: None, cluster_id: None },
     };
     if !options.others_are_gone {
         return Ok(recovery);
@@ -178,7 +182,7 @@ fn recover(options: &Recover) -> anyhow::Result<Recovery> {
     files::prepare_recovery(&options.data_dir)?;
     let id = match store::force_new_cluster(&dir) {
         Err(store::Error::Corrupt(error)) if options.without_log => {
-            recovery = Recovery::without_log(&dir, error.to_string())?;
+            recovery = RecoveryReport::from_flushed_state(&dir, error.to_string())?;
             store::recover_without_log(&dir, files::member_id(&options.data_dir)?)?
         }
         Err(error @ store::Error::Corrupt(_)) => {
@@ -187,7 +191,7 @@ fn recover(options: &Recover) -> anyhow::Result<Recovery> {
         result => result?,
     };
     files::set_cluster_id(&options.data_dir, &id)?;
-    Ok(Recovery { cluster_id: Some(id), ..recovery })
+    Ok(RecoveryReport { cluster_id: Some(id), ..recovery })
 }
 
 fn members_json(response: &Value) -> Value {
@@ -223,7 +227,7 @@ fn version_json(response: &Value) -> Value {
 }
 
 /// Formats the member list.
-fn table(response: &Value) -> anyhow::Result<String> {
+fn format_member_table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tID\tROLE\tSTATE\tBEHIND\tCOPY\tURL")?;
     for member in response["members"].as_array().into_iter().flatten() {
@@ -264,28 +268,32 @@ mod tests {
     use super::*;
 
     /// Returns the data directory of a stopped master.
-    async fn stopped() -> tempfile::TempDir {
+    async fn stopped_master_data_dir() -> tempfile::TempDir {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
-        open(dir.path(), &tasks).await;
+        open_and_close_store(dir.path(), &tasks).await;
         tasks.shutdown().await;
         dir
     }
 
-    async fn open(dir: &Path, tasks: &Tasks) {
+    async fn open_and_close_store(dir: &Path, tasks: &Tasks) {
         let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.join(STORE)) };
         drop(store::Store::open(config, tasks).await.unwrap());
     }
 
     #[tokio::test]
     async fn a_corrupt_log_is_discarded_only_with_without_log() {
-        let dir = stopped().await;
+        let dir = stopped_master_data_dir().await;
         let mut files = std::fs::read_dir(dir.path().join(STORE).join("journal")).unwrap();
         let log = files.next().unwrap().unwrap().path();
         let mut bytes = std::fs::read(&log).unwrap();
         bytes[100] ^= 1;
         std::fs::write(log, bytes).unwrap();
         let run = |others_are_gone, without_log| {
-            recover(&Recover { data_dir: dir.path().to_owned(), others_are_gone, without_log })
+            recover(&RecoverOptions {
+                data_dir: dir.path().to_owned(),
+                others_are_gone,
+                without_log,
+            })
         };
         let dry_run = run(false, false).unwrap();
         assert!(dry_run.json()["logError"].is_string() && dry_run.json()["recovered"] == false);
@@ -310,16 +318,18 @@ mod tests {
             "{recovered}"
         );
         let tasks = Tasks::new();
-        open(dir.path(), &tasks).await;
+        open_and_close_store(dir.path(), &tasks).await;
         tasks.shutdown().await;
     }
 
     #[tokio::test]
     async fn recover_changes_nothing_without_others_are_gone() {
-        let dir = stopped().await;
+        let dir = stopped_master_data_dir().await;
         let run = |others_are_gone| {
             let data_dir = dir.path().to_owned();
-            recover(&Recover { data_dir, others_are_gone, without_log: false }).unwrap().text()
+            recover(&RecoverOptions { data_dir, others_are_gone, without_log: false })
+                .unwrap()
+                .text()
         };
         let renamed = || dir.path().join("cluster-id").exists();
         let dry_run = run(false);
@@ -344,7 +354,7 @@ mod tests {
             member("b", false, Some(false)),
             member("c", false, None),
         ];
-        let text = table(&json!({"members": members})).unwrap();
+        let text = format_member_table(&json!({"members": members})).unwrap();
         let states: Vec<&str> =
             text.lines().skip(1).filter_map(|line| line.split_whitespace().nth(3)).collect();
         assert_eq!(states, ["leads", "silent", "unknown"]);

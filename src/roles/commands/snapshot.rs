@@ -14,13 +14,13 @@ use http_body_util::{BodyExt, Full, Limited};
 use super::host;
 use super::output::Output;
 use crate::api::kind::human_duration;
-use crate::backup::format::{Header, Reader, Writer, passphrase};
-use crate::backup::s3::reader;
-use crate::backup::storage::{Input, Name, Storage, open_file};
+use crate::backup::format::{Header, Reader, Writer, read_passphrase_file};
+use crate::backup::s3::blocking_body_reader;
+use crate::backup::storage::{Name, OpenedSnapshot, Storage, open_file};
 use crate::backup::{self, restore};
 use crate::client::http::{Http, status_from_response};
 use crate::config::LocalPaths;
-use crate::ctl::Global;
+use crate::ctl::GlobalFlags;
 use crate::object::Value;
 use crate::object::time;
 use crate::roles::settings::ClusterSettings;
@@ -33,7 +33,7 @@ use serde_json::json;
 #[derive(Args, Debug)]
 pub struct Snapshot {
     #[command(flatten)]
-    global: Global,
+    global: GlobalFlags,
     /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
     /// [default: from this machine's configuration file, else DATA/snapshots]
     #[arg(long, global = true, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
@@ -41,11 +41,11 @@ pub struct Snapshot {
     #[command(flatten)]
     output: Output,
     #[command(subcommand)]
-    action: Action,
+    action: SnapshotSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum SnapshotSubcommand {
     /// Take a snapshot of the running cluster and print its name
     Save {
         /// Encrypt the snapshot with the passphrase in this file
@@ -94,34 +94,36 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
         Some(storage) => Storage::parse(&storage)?,
         None => {
             let LocalPaths { data_dir, snapshot_dir } = LocalPaths::find()?;
-            Storage::parse(&backup::location(snapshot_dir, &data_dir))?
+            Storage::parse(&backup::snapshot_location(snapshot_dir, &data_dir))?
         }
     };
     let output = options.output;
     match options.action {
-        Action::Save { passphrase_file, stale } => {
+        SnapshotSubcommand::Save { passphrase_file, stale } => {
             save(&options.global, &storage, passphrase_file.as_deref(), stale, output).await
         }
-        Action::Ls => list(&storage, output).await,
-        Action::Inspect { snapshot } => inspect(open(&storage, &snapshot).await?, output).await,
-        Action::Prune { keep } => {
+        SnapshotSubcommand::Ls => list(&storage, output).await,
+        SnapshotSubcommand::Inspect { snapshot } => {
+            inspect(open(&storage, &snapshot).await?, output).await
+        }
+        SnapshotSubcommand::Prune { keep } => {
             ensure!(
                 keep > 0,
                 "--keep 0 would delete every snapshot: use `clusterd snapshot delete`"
             );
             print_deleted(&storage.prune(keep, None).await?, output)
         }
-        Action::Delete { snapshots } => {
+        SnapshotSubcommand::Delete { snapshots } => {
             let names: Vec<Name> =
                 snapshots.iter().map(|text| parse_name(text)).collect::<Result<_, _>>()?;
             delete(&storage, &names, output).await
         }
-        Action::Restore { snapshot, data_dir, passphrase_file } => {
+        SnapshotSubcommand::Restore { snapshot, data_dir, passphrase_file } => {
             let input = open(&storage, &snapshot).await?;
             // Default to the directory that `clusterd server` would use.
             let data_dir =
                 data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
-            restore_into(input, data_dir, passphrase_file.as_deref(), output).await
+            restore_into_data_dir(input, data_dir, passphrase_file.as_deref(), output).await
         }
     }?;
     Ok(0)
@@ -133,7 +135,7 @@ fn parse_name(text: &str) -> anyhow::Result<Name> {
 }
 
 /// Opens the snapshot named `text` in the storage, or the file at that path if there is one.
-async fn open(storage: &Storage, text: &str) -> anyhow::Result<Input> {
+async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
     match Name::parse(text) {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
@@ -141,15 +143,15 @@ async fn open(storage: &Storage, text: &str) -> anyhow::Result<Input> {
 }
 
 async fn save(
-    global: &Global,
+    global: &GlobalFlags,
     storage: &Storage,
     passphrase_file: Option<&Path>,
     stale: bool,
     output: Output,
 ) -> anyhow::Result<()> {
-    let passphrase = passphrase(passphrase_file)?;
+    let passphrase = read_passphrase_file(passphrase_file)?;
     let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&global.access()?, agent, Tasks::new())?;
+    let http = Http::new(&global.load_cluster_access()?, agent, Tasks::new())?;
     let path = format!("{}{}", backup::PATH, if stale { "?stale=true" } else { "" });
     let response = http.send(Request::builder().uri(path).body(Full::default())?).await?;
     let code = response.status();
@@ -159,8 +161,8 @@ async fn save(
         return Err(status_from_response(code.as_u16(), &body.to_bytes()).into());
     }
     // The download is streamed to the storage, so this bar also tracks an upload to S3.
-    let bar = progress::bytes("Saving snapshot", None);
-    let input = bar.wrap_read(reader(response));
+    let bar = progress::byte_progress_bar("Saving snapshot", None);
+    let input = bar.wrap_read(blocking_body_reader(response));
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
@@ -173,8 +175,8 @@ async fn save(
     });
     let copy = move |out: &mut dyn Write| {
         let mut writer = Writer::begin(out, &header, passphrase.as_ref())?;
-        while let Some(compressed) = reader.compressed()? {
-            writer.compressed(&compressed)?;
+        while let Some(compressed) = reader.read_compressed_part()? {
+            writer.write_compressed_part(&compressed)?;
         }
         writer.end().map(drop)
     };
@@ -197,7 +199,7 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     let mut snapshots = Vec::new();
     for (name, size) in storage.list().await? {
         let age = human_duration(now - name.taken_at.as_second());
-        writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, bytes(size))?;
+        writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, format_size(size))?;
         snapshots.push(entry_json(&name, size));
     }
     let json = json!({"location": storage.to_string(), "snapshots": snapshots});
@@ -232,8 +234,8 @@ fn print_deleted(names: &[Name], output: Output) -> anyhow::Result<()> {
 }
 
 /// Prints the metadata even if the verification fails, and then returns that error.
-async fn inspect(input: Input, output: Output) -> anyhow::Result<()> {
-    let bar = progress::bytes("Verifying snapshot", input.size);
+async fn inspect(input: OpenedSnapshot, output: Output) -> anyhow::Result<()> {
+    let bar = progress::byte_progress_bar("Verifying snapshot", input.size);
     let input = bar.wrap_read(input.reader);
     let verify = tokio::task::spawn_blocking(move || {
         let reader = Reader::open(input)?;
@@ -252,7 +254,7 @@ fn inspect_text(header: &Header, verified: &anyhow::Result<u64>) -> anyhow::Resu
     if let Some(id) = &header.cluster_id {
         writeln!(text, "cluster id:  {id}")?;
     }
-    writeln!(text, "masters at:  {}", names(header))?;
+    writeln!(text, "masters at:  {}", format_master_list(header))?;
     writeln!(text, "taken at:    {}", header.taken_at)?;
     writeln!(text, "version:     {}", header.version)?;
     writeln!(text, "revision:    {}", header.revision)?;
@@ -262,7 +264,7 @@ fn inspect_text(header: &Header, verified: &anyhow::Result<u64>) -> anyhow::Resu
         writeln!(text, "  {resource}: {count}")?;
     }
     if let Ok(size) = verified {
-        writeln!(text, "whole:       yes, {} of content", bytes(*size))?;
+        writeln!(text, "whole:       yes, {} of content", format_size(*size))?;
     }
     Ok(String::from_utf8(text)?)
 }
@@ -285,7 +287,7 @@ fn inspect_json(header: &Header, verified: &anyhow::Result<u64>) -> Value {
 }
 
 /// Formats a size for display.
-fn bytes(size: u64) -> String {
+fn format_size(size: u64) -> String {
     match size {
         0..10_000 => format!("{size} B"),
         10_000..10_000_000 => format!("{} kB", size / 1000),
@@ -294,23 +296,23 @@ fn bytes(size: u64) -> String {
 }
 
 /// Formats the names and addresses of the masters.
-fn names(header: &Header) -> String {
+fn format_master_list(header: &Header) -> String {
     let names: Vec<&str> = header.names.iter().map(String::as_str).collect();
     if names.is_empty() { "unknown".to_owned() } else { names.join(", ") }
 }
 
-async fn restore_into(
-    input: Input,
+async fn restore_into_data_dir(
+    input: OpenedSnapshot,
     data: PathBuf,
     passphrase_file: Option<&Path>,
     output: Output,
 ) -> anyhow::Result<()> {
-    let passphrase = passphrase(passphrase_file)?;
+    let passphrase = read_passphrase_file(passphrase_file)?;
     let target = data.clone();
-    crate::stdx::format::check(&data)?;
+    crate::stdx::format::check_format_version(&data)?;
     ensure!(!host::is_running(&data)?, "clusterd is running on {}: stop it first", data.display());
     let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
-    let bar = progress::bytes("Restoring snapshot", input.size);
+    let bar = progress::byte_progress_bar("Restoring snapshot", input.size);
     let input = Box::new(bar.wrap_read(input.reader));
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
     let (header, old_config) = tokio::task::spawn_blocking(work).await??;
@@ -323,7 +325,7 @@ async fn restore_into(
          this machine. The old masters were: {}\n",
         header.taken_at,
         data.display(),
-        names(&header)
+        format_master_list(&header)
     );
     let old_config = old_config.map(|path| path.display().to_string());
     if let Some(path) = &old_config {

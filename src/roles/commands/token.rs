@@ -14,10 +14,10 @@ use crate::api::kind::human_duration;
 use crate::api::pki::ca_hash::ca_cert_hash;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
-use crate::ctl::Global;
+use crate::ctl::GlobalFlags;
 use crate::membership::endpoints::join;
 use crate::membership::token::{
-    JoinToken, NAMESPACE, SECRET_TYPE, cluster, field, secret_of, secrets,
+    JoinToken, NAMESPACE, SECRET_TYPE, cluster, field, secrets, token_secret_target,
 };
 use crate::object::{Value, meta, time};
 use crate::stdx::duration;
@@ -33,19 +33,19 @@ const GROUPS: &str = "auth-extra-groups";
 
 /// The arguments of `clusterd token`.
 #[derive(Args, Debug)]
-pub struct Token {
+pub struct TokenCommand {
     #[command(flatten)]
-    global: Global,
+    global: GlobalFlags,
     #[command(flatten)]
     output: Output,
     #[command(subcommand)]
-    action: Action,
+    action: TokenSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum TokenSubcommand {
     /// Create a token and print it
-    Create(Create),
+    Create(CreateTokenOptions),
     /// List tokens, without their secrets
     List,
     /// Delete tokens, so that they can no longer be used to join
@@ -59,7 +59,7 @@ enum Action {
 }
 
 #[derive(Args, Debug)]
-struct Create {
+struct CreateTokenOptions {
     /// Lifetime, such as 1h30m; 0 never expires [default: 24h; with --master 1h, at most 24h]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<Duration>,
@@ -72,7 +72,7 @@ struct Create {
     description: String,
 }
 
-impl Create {
+impl CreateTokenOptions {
     /// Returns the lifetime, or `None` if the token never expires.
     fn lifetime(&self) -> anyhow::Result<Option<Duration>> {
         let default = if self.master { MASTER_TTL } else { NODE_TTL };
@@ -93,8 +93,8 @@ struct TokenClient {
 }
 
 /// Runs the subcommand and returns the exit code.
-pub async fn run(options: Token) -> anyhow::Result<i32> {
-    let access = options.global.access()?;
+pub async fn run(options: TokenCommand) -> anyhow::Result<i32> {
+    let access = options.global.load_cluster_access()?;
     let authority = CertificateDer::from_pem_slice(&access.authority)
         .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
@@ -104,16 +104,16 @@ pub async fn run(options: Token) -> anyhow::Result<i32> {
         output: options.output,
     };
     match options.action {
-        Action::Create(create) => cluster.create(&create).await,
-        Action::List => cluster.list().await,
-        Action::Delete { ids } => cluster.delete(&ids).await,
-        Action::Rotate => cluster.rotate().await,
+        TokenSubcommand::Create(create) => cluster.create(&create).await,
+        TokenSubcommand::List => cluster.list().await,
+        TokenSubcommand::Delete { ids } => cluster.delete(&ids).await,
+        TokenSubcommand::Rotate => cluster.rotate().await,
     }?;
     Ok(0)
 }
 
 impl TokenClient {
-    async fn create(&self, create: &Create) -> anyhow::Result<()> {
+    async fn create(&self, create: &CreateTokenOptions) -> anyhow::Result<()> {
         let token = JoinToken::generate(&self.pin);
         let lifetime = create.lifetime()?;
         let end = lifetime.map(|lifetime| Timestamp::now().checked_add(lifetime)).transpose()?;
@@ -121,16 +121,16 @@ impl TokenClient {
         if create.master {
             secret["stringData"][GROUPS] = json!(join::GROUP);
         }
-        self.write(&secret).await?;
+        self.create_token_secret(&secret).await?;
         self.print_token(&token, end)
     }
 
     fn print_token(&self, token: &JoinToken, expires_at: Option<Timestamp>) -> anyhow::Result<()> {
-        let json = json!({"token": token.reveal(), "id": token.id, "expiresAt": expires_at.map(time::seconds)});
-        Ok(self.output.print(&format!("{}\n", token.reveal()), &json)?)
+        let json = json!({"token": token.text_with_secret(), "id": token.id, "expiresAt": expires_at.map(time::seconds)});
+        Ok(self.output.print(&format!("{}\n", token.text_with_secret()), &json)?)
     }
 
-    async fn write(&self, secret: &Value) -> anyhow::Result<()> {
+    async fn create_token_secret(&self, secret: &Value) -> anyhow::Result<()> {
         let target = Target::all(&secrets(), NAMESPACE);
         self.http.create(&target, secret.clone(), &WriteOptions::default()).await?;
         Ok(())
@@ -145,7 +145,7 @@ impl TokenClient {
         let (now, mut tokens) = (Timestamp::now(), Vec::new());
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item)?;
-            writeln!(table, "{}", row(&secret, now))?;
+            writeln!(table, "{}", format_token_row(&secret, now))?;
             tokens.push(to_json(&secret, now));
         }
         Ok(self
@@ -172,7 +172,7 @@ impl TokenClient {
     async fn delete_one(&self, text: &str) -> anyhow::Result<String> {
         let id = JoinToken::parse(text).map(|token| token.id);
         let id = id.unwrap_or_else(|_| text.split('.').next().unwrap_or(text).to_owned());
-        match self.http.delete(&secret_of(&id), &DeleteOptions::default()).await {
+        match self.http.delete(&token_secret_target(&id), &DeleteOptions::default()).await {
             Err(status) if status.is_not_found() => anyhow::bail!("no token has the id {id:?}"),
             Err(status) => Err(status.into()),
             Ok(_) => Ok(id),
@@ -182,9 +182,9 @@ impl TokenClient {
     /// Creates the new token before deleting the old ones, so that there is always a valid one.
     async fn rotate(&self) -> anyhow::Result<()> {
         let target = Target::all(&secrets(), NAMESPACE);
-        let old = self.http.list(&target, &cluster::selection()).await?;
+        let old = self.http.list(&target, &cluster::default_token_list_options()).await?;
         let token = JoinToken::generate(&self.pin);
-        self.write(&cluster::secret(&token)).await?;
+        self.create_token_secret(&cluster::secret(&token)).await?;
         for item in &old.items {
             let secret: Value = serde_json::from_slice(item)?;
             let target = Target::object(&secrets(), NAMESPACE, meta::name(&secret));
@@ -194,7 +194,7 @@ impl TokenClient {
     }
 }
 
-fn row(secret: &Value, now: Timestamp) -> String {
+fn format_token_row(secret: &Value, now: Timestamp) -> String {
     let text = |name: &str| field(secret, name).unwrap_or_default();
     let end = text("expiration");
     let (ttl, end) = match time::parse(&end) {
@@ -217,7 +217,7 @@ fn usages(secret: &Value) -> Vec<&'static str> {
     usages.chain(is_master_token.then_some("master")).collect()
 }
 
-/// Returns the same information as [`row`], and likewise omits the token's secret.
+/// Returns the same information as [`format_token_row`], and likewise omits the token's secret.
 fn to_json(secret: &Value, now: Timestamp) -> Value {
     let expiration = field(secret, "expiration");
     let expires_at = expiration.as_deref().and_then(time::parse);
@@ -246,7 +246,7 @@ mod tests {
             "token-secret": encode("0123456789abcdef"), "description": encode("rack 4"),
             "usage-bootstrap-authentication": encode("true"),
             "expiration": encode("2026-01-01T02:00:00Z")}});
-        let at = |text: &str| row(&secret, text.parse().unwrap());
+        let at = |text: &str| format_token_row(&secret, text.parse().unwrap());
         assert_eq!(
             at("2026-01-01T00:00:00Z"),
             "abcdef\t120m\t2026-01-01T02:00:00Z\tauthentication\track 4"
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_master_token_expires_within_a_day() {
-        let create = |ttl: Option<u64>, master: bool| Create {
+        let create = |ttl: Option<u64>, master: bool| CreateTokenOptions {
             ttl: ttl.map(|hours| Duration::from_secs(hours * 3600)),
             master,
             description: String::new(),

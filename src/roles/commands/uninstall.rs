@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::UnmountFlags;
 
-use super::host::running;
-use super::inventory::{Inventory, entries_except, preserved};
+use super::host::running_role;
+use super::inventory::{HostInventory, entries_except, preserved_dirs};
 use crate::membership::agent;
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{HostOptions, UninstallOptions};
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
-use crate::runtime::node::cleanup::{self, Artifacts};
+use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
@@ -23,7 +23,7 @@ use crate::{backup, net};
 /// Runs `clusterd uninstall` and returns the exit code.
 pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     let host = &options.host;
-    if let Some(role) = running(&host.data_dir)? {
+    if let Some(role) = running_role(&host.data_dir)? {
         anyhow::bail!(
             "{} is running on {}: stop it first",
             role.description(),
@@ -31,34 +31,34 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
         );
     }
     check_is_data_dir(&host.data_dir)?;
-    let preserved = preserved(&host.data_dir, options.snapshots, options.volumes);
-    let before = Inventory::find(host, &preserved).await;
+    let preserved = preserved_dirs(&host.data_dir, options.snapshots, options.volumes);
+    let before = HostInventory::inspect_host(host, &preserved).await;
     if before.lines.is_empty() && before.unknown.is_empty() {
         print!("No clusterd resources found on this host.\n{}", before.preserved_note);
         return Ok(0);
     }
-    println!("To be removed:\n{}{}", before.text(), before.preserved_note);
+    println!("To be removed:\n{}{}", before.to_text(), before.preserved_note);
     if !options.yes && !confirm()? {
         eprintln!("nothing was removed");
         return Ok(EXIT_FAILURE);
     }
     remove(host, &preserved).await;
-    let after = Inventory::find(host, &preserved).await;
+    let after = HostInventory::inspect_host(host, &preserved).await;
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
         return Ok(0);
     }
-    eprintln!("error: failed to remove:\n{}", after.text());
+    eprintln!("error: failed to remove:\n{}", after.to_text());
     Ok(EXIT_FAILURE)
 }
 
 /// Removes as much as possible and prints each error. The caller lists what remains.
 async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
-    report_error("log links", LogLinks::of(&host.data_dir).remove_all());
+    report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
     let engine = match DockerEngine::new(&host.docker_host) {
-        Ok(engine) => {
-            Artifacts::find(&engine, &host.node_name).await.map(|resources| (engine, resources))
-        }
+        Ok(engine) => CreatedContainersAndImages::find(&engine, &host.node_name)
+            .await
+            .map(|resources| (engine, resources)),
         Err(error) => Err(error),
     };
     match engine {
@@ -129,7 +129,7 @@ fn check_is_data_dir(data: &Path) -> anyhow::Result<()> {
     // Recognize volumes left by an earlier `uninstall`. A directory named "storage" alone proves nothing.
     let mut entries = std::fs::read_dir(real.join(STORAGE)).into_iter().flatten().flatten();
     let has_volumes = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"));
-    let empty = entries_except(&real, &preserved(&real, false, !has_volumes))?.is_empty();
+    let empty = entries_except(&real, &preserved_dirs(&real, false, !has_volumes))?.is_empty();
     anyhow::ensure!(
         real.components().count() > 2 && (has_clusterd_files || empty),
         "{} is not a clusterd data directory",
@@ -151,7 +151,7 @@ fn confirm() -> anyhow::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roles::commands::inventory::data_line;
+    use crate::roles::commands::inventory::describe_data_dir;
 
     #[test]
     fn an_unrelated_directory_is_rejected() {
@@ -172,10 +172,10 @@ mod tests {
         std::fs::create_dir_all(real.join("pki")).unwrap();
         std::fs::write(real.join("pki/ca.key"), "secret").unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
-        assert!(data_line(&link).unwrap().starts_with("directory "));
+        assert!(describe_data_dir(&link).unwrap().starts_with("directory "));
         remove_data(&link, &[]).unwrap();
         assert!(!real.exists() && !link.is_symlink());
-        assert_eq!(data_line(&link), None);
+        assert_eq!(describe_data_dir(&link), None);
     }
 
     #[test]
@@ -188,17 +188,17 @@ mod tests {
             std::fs::write(file, "secret").unwrap();
         }
         std::fs::write(data.join("cluster-id"), "").unwrap();
-        assert!(data_line(&data).unwrap().ends_with("except its snapshots"));
-        remove_data(&data, &preserved(&data, false, true)).unwrap();
+        assert!(describe_data_dir(&data).unwrap().ends_with("except its snapshots"));
+        remove_data(&data, &preserved_dirs(&data, false, true)).unwrap();
         assert!(snapshot.exists());
         assert_eq!(
             std::fs::read_dir(&data).unwrap().count(),
             1,
             "only the snapshots should remain"
         );
-        assert_eq!(data_line(&data), None);
+        assert_eq!(describe_data_dir(&data), None);
         check_is_data_dir(&data).unwrap();
-        remove_data(&data, &preserved(&data, true, false)).unwrap();
+        remove_data(&data, &preserved_dirs(&data, true, false)).unwrap();
         assert!(!data.exists());
     }
 
@@ -211,12 +211,12 @@ mod tests {
         for name in ["storage/pvc-1", "node/pods"] {
             std::fs::create_dir_all(data.join(name)).unwrap();
         }
-        assert!(data_line(&data).unwrap().ends_with("except its volumes"));
-        remove_data(&data, &preserved(&data, true, false)).unwrap();
+        assert!(describe_data_dir(&data).unwrap().ends_with("except its volumes"));
+        remove_data(&data, &preserved_dirs(&data, true, false)).unwrap();
         assert!(data.join("storage/pvc-1").exists() && !data.join("node").exists());
-        assert_eq!(data_line(&data), None);
+        assert_eq!(describe_data_dir(&data), None);
         check_is_data_dir(&data).unwrap();
-        remove_data(&data, &preserved(&data, false, true)).unwrap();
+        remove_data(&data, &preserved_dirs(&data, false, true)).unwrap();
         assert!(!data.exists());
     }
 
@@ -230,9 +230,9 @@ mod tests {
         if rustix::mount::mount_bind(&disk, &disk).is_err() {
             return;
         }
-        let before = data_line(&disk);
+        let before = describe_data_dir(&disk);
         let removed = remove_data(&disk, &[]);
-        let after = data_line(&disk);
+        let after = describe_data_dir(&disk);
         rustix::mount::unmount(&disk, rustix::mount::UnmountFlags::DETACH).unwrap();
         removed.unwrap();
         assert!(before.unwrap().starts_with("everything in "));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Master, advertised_url, components, source};
+use super::{Master, advertised_url, backup_source, components};
 use crate::api::authn::Authentication;
 use crate::api::authz::{Authorization, Authorizer};
 use crate::api::local::LocalClient;
@@ -34,7 +34,7 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         store: store.clone(),
         pki: pki.clone(),
         objects: objects.clone(),
-        settings: settings::ClusterSettings::of(options).to_data(),
+        settings: settings::ClusterSettings::of(options).to_config_map_data(),
         own: master.peers.record().clone(),
     });
     let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));
@@ -42,7 +42,7 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         (version::PATH, Arc::new(version::VersionEndpoint(store.clone()))),
         (join::JOIN, join),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
-        (backup::PATH, Arc::new(source(master))),
+        (backup::PATH, Arc::new(backup_source(master))),
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
     Ok(Api::new(Parts {
@@ -57,7 +57,7 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         documents: reviews::documents(&authentication, &advertised_url(options)),
         endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
         nodes: Some(master.nodes.clone()),
-        checks: vec![Arc::new(StoreCheck(store.clone()))],
+        checks: vec![Arc::new(StoreReadinessCheck(store.clone()))],
         metrics: vec![Arc::new(alarms::AlarmMetrics(store.clone()))],
         clock: clock.clone(),
         tasks: tasks.clone(),
@@ -65,10 +65,10 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
 }
 
 /// Readiness check that passes while the store can serve linearizable reads, which needs a leader.
-struct StoreCheck(Store);
+struct StoreReadinessCheck(Store);
 
 #[async_trait]
-impl Check for StoreCheck {
+impl Check for StoreReadinessCheck {
     fn name(&self) -> &'static str {
         "store"
     }
@@ -79,7 +79,7 @@ impl Check for StoreCheck {
     }
 }
 
-pub(super) fn clients(api: &Arc<Api>) -> components::Clients {
+pub(super) fn component_client_factory(api: &Arc<Api>) -> components::Clients {
     let api = api.clone();
     Arc::new(move |name: &str, term: Option<u64>| {
         let mut user = bootstrap::apiserver_user();
@@ -124,7 +124,7 @@ pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
 }
 
 fn aggregated_kinds(api: &Api) -> Vec<ServedKind> {
-    let snapshot = aggregation::Snapshot::of(api);
+    let snapshot = aggregation::DiscoverySnapshot::capture(api);
     let kinds = snapshot.resources().into_iter().map(|(gvr, resource)| ServedKind {
         gvr,
         kind: resource.kind.clone(),

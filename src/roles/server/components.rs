@@ -91,12 +91,14 @@ type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Re
 
 /// All components, in start order.
 const ALL: [(&str, Placement, Start); 9] = [
-    ("default objects", Placement::Leader, |deps, _| Box::pin(default_objects(deps))),
-    ("join token", Placement::Leader, |deps, tasks| Box::pin(join_token(deps, tasks))),
-    ("aggregated roles", Placement::Leader, |deps, tasks| Box::pin(roles(deps, tasks))),
-    ("controllers", Placement::Leader, |deps, tasks| Box::pin(controllers(deps, tasks))),
-    ("scheduler", Placement::Leader, |deps, tasks| Box::pin(scheduler(deps, tasks))),
-    ("snapshots", Placement::Leader, |deps, tasks| Box::pin(snapshots(deps, tasks))),
+    ("default objects", Placement::Leader, |deps, _| Box::pin(create_default_objects(deps))),
+    ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
+    ("aggregated roles", Placement::Leader, |deps, tasks| {
+        Box::pin(start_role_aggregation(deps, tasks))
+    }),
+    ("controllers", Placement::Leader, |deps, tasks| Box::pin(start_controllers(deps, tasks))),
+    ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
+    ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
     ("join token file", Placement::ControlPlane, |deps, tasks| {
         Box::pin(token::cluster::mirror_to_file(
             &deps.informers,
@@ -105,8 +107,8 @@ const ALL: [(&str, Placement, Start); 9] = [
             tasks,
         ))
     }),
-    ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(alarms(deps, tasks))),
-    ("node", Placement::Node, |deps, tasks| Box::pin(node(deps, tasks))),
+    ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
+    ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
 ];
 
 /// Starts the components with the given placement, in order.
@@ -127,34 +129,34 @@ impl Dependencies {
         (self.clients)(user, self.term)
     }
 
-    fn client_for(&self) -> ClientFor {
+    fn client_factory(&self) -> ClientFor {
         let (clients, term) = (self.clients.clone(), self.term);
         Arc::new(move |user: &str| clients(user, term))
     }
 }
 
-async fn default_objects(deps: &Dependencies) -> anyhow::Result<()> {
+async fn create_default_objects(deps: &Dependencies) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     bootstrap::run(&*client, &deps.defaults).await?;
     deps.bootstrapped.send_replace(true);
     Ok(())
 }
 
-async fn join_token(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn ensure_join_token(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     token::cluster::ensure_exists(client, &deps.informers, &deps.pin, tasks).await
 }
 
-async fn roles(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_role_aggregation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let user = "system:serviceaccount:kube-system:clusterrole-aggregation-controller";
     aggregation::spawn(tasks, deps.objects.clone(), deps.client(user));
     Ok(())
 }
 
-async fn controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let context = ControllerContext {
         informers: deps.informers.clone(),
-        client_for: deps.client_for(),
+        client_for: deps.client_factory(),
         clock: deps.clock.clone(),
         kinds: deps.kinds.clone(),
         root_ca: deps.defaults.ca_pem.clone(),
@@ -166,14 +168,18 @@ async fn controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
         cluster_cidr: deps.options.cluster_cidr,
         sign: deps.sign.clone(),
     };
-    controllers::run_with(&context, !deps.disabled.contains(&Feature::LocalStorage), tasks);
-    controllers::kubelet_serving::start(&context, api_addresses(deps), tasks);
+    controllers::run_with_storage_option(
+        &context,
+        !deps.disabled.contains(&Feature::LocalStorage),
+        tasks,
+    );
+    controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
 }
 
 /// Returns a predicate for the IPs that a kubelet serving certificate must not contain: Service, pod and
 /// API server addresses.
-fn api_addresses(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
+fn reserved_ip_predicate(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
     let (options, store) = (deps.options.clone(), deps.store.clone());
     Box::new(move |ip| {
         let masters = records::list(&store);
@@ -186,7 +192,7 @@ fn api_addresses(deps: &Dependencies) -> controllers::kubelet_serving::Reserved 
     })
 }
 
-async fn scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let context = scheduler::run::Context {
         client: deps.client(scheduler::run::USER),
         informers: deps.informers.clone(),
@@ -196,7 +202,7 @@ async fn scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn snapshots(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     if let Some((source, plan)) = &deps.snapshots {
         backup::start(source.clone(), plan.clone(), deps.term.unwrap_or_default(), tasks);
     }
@@ -204,16 +210,22 @@ async fn snapshots(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
 }
 
 /// Starts alarm reporting. Each master reports its own alarms.
-async fn alarms(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let (store, name) = (&deps.store, deps.options.node_name()?);
     let client = deps.client(&bootstrap::apiserver_user().name);
     let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", &name);
-    alarms::report(store.watch_consistency(), store.member_id(), &name, recorder, tasks);
+    alarms::spawn_consistency_reporter(
+        store.watch_consistency(),
+        store.member_id(),
+        &name,
+        recorder,
+        tasks,
+    );
     Ok(())
 }
 
 /// Starts the master's local node.
-async fn node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let options = &deps.options;
     if options.disable_agent {
         return Ok(());

@@ -84,18 +84,22 @@ fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Client
 mod tests {
     use super::*;
     use crate::api::pki::request::SigningRequest;
-    use crate::api::pki::{Leaf, Pki, tests::temporary};
+    use crate::api::pki::{Leaf, Pki, tests::temporary_pki};
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
     use std::time::Duration;
 
-    fn der(pem: &str) -> CertificateDer<'static> {
+    fn pem_to_der(pem: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
     }
 
     /// Issues a client certificate with the given organization.
-    fn tool(pki: &Pki, clock: &SharedClock, organization: &str) -> CertificateDer<'static> {
+    fn issue_client_certificate(
+        pki: &Pki,
+        clock: &SharedClock,
+        organization: &str,
+    ) -> CertificateDer<'static> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, organization);
@@ -104,23 +108,28 @@ mod tests {
         let request = SigningRequest::parse(request.pem().unwrap().as_bytes()).unwrap();
         let usages = ["digital signature", "client auth"].map(str::to_owned);
         let hour = Duration::from_secs(3600);
-        der(&pki.ca().sign(&request, &usages, hour, clock.now()).unwrap())
+        pem_to_der(&pki.ca().sign(&request, &usages, hour, clock.now()).unwrap())
     }
 
     #[test]
     fn only_certificates_of_the_allowed_groups_are_accepted() {
-        let (_dir, clock, pki) = temporary();
-        let (_other, _, foreign) = temporary();
+        let (_dir, clock, pki) = temporary_pki();
+        let (_other, _, foreign) = temporary_pki();
         let clock: SharedClock = clock;
         let verify = client_verifier(&pki, &clock).unwrap();
-        let leaf = |pki: &Pki, leaf| der(&pki.identity(leaf).unwrap().certificate_pem);
-        for good in [leaf(&pki, Leaf::Admin), tool(&pki, &clock, "clusterd:etcd")] {
+        let leaf = |pki: &Pki, leaf| pem_to_der(&pki.identity(leaf).unwrap().certificate_pem);
+        for good in
+            [leaf(&pki, Leaf::Admin), issue_client_certificate(&pki, &clock, "clusterd:etcd")]
+        {
             assert_eq!(verify(&[good]), Ok(()));
         }
         let groups = "is in none of the groups system:masters, clusterd:etcd";
         for (presented, reason) in [
             (vec![leaf(&pki, Leaf::Node)], format!("system:node:node {groups}")),
-            (vec![tool(&pki, &clock, "clusterd:etc")], format!("tool {groups}")),
+            (
+                vec![issue_client_certificate(&pki, &clock, "clusterd:etc")],
+                format!("tool {groups}"),
+            ),
             (vec![leaf(&foreign, Leaf::Admin)], "x509: ".to_owned()),
             (Vec::new(), "a client certificate".to_owned()),
         ] {

@@ -19,7 +19,7 @@ const API_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", tunnel::ALPN, peers::ALPN]
 
 /// Returns the TLS configuration of the API port. Raft peers, recognized by ALPN, are presented the
 /// member certificate; all other clients get the API serving certificate.
-pub(super) fn tls(pki: &pki::Pki) -> anyhow::Result<rustls::ServerConfig> {
+pub(super) fn api_tls_config(pki: &pki::Pki) -> anyhow::Result<rustls::ServerConfig> {
     let presented = pki::ByProtocol {
         protocol: peers::ALPN,
         certificate: pki.member(),

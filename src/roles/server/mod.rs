@@ -17,25 +17,25 @@ use anyhow::Context as _;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::watch;
 
-use self::api::{build_api, clients, served_kinds};
+use self::api::{build_api, component_client_factory, served_kinds};
 use self::components::Placement;
-use self::listeners::{kubelet_listener, listen, tls};
-use self::open::open;
+use self::listeners::{api_tls_config, kubelet_listener, listen};
+use self::open::open_data_dir;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
-use crate::backup::format::passphrase;
+use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
 use crate::config::{self, Server};
 use crate::controllers::Sign;
 use crate::membership::peers::Peers;
-use crate::membership::tunnel::master::Tunnels;
+use crate::membership::tunnel::master::TunnelAcceptor;
 use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::reconcile::{Informer, Informers};
-use crate::roles::process::{Signals, notify_systemd};
+use crate::roles::process::{ShutdownSignals, notify_systemd};
 use crate::roles::settings;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -61,7 +61,7 @@ impl TaskGroups {
     }
 
     /// Waits until a task in any group has failed fatally.
-    async fn failed(&self) {
+    async fn wait_for_failure(&self) {
         let wait = async |tasks: &Tasks| tasks.stop_token().cancelled().await;
         tokio::select! {
             () = wait(&self.components) => {}
@@ -72,7 +72,7 @@ impl TaskGroups {
 
     /// Returns the fatal task error, if any. Store and peer errors take precedence, because they also
     /// make the components fail.
-    fn failure(&self) -> Option<String> {
+    fn fatal_error(&self) -> Option<String> {
         let found = self.storage.failure().or_else(|| self.peers.failure());
         found.or_else(|| self.components.failure())
     }
@@ -81,11 +81,11 @@ impl TaskGroups {
 /// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
     let groups = TaskGroups::default();
-    let mut signals = Signals::new()?;
+    let mut signals = ShutdownSignals::new()?;
     let master = tokio::select! {
         started = start(options, disabled, &groups) => started.map(Some),
         () = signals.next() => Ok(None),
-        () = groups.failed() => Ok(None),
+        () = groups.wait_for_failure() => Ok(None),
     };
     let end = match master {
         Err(error) => Err(error),
@@ -93,7 +93,7 @@ pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow:
         Ok(Some(master)) => {
             tokio::select! {
                 () = signals.next() => {}
-                () = groups.failed() => {}
+                () = groups.wait_for_failure() => {}
             }
             master.api.begin_shutdown();
             notify_systemd("STOPPING=1");
@@ -105,7 +105,7 @@ pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow:
         () = groups.shutdown() => {}
         () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
-    match groups.failure() {
+    match groups.fatal_error() {
         Some(reason) => anyhow::bail!(reason),
         None => end,
     }
@@ -135,23 +135,23 @@ async fn start(
 ) -> anyhow::Result<RunningServer> {
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
-    let plan = snapshot_plan(&options)?;
+    let plan = snapshot_schedule_config(&options)?;
     let socket = listen(&options, options.https_port, "--https-port").await?;
     let kubelet = match options.disable_agent {
         true => None,
         false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
     };
     let etcd = etcd::listen(options.etcd_listen).await?;
-    let (master, state) = open(options, groups).await?;
+    let (master, state) = open_data_dir(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, tasks)?;
     pki.spawn_renewal(tasks);
     aggregation::start(&api, pki.clone());
     // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
-    let tunnels = Arc::new(Tunnels::new(master.nodes.clone(), tasks.clone()));
+    let tunnels = Arc::new(TunnelAcceptor::new(master.nodes.clone(), tasks.clone()));
     let protocols: Vec<Arc<dyn Protocol>> = vec![tunnels, peers.clone()];
-    server::serve(&api, Listener { socket, tls: Arc::new(tls(pki)?), protocols });
+    server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
     if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
         peers.rediscover(url).await?;
     }
@@ -159,9 +159,9 @@ async fn start(
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     settings::check_settings(options, &master.objects, store)?;
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
-    let admin = clients(&api)(&bootstrap::apiserver_user().name, None);
-    let slice = discovery::slice_informer(admin, tasks);
-    let deps = dependencies(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
+    let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
+    let slice = discovery::kubernetes_slice_informer(admin, tasks);
+    let deps = component_dependencies(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
     let leader_deps = deps.clone();
     let start_leader: leader::Start = Arc::new(move |term, group| {
         let deps = leader_deps.in_term(term);
@@ -173,7 +173,7 @@ async fn start(
     }
     wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
-    let url = format!("https://{}:{}", local_host(options), options.https_port);
+    let url = format!("https://{}:{}", admin_kubeconfig_host(options), options.https_port);
     let path = options.write_kubeconfig.clone();
     let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
     kubeconfig.write()?;
@@ -201,7 +201,7 @@ async fn wait_for_bootstrap(
 }
 
 /// Collects the clients, stores and configuration that the server's components need to start.
-fn dependencies(
+fn component_dependencies(
     master: &Master,
     api: &Arc<Api>,
     (kubelet, plan): (Option<runtime::server::listener::Listener>, Option<backup::ScheduleConfig>),
@@ -210,7 +210,7 @@ fn dependencies(
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
-    let clients = clients(api);
+    let clients = component_client_factory(api);
     let admin = clients(&bootstrap::apiserver_user().name, None);
     Ok(components::Dependencies {
         options: options.clone(),
@@ -223,40 +223,43 @@ fn dependencies(
         clock: clock.clone(),
         nodes: master.nodes.clone(),
         kubelet,
-        masters: master.peers.watch_reachable(tasks)?,
+        masters: master.peers.watch_reachable_voter_ips(tasks)?,
         other_masters: discovery::watch_masters(slice.clone(), &advertised_url(options), tasks),
         node_credentials: node_credentials(pki),
         defaults: bootstrap::Options {
             service_cidr: options.service_cidr.to_string(),
             ca_pem: pki.ca().pem().to_owned(),
             front_proxy_ca_pem: pki.front_proxy_ca().pem().to_owned(),
-            node_config: (settings::CONFIG_MAP, settings::ClusterSettings::of(options).to_data()),
+            node_config: (
+                settings::CONFIG_MAP,
+                settings::ClusterSettings::of(options).to_config_map_data(),
+            ),
         },
         bootstrapped: Arc::default(),
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
-        sign: signer(pki.clone(), clock),
+        sign: csr_signer(pki.clone(), clock),
         kinds: served_kinds(api),
-        snapshots: plan.map(|plan| (source(master), plan)),
+        snapshots: plan.map(|plan| (backup_source(master), plan)),
     })
 }
 
 /// Builds the snapshot schedule from the flags, if there is one. Invalid values fail before startup.
-fn snapshot_plan(options: &Server) -> anyhow::Result<Option<backup::ScheduleConfig>> {
+fn snapshot_schedule_config(options: &Server) -> anyhow::Result<Option<backup::ScheduleConfig>> {
     let Some(schedule) = options.parsed_snapshot_schedule()? else { return Ok(None) };
-    let location = backup::location(options.snapshot_dir.clone(), &options.data_dir);
+    let location = backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir);
     let storage = Storage::parse(&location).context("--snapshot-dir")?;
     let passphrase_file = options.snapshot_passphrase_file.clone();
-    passphrase(passphrase_file.as_deref()).context("--snapshot-passphrase-file")?;
+    read_passphrase_file(passphrase_file.as_deref()).context("--snapshot-passphrase-file")?;
     let keep = options.snapshot_retention;
     Ok(Some(backup::ScheduleConfig { schedule, keep, storage, location, passphrase_file }))
 }
 
-fn source(master: &Master) -> backup::Source {
+fn backup_source(master: &Master) -> backup::Source {
     let default = || Some(PathBuf::from(config::FILE)).filter(|path| path.exists());
     backup::Source {
         store: master.store.clone(),
         pki: master.pki.clone(),
-        settings: settings::ClusterSettings::of(&master.options).to_data(),
+        settings: settings::ClusterSettings::of(&master.options).to_config_map_data(),
         tls_san: master.options.tls_san.clone(),
         config: master.options.config.clone().or_else(default),
         clock: master.clock.clone(),
@@ -271,7 +274,7 @@ fn advertised_url(options: &Server) -> String {
 
 /// Returns the host for the administrator's kubeconfig. Loopback is preferred because it survives network
 /// changes.
-fn local_host(options: &Server) -> String {
+fn admin_kubeconfig_host(options: &Server) -> String {
     if options.bind_address.is_unspecified() || options.bind_address.is_loopback() {
         "127.0.0.1".to_owned()
     } else {
@@ -289,7 +292,7 @@ fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
 }
 
 /// Returns a function that signs certificate requests with the cluster CA.
-fn signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
+fn csr_signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
     let clock = clock.clone();
     Arc::new(move |request, usages, life| pki.ca().sign(request, usages, life, clock.now()))
 }

@@ -22,15 +22,15 @@ use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
 /// Opens the data directory, after joining a cluster if `--join` is set.
-pub(super) async fn open(
+pub(super) async fn open_data_dir(
     mut options: Server,
     groups: &TaskGroups,
 ) -> anyhow::Result<(Master, MemberState)> {
     make_dir(&options.data_dir)?;
-    crate::stdx::format::check(&options.data_dir)?;
-    crate::stdx::format::check(&options.data_dir.join(STORE))?;
+    crate::stdx::format::check_format_version(&options.data_dir)?;
+    crate::stdx::format::check_format_version(&options.data_dir.join(STORE))?;
     backup::finish_pending_restore(&options.data_dir)?;
-    options.tls_san.extend(backup::restored_names(&options.data_dir)?);
+    options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
     let clock = SystemClock::shared();
     let record = MemberRecord {
         name: options.node_name()?,
@@ -44,7 +44,7 @@ pub(super) async fn open(
     };
     let state = MemberState::open(&entry, &record).await?;
     if let Some(stored) = &state.settings {
-        settings::adopt(&mut options, &settings::ClusterSettings::read(stored)?)?;
+        settings::apply_cluster_settings(&mut options, &settings::ClusterSettings::read(stored)?)?;
     }
     let book = Arc::new(AddressBook::open(&options.data_dir)?);
     let (cluster, former_clusters) = (state.cluster.clone(), state.former_clusters.clone());
@@ -75,13 +75,13 @@ async fn open_store(
         ..store::Config::new(options.data_dir.join(STORE))
     };
     Store::open(config, storage).await.map_err(|error| {
-        let hint = hint(&error);
+        let hint = store_error_hint(&error);
         anyhow::anyhow!("cannot open the store in {}: {error}{hint}", options.data_dir.display())
     })
 }
 
 /// Returns a hint to append to an error from opening the store.
-fn hint(error: &store::Error) -> &'static str {
+fn store_error_hint(error: &store::Error) -> &'static str {
     match error {
         store::Error::Locked(_) => "; stop that process, or choose another --data-dir",
         store::Error::Foreign { .. } => {
@@ -126,17 +126,17 @@ fn open_pki(options: &Server, member: u64, clock: &SharedClock) -> anyhow::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::tests::temporary;
+    use crate::api::pki::tests::temporary_pki;
     use crate::membership::join::JoinResponse;
 
     #[tokio::test]
     async fn losing_the_store_during_a_join_requires_a_new_token() {
-        let ((_keys_dir, _, keys), dir) = (temporary(), tempfile::tempdir().unwrap());
+        let ((_keys_dir, _, keys), dir) = (temporary_pki(), tempfile::tempdir().unwrap());
         let (data, default) = (dir.path(), Server::defaults().unwrap());
         let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
             keys: keys.shared().unwrap(),
-            settings: settings::ClusterSettings::of(&default).to_data(),
+            settings: settings::ClusterSettings::of(&default).to_config_map_data(),
             members: std::collections::BTreeMap::new(),
         };
         let response = serde_json::to_string(&response).unwrap();
@@ -148,12 +148,13 @@ mod tests {
             ..default
         };
         let groups = TaskGroups::default();
-        let (_, state) = open(options.clone(), &groups).await.unwrap();
+        let (_, state) = open_data_dir(options.clone(), &groups).await.unwrap();
         assert!(state.joining);
         groups.shutdown().await;
 
         std::fs::rename(data.join("store"), data.join("old")).unwrap();
-        let rejected = open(options, &TaskGroups::default()).await.err().unwrap().to_string();
+        let rejected =
+            open_data_dir(options, &TaskGroups::default()).await.err().unwrap().to_string();
         assert!(rejected.contains("--token-file"), "{rejected}");
     }
 }

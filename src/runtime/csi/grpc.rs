@@ -72,7 +72,7 @@ pub(crate) struct RpcError {
 impl RpcError {
     /// Whether the CSI operation has definitely ended. After a timeout, for example, the driver may still
     /// be running it.
-    pub fn is_final(&self) -> bool {
+    pub fn is_operation_finished(&self) -> bool {
         !matches!(
             self.code,
             Code::Canceled
@@ -84,7 +84,7 @@ impl RpcError {
     }
 
     /// Whether the error is permanent, so that retrying the same request cannot succeed.
-    pub fn is_infeasible(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
     }
 
@@ -94,7 +94,7 @@ impl RpcError {
 }
 
 /// Encodes a message with gRPC's prefix: the compression flag (0) and the length.
-pub(crate) fn frame(message: &impl Message) -> Bytes {
+pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
     let bytes = message.encode_to_vec();
     [&[0][..], &(bytes.len() as u32).to_be_bytes(), &bytes].concat().into()
 }
@@ -110,8 +110,9 @@ pub(super) async fn call<R: Message + Default>(
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("grpc-timeout", format!("{}S", timeout.as_secs()))
-        .body(Full::new(frame(request)))?;
-    let response = tokio::time::timeout(timeout, Box::pin(exchange(socket, request))).await;
+        .body(Full::new(encode_frame(request)))?;
+    let response =
+        tokio::time::timeout(timeout, Box::pin(send_unary_request(socket, request))).await;
     let bytes = response.map_err(|_| anyhow!("{method} got no response in {timeout:?}"))??;
     R::decode(bytes).with_context(|| format!("invalid response to {method}"))
 }
@@ -122,7 +123,7 @@ async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
 }
 
-async fn exchange(socket: &Path, request: Request<Full<Bytes>>) -> Result<Bytes> {
+async fn send_unary_request(socket: &Path, request: Request<Full<Bytes>>) -> Result<Bytes> {
     let stream = connect(socket).await;
     let stream = stream.with_context(|| format!("cannot connect to {}", socket.display()))?;
     let (mut sender, connection) =

@@ -50,10 +50,11 @@ pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
         );
         return Ok(());
     }
-    bind(node_dir).with_context(|| format!("cannot mount {} on {PATH}", node_dir.display()))
+    create_bind_mount(node_dir)
+        .with_context(|| format!("cannot mount {} on {PATH}", node_dir.display()))
 }
 
-fn bind(node_dir: &Path) -> Result<()> {
+fn create_bind_mount(node_dir: &Path) -> Result<()> {
     let (node_dir, points) = (node_dir.canonicalize()?, host::mount_points()?);
     for name in [PLUGINS, REGISTRY] {
         fs::create_dir_all(node_dir.join(name))?;

@@ -69,7 +69,7 @@ pub(crate) struct Topology {
 
 /// The response of `NodeGetCapabilities`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Capabilities {
+pub(crate) struct NodeCapabilitiesResponse {
     #[prost(message, repeated, tag = "1")]
     pub capabilities: Vec<Capability>,
 }
@@ -78,12 +78,12 @@ pub(crate) struct Capabilities {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Capability {
     #[prost(message, optional, tag = "1")]
-    pub rpc: Option<Enumerated>,
+    pub rpc: Option<EnumFieldMessage>,
 }
 
 /// A message with one enum field: a capability's type, or an access mode.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Enumerated {
+pub(crate) struct EnumFieldMessage {
     #[prost(int32, tag = "1")]
     pub value: i32,
 }
@@ -96,7 +96,7 @@ pub(crate) struct VolumeCapability {
     #[prost(message, optional, tag = "2")]
     pub mount: Option<MountVolume>,
     #[prost(message, optional, tag = "3")]
-    pub access_mode: Option<Enumerated>,
+    pub access_mode: Option<EnumFieldMessage>,
 }
 
 /// Mount options of a filesystem volume.
@@ -112,7 +112,7 @@ pub(crate) struct MountVolume {
 
 /// The request of `NodeStageVolume`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Stage {
+pub(crate) struct NodeStageVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(btree_map = "string, string", tag = "2")]
@@ -129,7 +129,7 @@ pub(crate) struct Stage {
 
 /// The request of `NodePublishVolume`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Publish {
+pub(crate) struct NodePublishVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(btree_map = "string, string", tag = "2")]
@@ -150,7 +150,7 @@ pub(crate) struct Publish {
 
 /// The request of `NodeUnstageVolume`, `NodeUnpublishVolume` and `NodeGetVolumeStats`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct VolumeAt {
+pub(crate) struct VolumePathRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]
@@ -159,7 +159,7 @@ pub(crate) struct VolumeAt {
 
 /// The request of `NodeExpandVolume`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Expand {
+pub(crate) struct NodeExpandVolumeRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]
@@ -183,14 +183,14 @@ pub(crate) struct CapacityRange {
 
 /// The response of `NodeGetVolumeStats`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Stats {
+pub(crate) struct VolumeStatsResponse {
     #[prost(message, repeated, tag = "1")]
-    pub usage: Vec<Usage>,
+    pub usage: Vec<VolumeUsage>,
 }
 
 /// A volume's usage, in bytes or inodes.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Usage {
+pub(crate) struct VolumeUsage {
     #[prost(int64, tag = "1")]
     pub available: i64,
     #[prost(int64, tag = "2")]

@@ -13,10 +13,10 @@ mod volume;
 
 use sha2::{Digest, Sha256};
 
-pub(crate) use volume::{NotAttached, Volume};
+pub(crate) use volume::{NotAttachedError, Volume};
 
 /// The hex SHA-256 of the concatenated strings, as upstream uses in VolumeAttachment names and staging
 /// paths.
-pub(crate) fn digest(parts: &[&str]) -> String {
+pub(crate) fn sha256_hex(parts: &[&str]) -> String {
     Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -13,7 +13,7 @@ use crate::object::Gvr;
 use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::volumes::manager::write_options;
-use crate::runtime::volumes::record::Record;
+use crate::runtime::volumes::record::MountRecord;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
@@ -27,10 +27,10 @@ pub(crate) async fn sync(host: &Host) -> Result<()> {
     let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
     let listed = node.status.as_ref().and_then(|status| status.volumes_in_use.clone());
     let mut result = Ok(());
-    if BTreeSet::from_iter(listed.unwrap_or_default()) != in_use(host) {
+    if BTreeSet::from_iter(listed.unwrap_or_default()) != volume_ids_in_use(host) {
         result = report_in_use(host).await;
     }
-    let drivers = &host.volumes().drivers;
+    let drivers = &host.volume_manager().drivers;
     let (registered, reported) = (drivers.all(), drivers.reported.lock().clone());
     let names: BTreeSet<&String> = registered.keys().chain(reported.keys()).collect();
     for name in names {
@@ -39,7 +39,7 @@ pub(crate) async fn sync(host: &Host) -> Result<()> {
         if reported.get(name) == wanted.as_ref() {
             continue;
         }
-        match (report_driver(host, &node, name, driver.map(Arc::as_ref)).await, wanted) {
+        match (update_csi_node_driver(host, &node, name, driver.map(Arc::as_ref)).await, wanted) {
             (Ok(()), Some(wanted)) => drop(drivers.reported.lock().insert(name.clone(), wanted)),
             (Ok(()), None) => drop(drivers.reported.lock().remove(name)),
             (Err(error), _) => result = Err(error.context(format!("cannot report driver {name}"))),
@@ -48,21 +48,26 @@ pub(crate) async fn sync(host: &Host) -> Result<()> {
     result
 }
 
-fn in_use(host: &Host) -> BTreeSet<String> {
-    host.volumes().records.filter(|record| record.state.in_use).iter().map(Record::id).collect()
+fn volume_ids_in_use(host: &Host) -> BTreeSet<String> {
+    host.volume_manager()
+        .records
+        .filter(|record| record.state.in_use)
+        .iter()
+        .map(MountRecord::id)
+        .collect()
 }
 
 /// Writes `status.volumesInUse`, which keeps the controller from detaching those volumes.
 pub(super) async fn report_in_use(host: &Host) -> Result<()> {
-    let _lock = host.volumes().lock("volumesInUse").await;
-    let volumes = Some(in_use(host)).filter(|volumes| !volumes.is_empty());
+    let _lock = host.volume_manager().acquire_named_lock("volumesInUse").await;
+    let volumes = Some(volume_ids_in_use(host)).filter(|volumes| !volumes.is_empty());
     let target = Target::object(&core::Node::gvr(), "", &host.config.name).sub("status");
     let patch = json!({"status": {"volumesInUse": volumes}});
     let written = host.client.patch(&target, PatchKind::Merge, patch, &write_options()).await;
     written.map(drop).context("cannot update the Node's volumesInUse")
 }
 
-fn entry(driver: &Driver) -> Value {
+fn csi_node_driver_entry(driver: &Driver) -> Value {
     let keys: Vec<&String> =
         driver.info.topology.iter().flat_map(|topology| topology.segments.keys()).collect();
     let mut entry = json!({"name": driver.name, "nodeID": driver.info.node_id});
@@ -76,7 +81,7 @@ fn entry(driver: &Driver) -> Value {
 }
 
 /// Adds or updates one driver's entry in the CSINode, or removes it if `driver` is `None`.
-async fn report_driver(
+async fn update_csi_node_driver(
     host: &Host,
     node: &core::Node,
     name: &str,
@@ -100,7 +105,7 @@ async fn report_driver(
     let (old, mut entries): (Vec<_>, Vec<_>) =
         listed.into_iter().partition(|one| one["name"] == name);
     let patch = |entries: &[Value]| json!({"metadata": {"ownerReferences": owners}, "spec": {"drivers": entries}});
-    let new = driver.map(entry);
+    let new = driver.map(csi_node_driver_entry);
     // The fields of a CSINode driver entry are immutable, so a changed entry is removed and added again.
     if let (Some(old), Some(new)) = (old.first(), &new)
         && (old["nodeID"] != new["nodeID"] || old["topologyKeys"] != new["topologyKeys"])

@@ -15,7 +15,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::messages::{Capabilities, NodeInfo, PluginInfo, RegistrationStatus};
+use super::messages::{NodeCapabilitiesResponse, NodeInfo, PluginInfo, RegistrationStatus};
 use super::{grpc, kubelet_dir, node_status};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, local_path};
@@ -33,7 +33,7 @@ const SOCKETS_MAX: usize = 256;
 /// A plugin registration socket. The inode and creation time distinguish it from an earlier socket at the
 /// same path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Socket {
+struct RegistrationSocket {
     created: (i64, i64),
     inode: u64,
     path: PathBuf,
@@ -61,7 +61,7 @@ impl Driver {
 /// The CSI drivers registered on a node.
 #[derive(Default)]
 pub(crate) struct Drivers {
-    registered: Mutex<BTreeMap<Socket, Arc<Driver>>>,
+    registered: Mutex<BTreeMap<RegistrationSocket, Arc<Driver>>>,
     /// Notified when a driver or a CSIDriver object changes.
     changed: watch::Sender<()>,
     /// True once registration has been attempted for the sockets that existed at startup.
@@ -91,8 +91,8 @@ impl Drivers {
 }
 
 /// Returns the CSIDriver informer, which is started on first use.
-fn objects(host: &Host) -> &Informer<storage::CSIDriver> {
-    let drivers = &host.volumes().drivers;
+fn csi_driver_informer(host: &Host) -> &Informer<storage::CSIDriver> {
+    let drivers = &host.volume_manager().drivers;
     let start = || {
         let objects: Informer<storage::CSIDriver> =
             Informer::start(&host.tasks, host.client.clone(), "", "", "");
@@ -104,10 +104,13 @@ fn objects(host: &Host) -> &Informer<storage::CSIDriver> {
 }
 
 /// The spec of a CSIDriver; empty if there is no such object.
-pub(crate) async fn spec(host: &Host, name: &str) -> Result<storage::CSIDriverSpec> {
-    let synced = tokio::time::timeout(SHORT_TIMEOUT, objects(host).synced()).await;
+pub(crate) async fn csi_driver_spec(host: &Host, name: &str) -> Result<storage::CSIDriverSpec> {
+    let synced = tokio::time::timeout(SHORT_TIMEOUT, csi_driver_informer(host).synced()).await;
     synced.context("cannot list CSIDriver objects")?;
-    Ok(objects(host).get("", name).map(|object| object.spec.clone()).unwrap_or_default())
+    Ok(csi_driver_informer(host)
+        .get("", name)
+        .map(|object| object.spec.clone())
+        .unwrap_or_default())
 }
 
 pub(crate) fn start(host: &SharedHost) {
@@ -116,7 +119,7 @@ pub(crate) fn start(host: &SharedHost) {
         let host = shared.clone();
         async move {
             let ended = watch_sockets(&host).await;
-            host.volumes().drivers.scanned.send_replace(true);
+            host.volume_manager().drivers.scanned.send_replace(true);
             ended
         }
     });
@@ -124,7 +127,7 @@ pub(crate) fn start(host: &SharedHost) {
 
 async fn watch_sockets(host: &Host) -> Result<()> {
     let (dir, drivers) =
-        (host.config.data_dir.join(kubelet_dir::REGISTRY), &host.volumes().drivers);
+        (host.config.data_dir.join(kubelet_dir::REGISTRY), &host.volume_manager().drivers);
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
     let events = events.context("raise the sysctl fs.inotify.max_user_instances")?;
     fs::create_dir_all(&dir)?;
@@ -134,13 +137,16 @@ async fn watch_sockets(host: &Host) -> Result<()> {
     let (events, mut buffer) = (pipe::Receiver::from_owned_fd_unchecked(events)?, [0; 1024]);
     let (mut changed, mut failures) = (drivers.subscribe(), 0);
     loop {
-        let found = sockets(&dir)?;
+        let found = list_registration_sockets(&dir)?;
         let before = drivers.registered.lock().len();
         drivers.registered.lock().retain(|socket, _| found.contains(socket));
         if drivers.registered.lock().len() != before {
-            host.volumes().changed.send_replace(());
+            host.volume_manager().changed.send_replace(());
         }
-        let results = futures::future::join_all(found.iter().map(|one| sync(host, one))).await;
+        let results = futures::future::join_all(
+            found.iter().map(|one| register_or_refresh_driver(host, one)),
+        )
+        .await;
         drivers.scanned.send_replace(true);
         failures = if results.iter().any(Result::is_err) { failures + 1 } else { 0 };
         for (socket, result) in found.iter().zip(&results) {
@@ -164,25 +170,28 @@ async fn watch_sockets(host: &Host) -> Result<()> {
     }
 }
 
-fn sockets(dir: &Path) -> Result<BTreeSet<Socket>> {
+fn list_registration_sockets(dir: &Path) -> Result<BTreeSet<RegistrationSocket>> {
     let socket = |entry: fs::DirEntry| {
         let found = entry.metadata().ok().filter(|found| found.file_type().is_socket())?;
         let created = (found.mtime(), found.mtime_nsec());
         let hidden = entry.file_name().to_string_lossy().starts_with('.');
-        (!hidden).then(|| Socket { created, inode: found.ino(), path: entry.path() })
+        (!hidden).then(|| RegistrationSocket { created, inode: found.ino(), path: entry.path() })
     };
     Ok(fs::read_dir(dir)?.flatten().filter_map(socket).take(SOCKETS_MAX).collect())
 }
 
 /// Registers the CSI driver behind a socket, or refreshes its volume limit. Returns the delay until the
 /// next refresh.
-async fn sync(host: &Host, socket: &Socket) -> Result<Option<Duration>> {
+async fn register_or_refresh_driver(
+    host: &Host,
+    socket: &RegistrationSocket,
+) -> Result<Option<Duration>> {
     let period = |driver: &Driver| {
-        let object = objects(host).get("", &driver.name)?;
+        let object = csi_driver_informer(host).get("", &driver.name)?;
         let seconds = object.spec.node_allocatable_update_period_seconds?;
         Some(Duration::from_secs(seconds.clamp(10, 86_400).unsigned_abs()))
     };
-    let drivers = &host.volumes().drivers;
+    let drivers = &host.volume_manager().drivers;
     let known = drivers.registered.lock().get(socket).cloned();
     let driver = Arc::new(match &known {
         None => register(host, &socket.path).await?,
@@ -190,7 +199,7 @@ async fn sync(host: &Host, socket: &Socket) -> Result<Option<Duration>> {
         Some(known) => Driver { info: known.call("NodeGetInfo", &()).await?, ..(**known).clone() },
     });
     drivers.registered.lock().insert(socket.clone(), driver.clone());
-    host.volumes().changed.send_replace(());
+    host.volume_manager().changed.send_replace(());
     if known.is_none() {
         tracing::info!(driver = %driver.name, "CSI driver registered");
         drivers.changed.send_replace(());
@@ -201,7 +210,7 @@ async fn sync(host: &Host, socket: &Socket) -> Result<Option<Duration>> {
 async fn register(host: &Host, socket: &Path) -> Result<Driver> {
     let method = "pluginregistration.Registration/GetInfo";
     let plugin: PluginInfo = grpc::call(socket, method, &(), SHORT_TIMEOUT).await?;
-    let driver = probe(host, socket, plugin).await;
+    let driver = validate_and_query_driver(host, socket, plugin).await;
     let error = driver.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
     let status = RegistrationStatus { plugin_registered: driver.is_ok(), error };
     let method = "pluginregistration.Registration/NotifyRegistrationStatus";
@@ -209,11 +218,16 @@ async fn register(host: &Host, socket: &Path) -> Result<Driver> {
     driver.and_then(|driver| notified.map(|()| driver))
 }
 
-async fn probe(host: &Host, socket: &Path, plugin: PluginInfo) -> Result<Driver> {
+async fn validate_and_query_driver(
+    host: &Host,
+    socket: &Path,
+    plugin: PluginInfo,
+) -> Result<Driver> {
     let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
     ensure!(kind == "CSIPlugin", "plugin type {kind:?} is not supported");
     // Validate the driver name, because it is used in file paths.
-    let valid = name.len() <= 63 && name.to_ascii_lowercase().split('.').all(local_path::is_handle);
+    let valid = name.len() <= 63
+        && name.to_ascii_lowercase().split('.').all(local_path::is_valid_volume_handle);
     ensure!(valid && name != local_path::DRIVER, "invalid driver name {name:?}");
     ensure!(
         versions.iter().any(|one| one.trim_start_matches('v').split('.').next() == Some("1")),
@@ -235,7 +249,7 @@ async fn probe(host: &Host, socket: &Path, plugin: PluginInfo) -> Result<Driver>
              label is {key:?}:{label:?}"
         );
     }
-    let all: Capabilities = driver.call("NodeGetCapabilities", &()).await?;
+    let all: NodeCapabilitiesResponse = driver.call("NodeGetCapabilities", &()).await?;
     driver.capabilities =
         all.capabilities.into_iter().filter_map(|one| Some(one.rpc?.value)).collect();
     Ok(driver)

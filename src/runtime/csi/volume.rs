@@ -13,15 +13,15 @@ use serde_json::json;
 use super::grpc::RpcError;
 use super::messages::{self, AccessMode, VolumeCapability};
 use super::registry::{self, Driver};
-use super::{digest, kubelet_dir, node_status};
+use super::{kubelet_dir, node_status, sha256_hex};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::stats::machine::Disk;
-use crate::runtime::volumes::record::{Record, State};
-use crate::runtime::volumes::resolve::fetch;
+use crate::runtime::volumes::record::{MountProgress, MountRecord};
+use crate::runtime::volumes::resolve::get_api_object;
 use crate::runtime::volumes::{system, tree};
 
 type StringMap = BTreeMap<String, String>;
@@ -29,12 +29,12 @@ type StringMap = BTreeMap<String, String>;
 /// The volume's attachment has not finished yet.
 #[derive(Debug, thiserror::Error)]
 #[error("VolumeAttachment {0} is not attached yet: check the driver's attacher")]
-pub(crate) struct NotAttached(String);
+pub(crate) struct NotAttachedError(String);
 
 /// A volume and its driver. The caller holds the volume's lock for all but [`Volume::stats`].
 pub(crate) struct Volume<'a> {
     host: &'a Host,
-    record: Record,
+    record: MountRecord,
     source: &'a core::CSIPersistentVolumeSource,
     driver: Arc<Driver>,
 }
@@ -43,10 +43,10 @@ impl<'a> Volume<'a> {
     /// Looks up the volume's CSI driver; fails if it is not registered.
     pub async fn new(
         host: &'a Host,
-        record: &Record,
+        record: &MountRecord,
         source: &'a core::CSIPersistentVolumeSource,
     ) -> Result<Self> {
-        let driver = host.volumes().drivers.get(&source.driver).await?;
+        let driver = host.volume_manager().drivers.get(&source.driver).await?;
         Ok(Self { host, record: record.clone(), source, driver })
     }
 
@@ -58,13 +58,13 @@ impl<'a> Volume<'a> {
         self.record.claim.is_none()
     }
 
-    fn on_host(&self, path: &Path) -> PathBuf {
+    fn host_path(&self, path: &Path) -> PathBuf {
         self.host.config.data_dir.join(path)
     }
 
     /// Resolves a path under the kubelet's root as the CSI driver sees it. The driver's socket path shows
     /// whether it uses `/var/lib/kubelet` or the real root directory.
-    fn for_driver(&self, path: &Path) -> String {
+    fn path_seen_by_driver(&self, path: &Path) -> String {
         let node_dir = &self.host.config.data_dir;
         let standard =
             !self.driver.endpoint.starts_with(node_dir) && kubelet_dir::is_node_dir(node_dir);
@@ -72,18 +72,22 @@ impl<'a> Volume<'a> {
         root.join(path).display().to_string()
     }
 
-    fn staging(&self) -> PathBuf {
+    fn relative_staging_dir(&self) -> PathBuf {
         Path::new("plugins/kubernetes.io/csi").join(match self.record.block {
             true => format!("volumeDevices/staging/{}", self.record.name),
             false => {
-                let volume = digest(&[&self.source.volume_handle]);
+                let volume = sha256_hex(&[&self.source.volume_handle]);
                 format!("{}/{volume}/globalmount", self.driver.name)
             }
         })
     }
 
     fn staging_path(&self) -> String {
-        if self.record.state.staged { self.for_driver(&self.staging()) } else { String::new() }
+        if self.record.state.staged {
+            self.path_seen_by_driver(&self.relative_staging_dir())
+        } else {
+            String::new()
+        }
     }
 
     fn capability(&self, model: Option<&PodModel>) -> Option<VolumeCapability> {
@@ -104,15 +108,18 @@ impl<'a> Volume<'a> {
                 mount_flags: self.record.options.clone(),
                 volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
             }),
-            access_mode: Some(messages::Enumerated { value: mode as i32 }),
+            access_mode: Some(messages::EnumFieldMessage { value: mode as i32 }),
         })
     }
 
-    async fn secrets(&self, reference: &Option<core::SecretReference>) -> Result<StringMap> {
+    async fn load_secret_data(
+        &self,
+        reference: &Option<core::SecretReference>,
+    ) -> Result<StringMap> {
         let Some(reference) = reference.clone() else { return Ok(StringMap::new()) };
         let namespace = reference.namespace.unwrap_or_default();
         let name = reference.name.unwrap_or_default();
-        let secret: core::Secret = fetch(self.host, &namespace, &name)
+        let secret: core::Secret = get_api_object(self.host, &namespace, &name)
             .await
             .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
         let mut values = StringMap::new();
@@ -125,14 +132,14 @@ impl<'a> Volume<'a> {
         Ok(values)
     }
 
-    async fn save(&self) -> Result<()> {
-        self.host.volumes().records.put(&self.host.config, &self.record).await
+    async fn save_record(&self) -> Result<()> {
+        self.host.volume_manager().records.put(&self.host.config, &self.record).await
     }
 
     /// Checks the VolumeAttachment, then calls `NodeStageVolume` and `NodePublishVolume` as needed.
     /// Returns the volume's updated state record.
-    pub async fn mount(mut self, model: &PodModel) -> Result<Record> {
-        let spec = registry::spec(self.host, &self.driver.name).await?;
+    pub async fn mount(mut self, model: &PodModel) -> Result<MountRecord> {
+        let spec = registry::csi_driver_spec(self.host, &self.driver.name).await?;
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let modes = spec.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
         let modes = modes.unwrap_or_else(|| vec!["Persistent".to_owned()]);
@@ -143,12 +150,12 @@ impl<'a> Volume<'a> {
         );
         self.record.state.in_use = !self.is_inline() && spec.attach_required != Some(false);
         if self.record.state.in_use {
-            self.attachment().await?;
-            self.save().await?;
+            self.attachment_publish_context().await?;
+            self.save_record().await?;
             node_status::report_in_use(self.host).await?;
         }
         // Re-read the attachment: the controller could have detached it before `volumesInUse` was set.
-        let context = self.attachment().await?;
+        let context = self.attachment_publish_context().await?;
         if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
         }
@@ -158,22 +165,25 @@ impl<'a> Volume<'a> {
 
     /// Calls `NodePublishVolume` again, with fresh secrets and ServiceAccount tokens.
     pub async fn republish(mut self, model: &PodModel) -> Result<()> {
-        let spec = registry::spec(self.host, &self.driver.name).await?;
-        let context = self.attachment().await?;
+        let spec = registry::csi_driver_spec(self.host, &self.driver.name).await?;
+        let context = self.attachment_publish_context().await?;
         self.publish(model, &spec, context).await
     }
 
     /// Returns the CSI publish context from the VolumeAttachment, if the volume requires attachment.
-    async fn attachment(&self) -> Result<StringMap> {
+    async fn attachment_publish_context(&self) -> Result<StringMap> {
         if !self.record.state.in_use {
             return Ok(StringMap::new());
         }
-        let id = digest(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
+        let id =
+            sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
         let name = format!("csi-{id}");
         // The Node authorizer responds with 403 while the object does not exist.
         let is_missing = |status: &Status| [403, 404].contains(&status.code);
-        let found: VolumeAttachment = match fetch(self.host, "", &name).await {
-            Err(error) if error.downcast_ref().is_some_and(is_missing) => bail!(NotAttached(name)),
+        let found: VolumeAttachment = match get_api_object(self.host, "", &name).await {
+            Err(error) if error.downcast_ref().is_some_and(is_missing) => {
+                bail!(NotAttachedError(name))
+            }
             found => found.with_context(|| format!("cannot read VolumeAttachment {name}"))?,
         };
         let status = found.status.clone().filter(|_| !found.is_deleting()).unwrap_or_default();
@@ -182,46 +192,46 @@ impl<'a> Volume<'a> {
         }
         match status.attach_error.and_then(|error| error.message) {
             Some(message) => bail!("VolumeAttachment {name} failed: {message}"),
-            None => bail!(NotAttached(name)),
+            None => bail!(NotAttachedError(name)),
         }
     }
 
     /// Sets `flag` in the saved volume state and then calls the driver, so that the stage or publish is
     /// undone later even after a crash. Restores the flag if the call definitely failed.
-    async fn call_recorded(
+    async fn save_state_then_call(
         &mut self,
         method: &'static str,
         request: &impl Message,
-        flag: fn(&mut State) -> &mut bool,
+        flag: fn(&mut MountProgress) -> &mut bool,
     ) -> Result<()> {
         let before = std::mem::replace(flag(&mut self.record.state), true);
-        self.save().await?;
+        self.save_record().await?;
         let Err(error) = self.driver.call::<()>(method, request).await else { return Ok(()) };
         let never_sent = error.is::<std::io::Error>();
-        if never_sent || error.downcast_ref().is_some_and(RpcError::is_final) {
+        if never_sent || error.downcast_ref().is_some_and(RpcError::is_operation_finished) {
             *flag(&mut self.record.state) = before;
-            self.save().await?;
+            self.save_record().await?;
         }
         Err(error.context(method))
     }
 
     async fn stage(&mut self, model: &PodModel, context: &StringMap) -> Result<()> {
-        for other in self.host.volumes().records.sharing(&self.record) {
-            if other.state.staged && system::is_mounted(&self.on_host(&other.target())).await? {
+        for other in self.host.volume_manager().records.others_sharing_volume(&self.record) {
+            if other.state.staged && system::is_mounted(&self.host_path(&other.target())).await? {
                 self.record.state.staged = true;
-                return self.save().await;
+                return self.save_record().await;
             }
         }
-        let request = messages::Stage {
+        let request = messages::NodeStageVolumeRequest {
             volume_id: self.source.volume_handle.clone(),
             publish_context: context.clone(),
-            staging_path: self.for_driver(&self.staging()),
+            staging_path: self.path_seen_by_driver(&self.relative_staging_dir()),
             capability: self.capability(Some(model)),
-            secrets: self.secrets(&self.source.node_stage_secret_ref).await?,
+            secrets: self.load_secret_data(&self.source.node_stage_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
-        create_dir(&self.on_host(&self.staging())).await?;
-        self.call_recorded("NodeStageVolume", &request, |state| &mut state.staged).await
+        create_dir(&self.host_path(&self.relative_staging_dir())).await?;
+        self.save_state_then_call("NodeStageVolume", &request, |state| &mut state.staged).await
     }
 
     async fn publish(
@@ -230,28 +240,29 @@ impl<'a> Volume<'a> {
         spec: &CSIDriverSpec,
         context: StringMap,
     ) -> Result<()> {
-        let mut request = messages::Publish {
+        let mut request = messages::NodePublishVolumeRequest {
             volume_id: self.source.volume_handle.clone(),
             publish_context: context,
             staging_path: self.staging_path(),
-            target_path: self.for_driver(&self.record.target()),
+            target_path: self.path_seen_by_driver(&self.record.target()),
             capability: self.capability(Some(model)),
             read_only: self.record.read_only,
-            secrets: self.secrets(&self.source.node_publish_secret_ref).await?,
+            secrets: self.load_secret_data(&self.source.node_publish_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
         if spec.pod_info_on_mount == Some(true) {
-            request.volume_context.extend(pod_info(model, self.is_inline()));
+            request.volume_context.extend(pod_info_volume_context(model, self.is_inline()));
         }
-        let tokens = tokens(self.host, model, spec).await?;
+        let tokens = token_volume_context(self.host, model, spec).await?;
         match spec.service_account_token_in_secrets {
             Some(true) => request.secrets.extend(tokens),
             _ => request.volume_context.extend(tokens),
         }
-        let target = self.on_host(&self.record.target());
+        let target = self.host_path(&self.record.target());
         // The driver creates the target path itself.
         create_dir(target.parent().unwrap_or(&target)).await?;
-        self.call_recorded("NodePublishVolume", &request, |state| &mut state.published).await?;
+        self.save_state_then_call("NodePublishVolume", &request, |state| &mut state.published)
+            .await?;
         if self.needs_fs_group(spec) {
             tree::apply_fs_group(model, &target).await?;
         }
@@ -275,27 +286,27 @@ impl<'a> Volume<'a> {
 
     /// Unpublishes, and unstages if no other pod uses the volume.
     pub async fn unmount(self) -> Result<()> {
-        let others = self.host.volumes().records.sharing(&self.record);
+        let others = self.host.volume_manager().records.others_sharing_volume(&self.record);
         if self.record.state.published {
             self.unpublish_or_unstage("NodeUnpublishVolume", &self.record.target()).await?;
         }
         if self.record.state.staged && !others.iter().any(|other| other.state.staged) {
-            self.unpublish_or_unstage("NodeUnstageVolume", &self.staging()).await?;
+            self.unpublish_or_unstage("NodeUnstageVolume", &self.relative_staging_dir()).await?;
         }
         Ok(())
     }
 
-    fn at(&self, path: &Path) -> messages::VolumeAt {
+    fn volume_path_request(&self, path: &Path) -> messages::VolumePathRequest {
         let volume_id = self.source.volume_handle.clone();
-        messages::VolumeAt { volume_id, path: self.for_driver(path) }
+        messages::VolumePathRequest { volume_id, path: self.path_seen_by_driver(path) }
     }
 
     async fn unpublish_or_unstage(&self, method: &'static str, path: &Path) -> Result<()> {
-        match self.driver.call::<()>(method, &self.at(path)).await {
+        match self.driver.call::<()>(method, &self.volume_path_request(path)).await {
             Err(error) if error.downcast_ref().is_some_and(RpcError::is_not_found) => {}
             done => done.context(method)?,
         }
-        let path = self.on_host(path);
+        let path = self.host_path(path);
         ensure!(!system::is_mounted(&path).await?, "{path:?} is still mounted after {method}");
         // Removes only a block volume's mount point (most drivers already have) and empty directories.
         tokio::fs::remove_file(&path).await.ok();
@@ -313,13 +324,13 @@ impl<'a> Volume<'a> {
         if !self.supports(messages::EXPAND_VOLUME) {
             return Ok(());
         }
-        let request = messages::Expand {
+        let request = messages::NodeExpandVolumeRequest {
             volume_id: self.source.volume_handle.clone(),
-            path: self.for_driver(&self.record.target()),
+            path: self.path_seen_by_driver(&self.record.target()),
             capacity: Some(messages::CapacityRange { required_bytes }),
             staging_path: self.staging_path(),
             capability: self.capability(None),
-            secrets: self.secrets(&self.source.node_expand_secret_ref).await?,
+            secrets: self.load_secret_data(&self.source.node_expand_secret_ref).await?,
         };
         self.driver.call("NodeExpandVolume", &request).await
     }
@@ -329,8 +340,9 @@ impl<'a> Volume<'a> {
         if !self.supports(messages::GET_VOLUME_STATS) {
             return Ok(None);
         }
-        let request = self.at(&self.record.target());
-        let stats: messages::Stats = self.driver.call("NodeGetVolumeStats", &request).await?;
+        let request = self.volume_path_request(&self.record.target());
+        let stats: messages::VolumeStatsResponse =
+            self.driver.call("NodeGetVolumeStats", &request).await?;
         let of = |unit| stats.usage.iter().find(|usage| usage.unit == unit);
         let inodes = of(messages::INODES).cloned().unwrap_or_default();
         let count = |number: i64| u64::try_from(number).unwrap_or(0);
@@ -361,7 +373,7 @@ fn service_account_name(model: &PodModel) -> &str {
         .unwrap_or("default")
 }
 
-fn pod_info(model: &PodModel, inline: bool) -> [(String, String); 5] {
+fn pod_info_volume_context(model: &PodModel, inline: bool) -> [(String, String); 5] {
     let info = [
         ("pod.name", model.pod.name()),
         ("pod.namespace", model.pod.namespace()),
@@ -374,7 +386,7 @@ fn pod_info(model: &PodModel, inline: bool) -> [(String, String); 5] {
 
 /// Returns the volume context entry with the ServiceAccount tokens that the CSIDriver's `tokenRequests`
 /// ask for, if any.
-async fn tokens(
+async fn token_volume_context(
     host: &Host,
     model: &PodModel,
     spec: &CSIDriverSpec,

@@ -177,10 +177,10 @@ impl FakeEngine {
 
     /// Simulates the exit of a running container's process.
     pub fn exit(&self, id: &str, code: i32) {
-        self.end(id, code);
+        self.mark_container_exited(id, code);
     }
 
-    fn end(&self, id: &str, code: i32) {
+    fn mark_container_exited(&self, id: &str, code: i32) {
         let event = {
             let mut host = self.state.lock();
             let Some((_, container)) = host.containers.get_mut(id) else { return };
@@ -192,17 +192,17 @@ impl FakeEngine {
                 oom: false,
                 error: String::new(),
             };
-            event_of(container, EventKind::Died)
+            container_event(container, EventKind::Died)
         };
-        self.send(event);
+        self.broadcast_event(event);
     }
 
-    fn send(&self, event: EngineEvent) {
+    fn broadcast_event(&self, event: EngineEvent) {
         // Having no subscribers is not an error.
         self.events.send(event).ok();
     }
 
-    fn connect(&self) -> Result<parking_lot::MutexGuard<'_, FakeState>> {
+    fn lock_state_if_reachable(&self) -> Result<parking_lot::MutexGuard<'_, FakeState>> {
         let host = self.state.lock();
         if host.unreachable {
             return Err(EngineError::Unreachable("the engine is down".to_owned()));
@@ -220,7 +220,7 @@ impl FakeState {
     }
 }
 
-fn event_of(container: &Container, kind: EventKind) -> EngineEvent {
+fn container_event(container: &Container, kind: EventKind) -> EngineEvent {
     EngineEvent { id: container.id.clone(), labels: container.labels.clone(), kind }
 }
 
@@ -228,14 +228,14 @@ fn not_found(id: &str) -> EngineError {
     EngineError::NotFound(format!("No such container: {id}"))
 }
 
-fn matches(labels: &BTreeMap<String, String>, label: &str, value: &str) -> bool {
+fn has_label_value(labels: &BTreeMap<String, String>, label: &str, value: &str) -> bool {
     labels.get(label).is_some_and(|found| value.is_empty() || found == value)
 }
 
 #[async_trait]
 impl Engine for FakeEngine {
     async fn info(&self) -> Result<EngineInfo> {
-        drop(self.connect()?);
+        drop(self.lock_state_if_reachable()?);
         Ok(EngineInfo {
             version: "0.0.0".to_owned(),
             os_image: "Fake OS".to_owned(),
@@ -248,20 +248,24 @@ impl Engine for FakeEngine {
     }
 
     async fn list(&self, label: &str, value: &str) -> Result<Vec<Container>> {
-        let mut found: Vec<Container> =
-            self.connect()?.containers.values().map(|entry| entry.1.clone()).collect();
-        found.retain(|container| matches(&container.labels, label, value));
+        let mut found: Vec<Container> = self
+            .lock_state_if_reachable()?
+            .containers
+            .values()
+            .map(|entry| entry.1.clone())
+            .collect();
+        found.retain(|container| has_label_value(&container.labels, label, value));
         self.wait_while_blocked("list").await;
         Ok(found)
     }
 
     async fn inspect(&self, id: &str) -> Result<Container> {
-        let host = self.connect()?;
+        let host = self.lock_state_if_reachable()?;
         host.containers.get(id).map(|entry| entry.1.clone()).ok_or_else(|| not_found(id))
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
-        let mut host = self.connect()?;
+        let mut host = self.lock_state_if_reachable()?;
         if host.containers.values().any(|(known, _)| known.name == spec.name) {
             let text = format!("The container name {:?} is already in use", spec.name);
             return Err(EngineError::Conflict(text));
@@ -288,7 +292,7 @@ impl Engine for FakeEngine {
 
     async fn start(&self, id: &str) -> Result<()> {
         let event = {
-            let mut host = self.connect()?;
+            let mut host = self.lock_state_if_reachable()?;
             let now = self.clock.now();
             let errors = host.start_errors.clone();
             let (spec, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
@@ -303,29 +307,31 @@ impl Engine for FakeEngine {
                 return Err(EngineError::Failed(error.clone()));
             }
             container.state = State::Running { pid: 1, started_at: now };
-            event_of(container, EventKind::Started)
+            container_event(container, EventKind::Started)
         };
-        self.send(event);
+        self.broadcast_event(event);
         Ok(())
     }
 
     async fn stop(&self, id: &str, _grace: Duration) -> Result<()> {
-        drop(self.connect()?);
+        drop(self.lock_state_if_reachable()?);
         self.wait_while_blocked("stop").await;
-        self.end(id, 0);
+        self.mark_container_exited(id, 0);
         Ok(())
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        drop(self.connect()?);
-        self.end(id, 137);
-        let Some((_, container)) = self.connect()?.containers.remove(id) else { return Ok(()) };
-        self.send(event_of(&container, EventKind::Removed));
+        drop(self.lock_state_if_reachable()?);
+        self.mark_container_exited(id, 137);
+        let Some((_, container)) = self.lock_state_if_reachable()?.containers.remove(id) else {
+            return Ok(());
+        };
+        self.broadcast_event(container_event(&container, EventKind::Removed));
         Ok(())
     }
 
     async fn update(&self, id: &str, resources: &Resources) -> Result<()> {
-        let mut host = self.connect()?;
+        let mut host = self.lock_state_if_reachable()?;
         let (spec, _) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
         spec.resources = resources.clone();
         Ok(())
@@ -336,20 +342,20 @@ impl Engine for FakeEngine {
         label: &str,
         value: &str,
     ) -> Result<BoxStream<'static, Result<EngineEvent>>> {
-        drop(self.connect()?);
+        drop(self.lock_state_if_reachable()?);
         let (label, value) = (label.to_owned(), value.to_owned());
         let filter = move |event: std::result::Result<EngineEvent, _>| {
             let event = event.map_err(|error| EngineError::Unreachable(format!("{error:?}")));
             let is_filtered = event
                 .as_ref()
-                .is_ok_and(|event: &EngineEvent| !matches(&event.labels, &label, &value));
+                .is_ok_and(|event: &EngineEvent| !has_label_value(&event.labels, &label, &value));
             std::future::ready((!is_filtered).then_some(event))
         };
         Ok(BroadcastStream::new(self.events.subscribe()).filter_map(filter).boxed())
     }
 
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<OutputStream> {
-        let host = self.connect()?;
+        let host = self.lock_state_if_reachable()?;
         host.containers.get(id).ok_or_else(|| not_found(id))?;
         let text = host.logs.get(id).cloned().unwrap_or_default();
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
@@ -362,7 +368,7 @@ impl Engine for FakeEngine {
     }
 
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session> {
-        let mut host = self.connect()?;
+        let mut host = self.lock_state_if_reachable()?;
         let (container, _) = host.containers.get(id).ok_or_else(|| not_found(id))?;
         let (text, code) =
             host.exec.as_ref().map_or((String::new(), 0), |run| run(container, &spec.command));
@@ -375,19 +381,19 @@ impl Engine for FakeEngine {
 
     async fn exec_exit(&self, exec: &str) -> Result<i32> {
         self.wait_while_blocked("exec_exit").await;
-        self.connect()?.exits.get(exec).copied().ok_or_else(|| not_found(exec))
+        self.lock_state_if_reachable()?.exits.get(exec).copied().ok_or_else(|| not_found(exec))
     }
 
     async fn exec_resize(&self, _exec: &str, _width: u16, _height: u16) -> Result<()> {
-        self.connect().map(drop)
+        self.lock_state_if_reachable().map(drop)
     }
 
     async fn exec_unread(&self, _exec: &str, _tty: bool) -> Result<()> {
-        self.connect().map(drop)
+        self.lock_state_if_reachable().map(drop)
     }
 
     async fn exec_kill(&self, exec: &str) -> Result<()> {
-        self.connect()?.killed.push(exec.to_owned());
+        self.lock_state_if_reachable()?.killed.push(exec.to_owned());
         Ok(())
     }
 
@@ -398,16 +404,16 @@ impl Engine for FakeEngine {
     }
 
     async fn attach_resize(&self, _id: &str, _width: u16, _height: u16) -> Result<()> {
-        self.connect().map(drop)
+        self.lock_state_if_reachable().map(drop)
     }
 
     async fn usage(&self, id: &str) -> Result<Usage> {
-        self.connect()?.containers.get(id).ok_or_else(|| not_found(id))?;
+        self.lock_state_if_reachable()?.containers.get(id).ok_or_else(|| not_found(id))?;
         Ok(Usage { cpu_nanos: 1_000_000, memory: 4096, working_set: 4096, ..Usage::default() })
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        let host = self.connect()?;
+        let host = self.lock_state_if_reachable()?;
         let found = host
             .images
             .values()
@@ -416,11 +422,11 @@ impl Engine for FakeEngine {
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
-        Ok(self.connect()?.images.values().cloned().collect())
+        Ok(self.lock_state_if_reachable()?.images.values().cloned().collect())
     }
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
-        let mut host = self.connect()?;
+        let mut host = self.lock_state_if_reachable()?;
         host.pulls.push((name.to_owned(), credentials.cloned()));
         if !host.pullable.contains(name) {
             return Err(EngineError::NotFound(format!("manifest for {name} not found")));
@@ -444,13 +450,13 @@ impl Engine for FakeEngine {
             let tags = manifest[0]["RepoTags"].as_array().cloned().unwrap_or_default();
             names.extend(tags.iter().filter_map(|tag| tag.as_str()).map(str::to_owned));
         }
-        let mut host = self.connect()?;
+        let mut host = self.lock_state_if_reachable()?;
         names.iter().for_each(|name| host.add_image(name));
         Ok(())
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        self.connect()?.images.remove(name);
+        self.lock_state_if_reachable()?.images.remove(name);
         Ok(())
     }
 }

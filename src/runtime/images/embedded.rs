@@ -42,7 +42,7 @@ fn append_file(builder: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mo
 }
 
 impl EmbeddedImage<'_> {
-    fn archive(&self) -> Bytes {
+    fn build_tar_archive(&self) -> Bytes {
         let mut layer = tar::Builder::new(Vec::new());
         append_file(&mut layer, self.path.trim_start_matches('/'), self.program, 0o755);
         let layer = layer.into_inner().unwrap_or_default();
@@ -74,7 +74,7 @@ impl EmbeddedImage<'_> {
 /// Loads the image unless its tag is already present.
 async fn ensure_loaded(engine: &dyn Engine, image: &EmbeddedImage<'_>) -> Result<()> {
     if engine.image(image.name).await?.is_none() {
-        engine.load(image.archive()).await?;
+        engine.load(image.build_tar_archive()).await?;
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ impl Images {
     }
 }
 
-fn waiting(reason: &str, message: impl Into<String>) -> Waiting {
+fn waiting_state(reason: &str, message: impl Into<String>) -> Waiting {
     Waiting { reason: reason.to_owned(), message: message.into() }
 }
 
@@ -119,7 +119,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
         None => (rest, None),
     };
     let (domain, path) = match name.split_once('/') {
-        Some((first, path)) if is_domain(first) => (Some(first), path),
+        Some((first, path)) if is_registry_host(first) => (Some(first), path),
         _ => (None, name),
     };
     let good_domain = domain.is_none_or(|domain| {
@@ -145,7 +145,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
     })
 }
 
-fn is_domain(first: &str) -> bool {
+fn is_registry_host(first: &str) -> bool {
     first.contains(['.', ':']) || first == "localhost"
 }
 
@@ -158,7 +158,7 @@ fn is_path_component(text: &str) -> bool {
 }
 
 /// Returns the container's `imagePullPolicy`, or the default if it is unset.
-fn policy<'a>(unit: &'a PodContainer, image: &str) -> &'a str {
+fn effective_pull_policy<'a>(unit: &'a PodContainer, image: &str) -> &'a str {
     match unit.spec.image_pull_policy.as_deref().filter(|policy| !policy.is_empty()) {
         Some(policy) => policy,
         None if image.ends_with(":latest") => "Always",
@@ -175,24 +175,27 @@ pub async fn ensure(
 ) -> Result<Image, ImageError> {
     let image_ref = unit.spec.image.as_deref().unwrap_or("");
     let record_event = |kind, reason: &str, message: String| {
-        host.container_event(model, unit, kind, reason, message);
+        host.record_container_event(model, unit, kind, reason, message);
     };
     let name = match with_tag(image_ref) {
         Ok(name) => name,
         Err(message) => {
             record_event(EventType::Warning, "InspectFailed", message.clone());
             record_event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
-            return Err(ImageError { waiting: waiting("InvalidImageName", message), retry: None });
+            return Err(ImageError {
+                waiting: waiting_state("InvalidImageName", message),
+                retry: None,
+            });
         }
     };
-    let policy = policy(unit, &name);
+    let policy = effective_pull_policy(unit, &name);
     let present = match host.engine.image(&name).await {
         Ok(present) => present,
         Err(error) => {
             let message = format!("Failed to inspect image {name:?}: {error}");
             record_event(EventType::Warning, "InspectFailed", message.clone());
             let retry = Some(host.clock.now() + PULL_DELAY);
-            return Err(ImageError { waiting: waiting("ImageInspectError", message), retry });
+            return Err(ImageError { waiting: waiting_state("ImageInspectError", message), retry });
         }
     };
     match (policy, present) {
@@ -202,7 +205,7 @@ pub async fn ensure(
             record_event(EventType::Warning, "ErrImageNeverPull", message.clone());
             record_event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
             let retry = Some(host.clock.now() + PULL_DELAY);
-            Err(ImageError { waiting: waiting("ErrImageNeverPull", message), retry })
+            Err(ImageError { waiting: waiting_state("ErrImageNeverPull", message), retry })
         }
         ("Always", _) | (_, None) => {
             let always = policy == "Always";
@@ -228,7 +231,7 @@ async fn pull(
     secrets: &BTreeMap<String, Arc<core::Secret>>,
 ) -> Result<Image, ImageError> {
     let record_event = |kind, reason: &str, message: String| {
-        host.container_event(model, unit, kind, reason, message);
+        host.record_container_event(model, unit, kind, reason, message);
     };
     let image_ref = unit.spec.image.as_deref().unwrap_or("");
     let key = (model.pod.uid().to_owned(), name.to_owned());
@@ -236,14 +239,14 @@ async fn pull(
         let message = format!("Back-off pulling image {image_ref:?}");
         record_event(EventType::Normal, "BackOff", message.clone());
         record_event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
-        let waiting = waiting("ImagePullBackOff", format!("{message}: {error}"));
+        let waiting = waiting_state("ImagePullBackOff", format!("{message}: {error}"));
         return Err(ImageError { waiting, retry: Some(until) });
     }
     record_event(EventType::Normal, "Pulling", format!("Pulling image {image_ref:?}"));
     let requested = host.clock.monotonic();
     let lock = host.images.lock_pull(name).await;
     let started = host.clock.monotonic();
-    let result = fetch(host, model, name, always, secrets).await;
+    let result = pull_under_lock(host, model, name, always, secrets).await;
     drop(lock);
     match result {
         Ok(image) => {
@@ -266,13 +269,13 @@ async fn pull(
             // Sync the pod again shortly, to change the waiting reason from ErrImagePull to
             // ImagePullBackOff.
             let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
-            Err(ImageError { waiting: waiting("ErrImagePull", error.to_string()), retry })
+            Err(ImageError { waiting: waiting_state("ErrImagePull", error.to_string()), retry })
         }
     }
 }
 
 /// Pulls the image, unless another pod did so while this one waited for the lock.
-async fn fetch(
+async fn pull_under_lock(
     host: &Host,
     model: &PodModel,
     name: &str,
@@ -303,7 +306,7 @@ async fn pull_with_credentials(
     let (mut matching, mut missing) = (Vec::new(), Vec::new());
     for reference in model.spec().image_pull_secrets.iter().flatten() {
         match secrets.get(&reference.name) {
-            Some(secret) => matching.extend(credentials(secret, registry(name))),
+            Some(secret) => matching.extend(registry_credentials(secret, registry_host(name))),
             None => missing.push(reference.name.clone()),
         }
     }
@@ -324,15 +327,15 @@ async fn pull_with_credentials(
     host.engine.pull(name, Some(&last)).await
 }
 
-fn registry(image: &str) -> &str {
+fn registry_host(image: &str) -> &str {
     match image.split_once('/') {
-        Some((first, _)) if is_domain(first) => first,
+        Some((first, _)) if is_registry_host(first) => first,
         _ => "docker.io",
     }
 }
 
 /// Extracts the registry host from a Docker config key such as "https://index.docker.io/v1/".
-fn key_registry(key: &str) -> &str {
+fn registry_from_config_key(key: &str) -> &str {
     let bare = key.trim_start_matches("https://").trim_start_matches("http://");
     let host = bare.split('/').next().unwrap_or(bare);
     match host {
@@ -341,7 +344,7 @@ fn key_registry(key: &str) -> &str {
     }
 }
 
-fn credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
+fn registry_credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
     let data = |key: &str| {
         let bytes = &secret.data.as_ref()?.get(key)?.0;
         serde_json::from_slice::<Value>(bytes).ok()
@@ -351,7 +354,7 @@ fn credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
         .or_else(|| data(".dockercfg"))
         .unwrap_or_default();
     let matches_registry = |key: &str| {
-        let host = key_registry(key);
+        let host = registry_from_config_key(key);
         match host.strip_prefix("*.") {
             Some(suffix) => registry.strip_suffix(suffix).is_some_and(|rest| {
                 rest.strip_suffix('.').is_some_and(|label| !label.contains('.'))
@@ -362,11 +365,11 @@ fn credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
     let entries = all.as_object().into_iter().flatten();
     entries
         .filter(|(key, _)| matches_registry(key))
-        .filter_map(|(key, entry)| credential(key, entry))
+        .filter_map(|(key, entry)| parse_auth_entry(key, entry))
         .collect()
 }
 
-fn credential(key: &str, entry: &Value) -> Option<Credentials> {
+fn parse_auth_entry(key: &str, entry: &Value) -> Option<Credentials> {
     let text = |field: &str| entry.get(field).and_then(Value::as_str).map(str::to_owned);
     let (mut username, mut password) = (text("username"), text("password"));
     if let Some(auth) = text("auth") {
@@ -410,7 +413,7 @@ mod tests {
         let secret = json!({"data": {".dockerconfigjson": data}});
         let secret: core::Secret = serde_json::from_value(secret).unwrap();
         let users = |image: &str| -> Vec<String> {
-            let all = credentials(&secret, registry(image));
+            let all = registry_credentials(&secret, registry_host(image));
             all.into_iter().map(|one| one.username).collect()
         };
         assert_eq!(users("busybox:1"), ["u"]);

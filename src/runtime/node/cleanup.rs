@@ -16,14 +16,14 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The containers and images that clusterd has created on a host.
 #[derive(Debug, Default)]
-pub struct Artifacts {
+pub struct CreatedContainersAndImages {
     /// The containers of one node, or of all nodes.
     pub containers: Vec<Container>,
     /// Names of images that no node needs any more.
     pub images: Vec<String>,
 }
 
-impl Artifacts {
+impl CreatedContainersAndImages {
     /// Finds the containers and images of `node`, or of all nodes if it is "".
     pub async fn find(engine: &dyn Engine, node: &str) -> Result<Self> {
         let all = engine.list(labels::NODE, "").await?;
@@ -72,4 +72,4 @@ impl Artifacts {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::Artifacts as Made;
+pub use self::CreatedContainersAndImages as Made;

@@ -25,7 +25,7 @@ pub(crate) struct LogLinks {
 
 impl LogLinks {
     /// Creates the symlink manager for the node whose `--data-dir` is `data`.
-    pub(crate) fn of(data: &Path) -> Self {
+    pub(crate) fn for_data_dir(data: &Path) -> Self {
         Self { root: "/var/log".into(), records: data.join("node/log-links") }
     }
 
@@ -34,31 +34,37 @@ impl LogLinks {
         let directories =
             [self.records.clone(), self.root.join("pods"), self.root.join("containers")];
         if let Err(error) = directories.iter().try_for_each(fs::create_dir_all) {
-            return self.warn(Err(error));
+            return self.warn_on_error(Err(error));
         }
         let present: BTreeSet<&str> = containers.iter().map(|one| one.id.as_str()).collect();
-        for id in self.recorded().iter().filter(|id| !present.contains(id.as_str())) {
-            self.warn(self.remove(id));
+        for id in self.linked_container_ids().iter().filter(|id| !present.contains(id.as_str())) {
+            self.warn_on_error(self.remove(id));
         }
         for container in containers {
             if !matches!(container.state, State::Created | State::Exited { started_at: None, .. }) {
-                self.warn(self.add(docker, &container.id, &container.labels));
+                self.warn_on_error(self.add_container_links(
+                    docker,
+                    &container.id,
+                    &container.labels,
+                ));
             }
         }
     }
 
     /// Updates the links for one container event.
-    pub(in crate::runtime) fn apply(&self, docker: &Path, event: &EngineEvent) {
+    pub(in crate::runtime) fn apply_container_event(&self, docker: &Path, event: &EngineEvent) {
         match event.kind {
-            EventKind::Started => self.warn(self.add(docker, &event.id, &event.labels)),
-            EventKind::Removed => self.warn(self.remove(&event.id)),
+            EventKind::Started => {
+                self.warn_on_error(self.add_container_links(docker, &event.id, &event.labels))
+            }
+            EventKind::Removed => self.warn_on_error(self.remove(&event.id)),
             EventKind::Died => {}
         }
     }
 
     /// Describes this node's log symlinks for `clusterd check`; `None` if there are none.
     pub(crate) fn describe(&self) -> Option<String> {
-        let (count, root) = (self.recorded().len(), self.root.display());
+        let (count, root) = (self.linked_container_ids().len(), self.root.display());
         (count > 0).then(|| {
             format!("log links of {count} containers in {root}/pods and {root}/containers")
         })
@@ -67,7 +73,7 @@ impl LogLinks {
     /// Removes this node's log symlinks, then `/var/log/pods` and `/var/log/containers` if they are
     /// empty.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
-        self.recorded().iter().try_for_each(|id| self.remove(id))?;
+        self.linked_container_ids().iter().try_for_each(|id| self.remove(id))?;
         if self.records.exists() {
             for name in ["pods", "containers"] {
                 fs::remove_dir(self.root.join(name)).ok();
@@ -76,27 +82,32 @@ impl LogLinks {
         Ok(())
     }
 
-    fn warn(&self, result: io::Result<()>) {
+    fn warn_on_error(&self, result: io::Result<()>) {
         if let Err(error) = result {
             let root = self.root.display();
             tracing::warn!(%root, %error, "failed to update log links; collectors may miss logs");
         }
     }
 
-    fn recorded(&self) -> Vec<String> {
+    fn linked_container_ids(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.records).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
-    fn add(&self, docker: &Path, id: &str, labels: &BTreeMap<String, String>) -> io::Result<()> {
-        let Some(paths) = paths(id, labels) else { return Ok(()) };
+    fn add_container_links(
+        &self,
+        docker: &Path,
+        id: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> io::Result<()> {
+        let Some(paths) = container_symlink_paths(id, labels) else { return Ok(()) };
         let (record, text) = (self.records.join(id), paths.join("\n"));
         if !fs::read_to_string(&record).is_ok_and(|old| old == text) {
             fs::write(record, text)?;
         }
         let [in_pods, in_containers] = paths.map(|path| self.root.join(path));
-        link(&docker.join(format!("containers/{id}/{id}-json.log")), &in_pods)?;
-        link(&in_pods, &in_containers)
+        ensure_symlink(&docker.join(format!("containers/{id}/{id}-json.log")), &in_pods)?;
+        ensure_symlink(&in_pods, &in_containers)
     }
 
     fn remove(&self, id: &str) -> io::Result<()> {
@@ -123,7 +134,7 @@ impl LogLinks {
 
 /// Returns a container's symlink paths under `/var/log/pods` and `/var/log/containers`, named as
 /// upstream; `None` for a sandbox.
-fn paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
+fn container_symlink_paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
     let label = |name: &str| {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
         all.get(name).filter(|value| value.bytes().all(plain) && !value.starts_with('.'))
@@ -141,7 +152,7 @@ fn paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
     ])
 }
 
-fn link(target: &Path, path: &Path) -> io::Result<()> {
+fn ensure_symlink(target: &Path, path: &Path) -> io::Result<()> {
     match fs::read_link(path) {
         Ok(current) if current == target => return Ok(()),
         Ok(_) => fs::remove_file(path)?,
@@ -194,7 +205,7 @@ mod tests {
         assert_eq!((count("pods"), count("containers")), (1, 1));
         for (kind, left) in [(EventKind::Died, 1), (EventKind::Removed, 0), (EventKind::Started, 1)]
         {
-            links.apply(
+            links.apply_container_event(
                 &docker,
                 &EngineEvent { id: "a1".into(), labels: all[0].labels.clone(), kind },
             );

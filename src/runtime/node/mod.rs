@@ -52,22 +52,22 @@ const QUIET_FAILURES_MAX: u32 = 5;
 
 /// Reads the machine's CPU, memory and disk capacity.
 pub fn machine(data_dir: &Path) -> anyhow::Result<Machine> {
-    let memory =
-        meminfo("MemTotal").ok_or_else(|| anyhow::anyhow!("/proc/meminfo is unreadable"))?;
+    let memory = read_meminfo_field("MemTotal")
+        .ok_or_else(|| anyhow::anyhow!("/proc/meminfo is unreadable"))?;
     let disk = rustix::fs::statvfs(data_dir)?;
     Ok(Machine {
         cpus: i64::try_from(std::thread::available_parallelism()?.get())?,
         memory,
         disk: i64::try_from(disk.f_blocks * disk.f_frsize)?,
-        oom_floor: oom_floor(),
+        oom_floor: min_oom_score_adj(),
     })
 }
 
 /// Returns the lowest allowed `oom_score_adj`. Lowering it requires CAP_SYS_RESOURCE, which some VMs and
 /// nested hosts lack; the engine then fails to start a container that requests a lower score.
-fn oom_floor() -> i64 {
+fn min_oom_score_adj() -> i64 {
     const SYS_RESOURCE: u64 = 1 << 24;
-    let status = read("/proc/self/status");
+    let status = read_trimmed_file("/proc/self/status");
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = line.and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
     if capabilities.is_some_and(|all| all & SYS_RESOURCE != 0) {
@@ -76,10 +76,10 @@ fn oom_floor() -> i64 {
     tracing::info!(
         "CAP_SYS_RESOURCE is missing; container OOM scores cannot be lower than clusterd's"
     );
-    read("/proc/self/oom_score_adj").parse().unwrap_or(0)
+    read_trimmed_file("/proc/self/oom_score_adj").parse().unwrap_or(0)
 }
 
-fn meminfo(field: &str) -> Option<i64> {
+fn read_meminfo_field(field: &str) -> Option<i64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(line.trim().trim_end_matches("kB").trim().parse::<i64>().ok()? << 10)
@@ -168,7 +168,7 @@ fn is_transient(error: &Status) -> bool {
     matches!(error.code, 403 | 404 | 409 | 503)
 }
 
-fn nodes() -> Gvr {
+fn nodes_gvr() -> Gvr {
     Gvr::new("", "v1", "nodes")
 }
 
@@ -216,11 +216,11 @@ impl StatusUpdater {
         self.uid.send_replace(meta::uid(&node).to_owned());
         let mut written = None::<Duration>;
         loop {
-            let status = self.status(&node).await;
+            let status = self.build_node_status(&node).await;
             let now = self.host.clock.monotonic();
             let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
             if is_due || status_changed(node.get("status").unwrap_or(&Value::Null), &status) {
-                self.write(&node, status).await?;
+                self.write_node_status(&node, status).await?;
                 written = Some(now);
             }
             tokio::select! {
@@ -229,7 +229,7 @@ impl StatusUpdater {
             }
             // Re-read the Node: the node controller sets its conditions to Unknown after missed
             // heartbeats.
-            let target = Target::object(&nodes(), "", &self.host.config.name);
+            let target = Target::object(&nodes_gvr(), "", &self.host.config.name);
             node = self.host.client.get(&target).await?;
         }
     }
@@ -237,7 +237,7 @@ impl StatusUpdater {
     /// Updates the Node's labels and annotations, or creates the Node if it does not exist.
     async fn register(&self) -> Result<Value> {
         let host = &self.host;
-        let target = Target::object(&nodes(), "", &host.config.name);
+        let target = Target::object(&nodes_gvr(), "", &host.config.name);
         let labels = labels(&host.config);
         let annotations = &host.config.annotations;
         let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
@@ -256,7 +256,7 @@ impl StatusUpdater {
                 {"name": host.config.name, "labels": labels, "annotations": annotations},
             "spec": spec,
         });
-        body["status"] = self.status(&body).await;
+        body["status"] = self.build_node_status(&body).await;
         let created = self.create(body).await?;
         self.record_event(EventType::Normal, "Starting", "Starting kubelet.");
         Ok(created)
@@ -264,7 +264,7 @@ impl StatusUpdater {
 
     /// Creates the Node with its previous pod CIDR, unless that is now assigned to another node.
     async fn create(&self, body: Value) -> Result<Value> {
-        let (client, collection) = (&self.host.client, Target::all(&nodes(), ""));
+        let (client, collection) = (&self.host.client, Target::all(&nodes_gvr(), ""));
         let pod_cidr = self.pod_cidr.receiver.borrow().clone();
         if !pod_cidr.is_empty() {
             let mut with_cidr = body.clone();
@@ -292,14 +292,14 @@ impl StatusUpdater {
         self.host.recorder.event(&regarding, kind, reason, message);
     }
 
-    async fn write(&self, node: &Value, status: Value) -> Result<Value> {
+    async fn write_node_status(&self, node: &Value, status: Value) -> Result<Value> {
         let ready = |status: &Value| {
             let list = status.get("conditions").and_then(Value::as_array);
             let mut list = list.into_iter().flatten();
             list.find(|one| one["type"] == "Ready").map(|one| one["status"].clone())
         };
         let (before, after) = (node.get("status").and_then(ready), ready(&status));
-        let target = Target::object(&nodes(), "", &self.host.config.name).sub("status");
+        let target = Target::object(&nodes_gvr(), "", &self.host.config.name).sub("status");
         let body = json!({"status": status});
         let client = &self.host.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
@@ -311,7 +311,7 @@ impl StatusUpdater {
         Ok(written)
     }
 
-    async fn status(&self, node: &Value) -> Value {
+    async fn build_node_status(&self, node: &Value) -> Value {
         let host = &self.host;
         let texts = |list: BTreeMap<String, Quantity>| -> BTreeMap<String, String> {
             list.into_iter().map(|(name, quantity)| (name, quantity.to_string())).collect()
@@ -327,7 +327,7 @@ impl StatusUpdater {
             "nodeInfo": node_info(host),
             "conditions": self.conditions(node),
         });
-        let extended_resources = extended_resources(node, &status["capacity"]);
+        let extended_resources = extended_resources_patch(node, &status["capacity"]);
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
             allocatable.extend(extended_resources);
         }
@@ -347,10 +347,10 @@ impl StatusUpdater {
                 true => ("True", bad, bad_text),
                 false => ("False", good, good_text),
             };
-            condition(known, name, value, reason, text, now)
+            build_node_condition(known, name, value, reason, text, now)
         };
         let ready = match &*self.health.borrow() {
-            Ok(()) => condition(
+            Ok(()) => build_node_condition(
                 known,
                 "Ready",
                 "True",
@@ -358,7 +358,9 @@ impl StatusUpdater {
                 "kubelet is posting ready status",
                 now,
             ),
-            Err(error) => condition(known, "Ready", "False", "KubeletNotReady", error, now),
+            Err(error) => {
+                build_node_condition(known, "Ready", "False", "KubeletNotReady", error, now)
+            }
         };
         vec![
             pressure(
@@ -399,7 +401,7 @@ impl StatusUpdater {
 /// Returns the `status.allocatable` patch for extended resources, which API clients add to
 /// `status.capacity`. Each is fully allocatable; one that is no longer in the capacity is deleted with
 /// `null`.
-fn extended_resources(node: &Value, own: &Value) -> Map {
+fn extended_resources_patch(node: &Value, own: &Value) -> Map {
     let of = |field: &str| {
         let list = meta::at(node, &["status", field]).and_then(Value::as_object);
         list.into_iter().flatten().filter(|(name, _)| own.get(name.as_str()).is_none())
@@ -410,7 +412,7 @@ fn extended_resources(node: &Value, own: &Value) -> Map {
 }
 
 fn memory_low() -> bool {
-    meminfo("MemAvailable").is_some_and(|free| free < MEMORY_RESERVE)
+    read_meminfo_field("MemAvailable").is_some_and(|free| free < MEMORY_RESERVE)
 }
 
 fn disk_low(path: &Path) -> bool {
@@ -418,7 +420,7 @@ fn disk_low(path: &Path) -> bool {
         .is_ok_and(|disk| disk.f_bavail * 100 < disk.f_blocks * DISK_FREE_MIN_PERCENT)
 }
 
-fn condition(
+fn build_node_condition(
     known: &[Value],
     name: &str,
     value: &str,
@@ -459,18 +461,18 @@ fn status_changed(old: &Value, new: &Value) -> bool {
     })
 }
 
-fn read(path: &str) -> String {
+fn read_trimmed_file(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
 fn node_info(host: &Host) -> Value {
     let engine = host.engine_info.read().clone();
-    let machine_id = read("/etc/machine-id");
-    let uuid = read("/sys/class/dmi/id/product_uuid");
+    let machine_id = read_trimmed_file("/etc/machine-id");
+    let uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     let name = rustix::system::uname();
     json!({
         "architecture": labels(&host.config)["kubernetes.io/arch"],
-        "bootID": read("/proc/sys/kernel/random/boot_id"),
+        "bootID": read_trimmed_file("/proc/sys/kernel/random/boot_id"),
         "containerRuntimeVersion": format!("docker://{}", engine.version),
         "kernelVersion": name.release().to_string_lossy(),
         "kubeProxyVersion": host.config.version,
@@ -557,19 +559,19 @@ mod tests {
     #[tokio::test]
     async fn a_deleted_node_reregisters_with_its_previous_pod_cidr() {
         let (fixture, tasks) = (Fixture::new(), Tasks::new());
-        let mut host = Arc::into_inner(fixture.host(&tasks)).unwrap();
+        let mut host = Arc::into_inner(fixture.unstarted_kubelet_host(&tasks)).unwrap();
         let server = FakeServer::new(host.clock.clone());
         host.client = server.client();
         host.nodes = Informers::new(server.client(), &tasks).of();
         let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": "10.42.7.0/24"}});
-        server.put(&nodes(), node);
+        server.put(&nodes_gvr(), node);
         let pod_cidr = Arc::new(LastPodCidr::watch(&host));
         host.nodes.reached(server.revision()).await;
         let health = watch::channel(Ok(())).1;
         let uid = watch::channel(String::new()).0;
         let updater = StatusUpdater { host: Arc::new(host), health, uid, pod_cidr };
         let reregister = async || {
-            let (client, own) = (server.client(), Target::object(&nodes(), "", "n1"));
+            let (client, own) = (server.client(), Target::object(&nodes_gvr(), "", "n1"));
             client.delete(&own, &DeleteOptions::default()).await.unwrap();
             updater.register().await.unwrap()["spec"].clone()
         };
@@ -587,20 +589,20 @@ mod tests {
         let now = Timestamp::from_second(100).unwrap();
         let status = |now, value| {
             json!({"capacity": {"cpu": "2"}, "conditions": [
-                condition(&[], "Ready", value, "KubeletReady", "", now)]})
+                build_node_condition(&[], "Ready", value, "KubeletReady", "", now)]})
         };
         let own = json!({"cpu": "2"});
         let given = json!({"status": {"capacity": {"cpu": "2", "example.com/foo": "5"},
             "allocatable": {"cpu": "1", "example.com/old": "1"}}});
         let usable = json!({"example.com/foo": "5", "example.com/old": null});
-        assert_eq!(Value::Object(extended_resources(&given, &own)), usable);
+        assert_eq!(Value::Object(extended_resources_patch(&given, &own)), usable);
         let mut old = status(now, "True");
         old["capacity"]["example.com/foo"] = json!("5");
         let later = Timestamp::from_second(200).unwrap();
         assert!(!status_changed(&old, &status(later, "True")));
         assert!(status_changed(&old, &status(later, "False")));
         let known = old["conditions"].as_array().unwrap();
-        let unchanged = condition(known, "Ready", "True", "", "", later);
+        let unchanged = build_node_condition(known, "Ready", "True", "", "", later);
         assert_eq!(unchanged["lastTransitionTime"], time::seconds(now));
     }
 }

@@ -17,7 +17,7 @@ use crate::runtime::Host;
 const CHECKED_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Returns the reason and message if the node must reject the pod.
-pub fn rejection(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
+pub fn check_pod_admission(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
     let others = host
         .pods
         .list("")
@@ -26,7 +26,7 @@ pub fn rejection(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
     let others: Vec<Arc<core::Pod>> = others.collect();
     // Admit the pod if the Node is not registered yet: it cannot have been scheduled by node labels.
     let node = host.nodes.get("", &host.config.name);
-    rejection_on(pod, &others, node.as_deref()?)
+    check_admission_on_node(pod, &others, node.as_deref()?)
 }
 
 /// Whether the kubelet has admitted the pod, which sets `status.startTime`.
@@ -34,7 +34,7 @@ fn has_started(pod: &core::Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-fn rejection_on(
+fn check_admission_on_node(
     pod: &core::Pod,
     others: &[Arc<core::Pod>],
     node: &core::Node,
@@ -77,19 +77,23 @@ fn rejection_on(
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::rejection as refuse;
+pub use self::check_pod_admission as refuse;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::{Value, json};
 
     fn rejection_reason(spec: Value, other: Value) -> Option<String> {
         let node = json!({"metadata": {"name": "n1", "labels": {"disk": "ssd"}},
             "status": {"allocatable": {"cpu": "1", "pods": "2"}}});
         let node = serde_json::from_value(node).unwrap();
-        let rejected = rejection_on(&model(spec).pod, &[model(other).pod], &node);
+        let rejected = check_admission_on_node(
+            &pod_model_from_spec(spec).pod,
+            &[pod_model_from_spec(other).pod],
+            &node,
+        );
         rejected.map(|(reason, _)| reason)
     }
 

@@ -125,8 +125,8 @@ impl ConfigCache {
         &self,
         namespace: &str,
         wanted: &BTreeSet<(SourceKind, String)>,
-    ) -> Result<ConfigObjects, String> {
-        let mut found = ConfigObjects::default();
+    ) -> Result<ConfigMapsAndSecrets, String> {
+        let mut found = ConfigMapsAndSecrets::default();
         for (kind, name) in wanted {
             let key = (*kind, namespace.to_owned(), name.clone());
             let informer = match self.watches.lock().get(&key).map(|watch| &watch.informer) {
@@ -141,12 +141,12 @@ impl ConfigCache {
             };
             match informer {
                 ObjectInformer::ConfigMap(informer) => {
-                    synced(&informer).await.ok_or_else(|| timeout_error("configmap"))?;
+                    wait_for_sync(&informer).await.ok_or_else(|| timeout_error("configmap"))?;
                     let object = informer.get(namespace, name);
                     found.config_maps.extend(object.map(|object| (name.clone(), object)));
                 }
                 ObjectInformer::Secret(informer) => {
-                    synced(&informer).await.ok_or_else(|| timeout_error("secret"))?;
+                    wait_for_sync(&informer).await.ok_or_else(|| timeout_error("secret"))?;
                     let object = informer.get(namespace, name);
                     found.secrets.extend(object.map(|object| (name.clone(), object)));
                 }
@@ -156,13 +156,13 @@ impl ConfigCache {
     }
 }
 
-async fn synced(informer: &impl CacheSync) -> Option<()> {
+async fn wait_for_sync(informer: &impl CacheSync) -> Option<()> {
     tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.ok()
 }
 
 /// The referenced objects that exist.
 #[derive(Clone, Debug, Default)]
-pub struct ConfigObjects {
+pub struct ConfigMapsAndSecrets {
     /// ConfigMaps by name.
     pub config_maps: BTreeMap<String, Arc<core::ConfigMap>>,
     /// Secrets by name.
@@ -210,7 +210,9 @@ pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{ConfigCache as Sources, ConfigObjects as Found, referenced_objects as wanted};
+pub use self::{
+    ConfigCache as Sources, ConfigMapsAndSecrets as Found, referenced_objects as wanted,
+};
 
 impl ConfigCache {
     #[doc(hidden)]

@@ -212,8 +212,8 @@ pub fn container(
             None => shared,
         },
         sysctls: BTreeMap::new(),
-        mounts: mounts(host, model, unit, inputs, &variables)?,
-        resources: resources::for_container(model, unit, &host.machine),
+        mounts: build_container_mounts(host, model, unit, inputs, &variables)?,
+        resources: resources::container_cgroup_settings(model, unit, &host.machine),
         security: security::security_options(model, unit, &engine, &seccomp_dir)?,
         stop_signal: String::new(),
     })
@@ -234,7 +234,7 @@ pub fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> std::p
     pod_dir.join("containers").join(container).join(attempt.to_string())
 }
 
-fn mounts(
+fn build_container_mounts(
     host: &Host,
     model: &PodModel,
     unit: &PodContainer,
@@ -257,7 +257,7 @@ fn mounts(
             ));
         };
         let sub = match mount.sub_path_expr.as_deref().filter(|text| !text.is_empty()) {
-            Some(text) => expand_strictly(text, variables)?,
+            Some(text) => expand_sub_path_expr(text, variables)?,
             None => mount.sub_path.clone().unwrap_or_default(),
         };
         let source = match sub.is_empty() {
@@ -269,10 +269,10 @@ fn mounts(
                 target
             }
         };
-        let read_only = host.volumes().is_read_only(model, &mount.name);
+        let read_only = host.volume_manager().is_read_only(model, &mount.name);
         mounts.push(Mount {
             source: source.display().to_string(),
-            target: absolute(&mount.mount_path),
+            target: to_absolute_path(&mount.mount_path),
             read_only: read_only || mount.read_only == Some(true),
             propagation: match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => Propagation::FromHost,
@@ -282,16 +282,19 @@ fn mounts(
         });
     }
     add_managed_mounts(unit, inputs, &pod_dir, &mut mounts)?;
-    super::nested_mounts::prepare(model, inputs.volumes, &mounts)?;
+    super::nested_mounts::create_missing_mount_points(model, inputs.volumes, &mounts)?;
     Ok(mounts)
 }
 
-fn absolute(path: &str) -> String {
+fn to_absolute_path(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
 /// Expands a `subPathExpr`, in which an undefined variable is an error.
-fn expand_strictly(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
+fn expand_sub_path_expr(
+    text: &str,
+    variables: &BTreeMap<String, String>,
+) -> Result<String, String> {
     let missing = std::cell::Cell::new(false);
     let expanded = env::expand(text, |name| {
         let found = variables.get(name).cloned();

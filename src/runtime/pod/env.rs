@@ -49,13 +49,13 @@ pub fn environment(
     let services = service_variables(model, snapshot);
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     for source in unit.spec.env_from.iter().flatten() {
-        from_source(source, snapshot, &mut variables)?;
+        add_env_from_source(source, snapshot, &mut variables)?;
     }
     for variable in unit.spec.env.iter().flatten() {
         let literal = variable.value.as_deref().unwrap_or("");
         let value = match &variable.value_from {
             Some(from) if literal.is_empty() => {
-                match from_reference(model, unit, from, snapshot)? {
+                match resolve_value_from(model, unit, from, snapshot)? {
                     Some(value) => value,
                     None => continue,
                 }
@@ -72,11 +72,11 @@ pub fn environment(
     Ok(variables)
 }
 
-fn missing(kind: &str, name: &str) -> String {
+fn not_found_message(kind: &str, name: &str) -> String {
     format!("{kind} {name:?} not found")
 }
 
-fn from_source(
+fn add_env_from_source(
     source: &core::EnvFromSource,
     snapshot: &Snapshot,
     variables: &mut BTreeMap<String, String>,
@@ -86,7 +86,7 @@ fn from_source(
         let Some(map) = snapshot.config_maps.get(&reference.name) else {
             return match reference.optional {
                 Some(true) => Ok(()),
-                _ => Err(missing("configmap", &reference.name)),
+                _ => Err(not_found_message("configmap", &reference.name)),
             };
         };
         for (key, value) in map.data.iter().flatten() {
@@ -97,7 +97,7 @@ fn from_source(
         let Some(secret) = snapshot.secrets.get(&reference.name) else {
             return match reference.optional {
                 Some(true) => Ok(()),
-                _ => Err(missing("secret", &reference.name)),
+                _ => Err(not_found_message("secret", &reference.name)),
             };
         };
         for (key, value) in secret.data.iter().flatten() {
@@ -109,7 +109,7 @@ fn from_source(
 }
 
 /// Resolves a `valueFrom`; returns `None` if an optional source is missing.
-fn from_reference(
+fn resolve_value_from(
     model: &PodModel,
     unit: &PodContainer,
     from: &core::EnvVarSource,
@@ -126,7 +126,7 @@ fn from_reference(
         let optional = reference.optional == Some(true);
         let (name, key) = (&reference.name, &reference.key);
         let Some(map) = snapshot.config_maps.get(name) else {
-            return if optional { Ok(None) } else { Err(missing("configmap", name)) };
+            return if optional { Ok(None) } else { Err(not_found_message("configmap", name)) };
         };
         let value = map.data.as_ref().and_then(|data| data.get(key)).cloned();
         return match value {
@@ -140,7 +140,7 @@ fn from_reference(
         let optional = reference.optional == Some(true);
         let (name, key) = (&reference.name, &reference.key);
         let Some(secret) = snapshot.secrets.get(name) else {
-            return if optional { Ok(None) } else { Err(missing("secret", name)) };
+            return if optional { Ok(None) } else { Err(not_found_message("secret", name)) };
         };
         let value = secret.data.as_ref().and_then(|data| data.get(key));
         return match value.map(|value| String::from_utf8_lossy(&value.0).into_owned()) {
@@ -291,7 +291,7 @@ fn service_variables(model: &PodModel, snapshot: &Snapshot) -> BTreeMap<String, 
         if address.is_empty() || address == "None" {
             continue;
         }
-        add_service(service.name(), address, spec, &mut variables);
+        add_service_variables(service.name(), address, spec, &mut variables);
     }
     variables
 }
@@ -300,7 +300,7 @@ fn variable_name(text: &str) -> String {
     text.replace('-', "_").to_uppercase()
 }
 
-fn add_service(
+fn add_service_variables(
     name: &str,
     address: &str,
     spec: &core::ServiceSpec,
@@ -343,7 +343,7 @@ pub use self::DownwardNodeInfo as NodeFacts;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::json;
 
     fn snapshot() -> Snapshot {
@@ -363,14 +363,16 @@ mod tests {
         }
     }
 
-    fn variables(container: serde_json::Value) -> Result<BTreeMap<String, String>, String> {
-        let model = model(json!({"containers": [container]}));
+    fn resolve_container_env(
+        container: serde_json::Value,
+    ) -> Result<BTreeMap<String, String>, String> {
+        let model = pod_model_from_spec(json!({"containers": [container]}));
         environment(&model, &model.units[0], &snapshot())
     }
 
     #[test]
     fn later_sources_override_and_references_expand_earlier_variables() {
-        let found = variables(json!({"name": "a",
+        let found = resolve_container_env(json!({"name": "a",
         "envFrom": [{"prefix": "P_", "configMapRef": {"name": "m"}}],
         "env": [
             {"name": "P_one", "value": "own"},
@@ -393,10 +395,10 @@ mod tests {
     #[test]
     fn errors_name_the_missing_object_or_key() {
         let key = json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "m", "key": "x"}}});
-        let error = variables(json!({"name": "a", "env": [key]})).unwrap_err();
+        let error = resolve_container_env(json!({"name": "a", "env": [key]})).unwrap_err();
         assert_eq!(error, "couldn't find key x in ConfigMap default/m");
         let from = json!({"secretRef": {"name": "s"}});
-        let error = variables(json!({"name": "a", "envFrom": [from]})).unwrap_err();
+        let error = resolve_container_env(json!({"name": "a", "envFrom": [from]})).unwrap_err();
         assert_eq!(error, "secret \"s\" not found");
     }
 

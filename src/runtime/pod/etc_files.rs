@@ -21,10 +21,10 @@ const SERVERS_MAX: usize = 3;
 pub fn hostname(model: &PodModel, cluster_domain: &str) -> (String, String) {
     let spec = model.spec();
     if let Some(name) = &spec.hostname_override {
-        return (truncate(name), String::new());
+        return (truncate_hostname(name), String::new());
     }
     let own = spec.hostname.as_deref().filter(|name| !name.is_empty());
-    let name = truncate(own.unwrap_or(model.pod.name()));
+    let name = truncate_hostname(own.unwrap_or(model.pod.name()));
     let domain = match spec.subdomain.as_deref().filter(|name| !name.is_empty()) {
         Some(sub) => format!("{sub}.{}.svc.{cluster_domain}", model.pod.namespace()),
         None => String::new(),
@@ -32,7 +32,7 @@ pub fn hostname(model: &PodModel, cluster_domain: &str) -> (String, String) {
     (name, domain)
 }
 
-fn truncate(name: &str) -> String {
+fn truncate_hostname(name: &str) -> String {
     let end = name.len().min(HOSTNAME_MAX);
     name.get(..end).unwrap_or(name).trim_end_matches(['-', '.']).to_owned()
 }
@@ -108,7 +108,7 @@ impl Resolver {
         resolver
     }
 
-    fn add(&mut self, config: &core::PodDNSConfig) {
+    fn merge_dns_config(&mut self, config: &core::PodDNSConfig) {
         self.servers.extend(config.nameservers.iter().flatten().cloned());
         self.searches.extend(config.searches.iter().flatten().cloned());
         for option in config.options.iter().flatten() {
@@ -125,7 +125,7 @@ impl Resolver {
         }
     }
 
-    fn text(mut self) -> String {
+    fn into_resolv_conf(mut self) -> String {
         dedup(&mut self.servers);
         dedup(&mut self.searches);
         self.servers.truncate(SERVERS_MAX);
@@ -180,23 +180,29 @@ pub fn resolv_conf(
         resolver.options = vec!["ndots:5".to_owned()];
     }
     if let Some(config) = &spec.dns_config {
-        resolver.add(config);
+        resolver.merge_dns_config(config);
     }
-    resolver.text()
+    resolver.into_resolv_conf()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::json;
 
     const HOST: &str = "# by dhcp\nnameserver 192.0.2.53\nsearch example.org.\noptions edns0\n";
 
     #[test]
     fn resolv_conf_follows_the_dns_policy() {
-        let text =
-            |spec| resolv_conf(&model(spec), "10.43.0.10".parse().ok(), "cluster.local", HOST);
+        let text = |spec| {
+            resolv_conf(
+                &pod_model_from_spec(spec),
+                "10.43.0.10".parse().ok(),
+                "cluster.local",
+                HOST,
+            )
+        };
         let cluster = "search default.svc.cluster.local svc.cluster.local cluster.local \
                        example.org\nnameserver 10.43.0.10\noptions ndots:5\n";
         assert_eq!(text(json!({"containers": []})), cluster);
@@ -210,12 +216,13 @@ mod tests {
 
     #[test]
     fn hosts_file_lists_the_pod_and_its_aliases() {
-        let model = model(json!({"containers": [], "hostname": "db-0", "subdomain": "db",
+        let model =
+            pod_model_from_spec(json!({"containers": [], "hostname": "db-0", "subdomain": "db",
             "hostAliases": [{"ip": "192.0.2.9", "hostnames": ["x", "y"]}]}));
         let text = hosts(&model, "cluster.local", &["10.42.0.5".parse().unwrap()], "");
         assert!(text.starts_with("# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"));
         assert!(text.contains("10.42.0.5\tdb-0.db.default.svc.cluster.local\tdb-0\n"));
         assert!(text.ends_with("# Entries added by HostAliases.\n192.0.2.9\tx\ty\n"));
-        assert_eq!(truncate(&format!("{}-b", "a".repeat(62))), "a".repeat(62));
+        assert_eq!(truncate_hostname(&format!("{}-b", "a".repeat(62))), "a".repeat(62));
     }
 }

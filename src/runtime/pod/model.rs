@@ -84,7 +84,9 @@ impl PodModel {
                 target: None,
             };
             units.extend(spec.containers.iter().map(regular));
-            units.extend(spec.ephemeral_containers.iter().flatten().filter_map(ephemeral));
+            units.extend(
+                spec.ephemeral_containers.iter().flatten().filter_map(from_ephemeral_container),
+            );
         }
         Self { pod, units }
     }
@@ -158,7 +160,7 @@ impl PodModel {
         let policy = match &unit.spec.restart_policy {
             Some(own) => {
                 for rule in unit.spec.restart_policy_rules.iter().flatten() {
-                    if rule.action == "Restart" && rule_matches(rule, code) {
+                    if rule.action == "Restart" && restart_rule_matches(rule, code) {
                         return true;
                     }
                 }
@@ -211,7 +213,7 @@ impl PodModel {
     }
 }
 
-fn rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {
+fn restart_rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {
     let Some(codes) = &rule.exit_codes else { return false };
     let listed = codes.values.as_ref().is_some_and(|values| values.contains(&code));
     match codes.operator.as_str() {
@@ -222,7 +224,7 @@ fn rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {
 }
 
 /// Converts an ephemeral container, which has a container's fields plus a target.
-fn ephemeral(container: &core::EphemeralContainer) -> Option<PodContainer> {
+fn from_ephemeral_container(container: &core::EphemeralContainer) -> Option<PodContainer> {
     let value: Value = serde_json::to_value(container).ok()?;
     let spec = serde_json::from_value(value).ok()?;
     let target = container.target_container_name.clone().filter(|name| !name.is_empty());
@@ -246,7 +248,7 @@ pub(in crate::runtime) mod tests {
     use serde_json::json;
 
     /// Returns a pod named "web" with this spec.
-    pub(in crate::runtime) fn model(spec: Value) -> PodModel {
+    pub(in crate::runtime) fn pod_model_from_spec(spec: Value) -> PodModel {
         let pod = json!({
             "metadata": {"name": "web", "namespace": "default", "uid": "u-1"},
             "spec": spec,
@@ -256,7 +258,7 @@ pub(in crate::runtime) mod tests {
 
     #[test]
     fn restart_rules_override_the_container_policy_which_overrides_the_pod_policy() {
-        let model = model(json!({
+        let model = pod_model_from_spec(json!({
             "restartPolicy": "Never",
             "initContainers": [
                 {"name": "i"}, {"name": "s", "restartPolicy": "Always"},
@@ -284,7 +286,7 @@ pub(in crate::runtime) mod tests {
             json!([{"containerPort": 80, "hostPort": host,
             "hostIP": ip, "protocol": "UDP"}, {"containerPort": 81}])
         };
-        let model = model(json!({
+        let model = pod_model_from_spec(json!({
             "initContainers": [{"name": "i", "ports": port(1, "")}],
             "containers": [{"name": "a", "ports": port(2, "")},
                 {"name": "b", "ports": port(3, "127.0.0.1")}],

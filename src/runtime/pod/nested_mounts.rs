@@ -13,7 +13,11 @@ use crate::runtime::engine::Mount;
 use crate::runtime::volumes::Volumes;
 
 /// Creates the missing mount points for the mounts of one container.
-pub(super) fn prepare(model: &PodModel, volumes: &Volumes, mounts: &[Mount]) -> Result<(), String> {
+pub(super) fn create_missing_mount_points(
+    model: &PodModel,
+    volumes: &Volumes,
+    mounts: &[Mount],
+) -> Result<(), String> {
     let read_only = model.spec().volumes.iter().flatten().filter(|volume| {
         volume.config_map.is_some()
             || volume.secret.is_some()
@@ -22,15 +26,17 @@ pub(super) fn prepare(model: &PodModel, volumes: &Volumes, mounts: &[Mount]) -> 
     });
     let read_only: BTreeSet<&Path> =
         read_only.filter_map(|volume| volumes.get(&volume.name)).map(PathBuf::as_path).collect();
-    let sources: BTreeMap<PathBuf, &Path> =
-        mounts.iter().map(|mount| (normalize(&mount.target), Path::new(&mount.source))).collect();
+    let sources: BTreeMap<PathBuf, &Path> = mounts
+        .iter()
+        .map(|mount| (normalize_mount_target(&mount.target), Path::new(&mount.source)))
+        .collect();
     for (target, source) in &sources {
         let nearest = target.ancestors().skip(1).find_map(|path| sources.get_key_value(path));
         if let Some((outer, directory)) = nearest
             && read_only.contains(*directory)
             && let Ok(inside) = target.strip_prefix(outer)
         {
-            create(&directory.join(inside), source.is_dir()).map_err(|error| {
+            create_mount_point(&directory.join(inside), source.is_dir()).map_err(|error| {
                 format!("cannot create mount point {target:?} in the volume at {outer:?}: {error}")
             })?;
         }
@@ -39,7 +45,7 @@ pub(super) fn prepare(model: &PodModel, volumes: &Volumes, mounts: &[Mount]) -> 
 }
 
 /// The absolute path without `.` and `..`, as Docker reads a mount target.
-fn normalize(target: &str) -> PathBuf {
+fn normalize_mount_target(target: &str) -> PathBuf {
     let mut path = PathBuf::from("/");
     for part in Path::new(target).components() {
         match part {
@@ -51,7 +57,7 @@ fn normalize(target: &str) -> PathBuf {
     path
 }
 
-fn create(path: &Path, is_directory: bool) -> std::io::Result<()> {
+fn create_mount_point(path: &Path, is_directory: bool) -> std::io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
     for next in missing.into_iter().rev() {
         if next == path && !is_directory {
@@ -69,7 +75,7 @@ fn create(path: &Path, is_directory: bool) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use crate::runtime::volumes::atomic;
 
     #[test]
@@ -82,7 +88,7 @@ mod tests {
         };
         write("old");
         fs::create_dir(&scratch).unwrap();
-        let model = model(serde_json::json!({"containers": [], "volumes": [
+        let model = pod_model_from_spec(serde_json::json!({"containers": [], "volumes": [
             {"name": "config", "configMap": {"name": "m"}}, {"name": "scratch", "emptyDir": {}}]}));
         let volumes = [("config".into(), config.clone()), ("scratch".into(), scratch.clone())];
         let mounts = [
@@ -97,7 +103,7 @@ mod tests {
             target: target.to_owned(),
             ..Mount::default()
         });
-        prepare(&model, &volumes.into(), &mounts).unwrap();
+        create_missing_mount_points(&model, &volumes.into(), &mounts).unwrap();
         write("new");
         assert!(config.join("a/b").is_dir() && config.join("file").is_file());
         assert!(config.join("new").exists() && !config.join("old").is_symlink());

@@ -65,12 +65,16 @@ pub fn qos(model: &PodModel) -> &'static str {
     }
 }
 
-fn shares(millis: i64) -> i64 {
+fn millicores_to_cpu_shares(millis: i64) -> i64 {
     (millis * 1024 / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
 
 /// Returns a container's cgroup settings on this machine.
-pub fn for_container(model: &PodModel, unit: &PodContainer, machine: &Machine) -> Resources {
+pub fn container_cgroup_settings(
+    model: &PodModel,
+    unit: &PodContainer,
+    machine: &Machine,
+) -> Resources {
     let resources = unit.spec.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
@@ -82,7 +86,7 @@ pub fn for_container(model: &PodModel, unit: &PodContainer, machine: &Machine) -
         limit => (limit * CPU_PERIOD / 1000).max(CPU_QUOTA_MIN),
     };
     Resources {
-        cpu_shares: shares(cpu_request),
+        cpu_shares: millicores_to_cpu_shares(cpu_request),
         cpu_quota,
         cpu_period: if cpu_quota == 0 { 0 } else { CPU_PERIOD },
         memory: quantity(limits, "memory").map_or(0, |limit| limit.units()),
@@ -109,23 +113,24 @@ fn oom_score(model: &PodModel, unit: &PodContainer, memory: i64) -> i64 {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::for_container as of;
+pub use self::container_cgroup_settings as of;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::{Value, json};
 
-    fn settings(resources: Value) -> Resources {
-        let model = model(json!({"containers": [{"name": "a", "resources": resources}]}));
+    fn cgroup_settings_for(resources: Value) -> Resources {
+        let model =
+            pod_model_from_spec(json!({"containers": [{"name": "a", "resources": resources}]}));
         let machine = Machine { memory: 1 << 30, oom_floor: -1000, ..Machine::default() };
-        for_container(&model, &model.units[0], &machine)
+        container_cgroup_settings(&model, &model.units[0], &machine)
     }
 
     #[test]
     fn limits_and_requests_map_to_upstream_cgroup_values() {
-        let burstable = settings(json!({"requests": {"cpu": "250m", "memory": "256Mi"},
+        let burstable = cgroup_settings_for(json!({"requests": {"cpu": "250m", "memory": "256Mi"},
             "limits": {"cpu": "1", "memory": "512Mi"}}));
         assert_eq!(
             burstable,
@@ -137,10 +142,10 @@ mod tests {
                 oom_score_adj: 750,
             }
         );
-        let nothing = settings(json!({}));
+        let nothing = cgroup_settings_for(json!({}));
         assert_eq!((nothing.cpu_shares, nothing.oom_score_adj), (2, 1000));
         let both = json!({"cpu": "5m", "memory": "64Mi"});
-        let guaranteed = settings(json!({"requests": both.clone(), "limits": both}));
+        let guaranteed = cgroup_settings_for(json!({"requests": both.clone(), "limits": both}));
         assert_eq!((guaranteed.cpu_quota, guaranteed.oom_score_adj), (1000, -997));
     }
 }

@@ -17,26 +17,26 @@ pub struct Identity {
     pub groups: Vec<String>,
 }
 
-struct EffectiveContext<'a> {
+struct EffectiveSecurityContext<'a> {
     pod: Option<&'a core::PodSecurityContext>,
     own: Option<&'a core::SecurityContext>,
 }
 
-impl<'a> EffectiveContext<'a> {
+impl<'a> EffectiveSecurityContext<'a> {
     fn new(model: &'a PodModel, unit: &'a PodContainer) -> Self {
         let pod = model.spec().security_context.as_ref();
         Self { pod, own: unit.spec.security_context.as_ref() }
     }
 
-    fn user(&self) -> Option<i64> {
+    fn run_as_uid(&self) -> Option<i64> {
         self.own.and_then(|own| own.run_as_user).or(self.pod.and_then(|pod| pod.run_as_user))
     }
 
-    fn group(&self) -> Option<i64> {
+    fn run_as_gid(&self) -> Option<i64> {
         self.own.and_then(|own| own.run_as_group).or(self.pod.and_then(|pod| pod.run_as_group))
     }
 
-    fn non_root(&self) -> bool {
+    fn requires_non_root(&self) -> bool {
         let own = self.own.and_then(|own| own.run_as_non_root);
         own.or(self.pod.and_then(|pod| pod.run_as_non_root)).unwrap_or(false)
     }
@@ -44,11 +44,11 @@ impl<'a> EffectiveContext<'a> {
 
 /// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
 pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
-    let effective = EffectiveContext::new(model, unit);
-    if effective.non_root() {
-        verify_non_root(model, unit, effective.user(), &image.user)?;
+    let effective = EffectiveSecurityContext::new(model, unit);
+    if effective.requires_non_root() {
+        verify_non_root(model, unit, effective.run_as_uid(), &image.user)?;
     }
-    let user = match (effective.user(), effective.group()) {
+    let user = match (effective.run_as_uid(), effective.run_as_gid()) {
         (Some(user), Some(group)) => format!("{user}:{group}"),
         (Some(user), None) => user.to_string(),
         (None, Some(group)) => {
@@ -105,7 +105,7 @@ pub fn security_options(
     engine: &EngineInfo,
     seccomp_dir: &std::path::Path,
 ) -> Result<Security, String> {
-    let effective = EffectiveContext::new(model, unit);
+    let effective = EffectiveSecurityContext::new(model, unit);
     let own = effective.own;
     let privileged = own.and_then(|own| own.privileged).unwrap_or(false);
     let capabilities = own.and_then(|own| own.capabilities.as_ref());
@@ -126,15 +126,15 @@ pub fn security_options(
         cap_drop: names(capabilities.and_then(|all| all.drop.as_ref())),
         read_only_root: own.and_then(|own| own.read_only_root_filesystem).unwrap_or(false),
         no_new_privileges: own.and_then(|own| own.allow_privilege_escalation) == Some(false),
-        seccomp: seccomp(&effective, privileged, engine, seccomp_dir)?,
-        apparmor: apparmor(&effective, engine)?,
-        selinux: selinux(&effective),
+        seccomp: resolve_seccomp_profile(&effective, privileged, engine, seccomp_dir)?,
+        apparmor: resolve_apparmor_profile(&effective, engine)?,
+        selinux: selinux_labels(&effective),
         unmasked_proc,
     })
 }
 
-fn seccomp(
-    effective: &EffectiveContext<'_>,
+fn resolve_seccomp_profile(
+    effective: &EffectiveSecurityContext<'_>,
     privileged: bool,
     engine: &EngineInfo,
     dir: &std::path::Path,
@@ -165,7 +165,10 @@ fn seccomp(
     }
 }
 
-fn apparmor(effective: &EffectiveContext<'_>, engine: &EngineInfo) -> Result<String, String> {
+fn resolve_apparmor_profile(
+    effective: &EffectiveSecurityContext<'_>,
+    engine: &EngineInfo,
+) -> Result<String, String> {
     let own = effective.own.and_then(|own| own.app_armor_profile.as_ref());
     let profile = own.or(effective.pod.and_then(|pod| pod.app_armor_profile.as_ref()));
     let Some(profile) = profile else { return Ok(String::new()) };
@@ -192,7 +195,7 @@ fn means_unconfined(name: &str) -> bool {
     "unconfined".starts_with(first.trim_end_matches('/').trim())
 }
 
-fn selinux(effective: &EffectiveContext<'_>) -> Vec<String> {
+fn selinux_labels(effective: &EffectiveSecurityContext<'_>) -> Vec<String> {
     let own = effective.own.and_then(|own| own.se_linux_options.as_ref());
     let Some(options) = own.or(effective.pod.and_then(|pod| pod.se_linux_options.as_ref())) else {
         return Vec::new();
@@ -216,26 +219,26 @@ pub use self::security_options as confinement;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::{Value, json};
 
-    fn pod(pod: Value, own: Value) -> PodModel {
-        model(json!({"securityContext": pod,
+    fn pod_with_security_contexts(pod: Value, own: Value) -> PodModel {
+        pod_model_from_spec(json!({"securityContext": pod,
             "containers": [{"name": "a", "securityContext": own}]}))
     }
 
-    fn user(model: &PodModel, image: &str) -> Result<Identity, String> {
+    fn identity_for_image_user(model: &PodModel, image: &str) -> Result<Identity, String> {
         identity(model, &model.units[0], &Image { user: image.to_owned(), ..Image::default() })
     }
 
     #[test]
     fn container_context_overrides_pod_context() {
-        let model = pod(
+        let model = pod_with_security_contexts(
             json!({"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4]}),
             json!({"runAsUser": 5, "capabilities": {"add": ["CAP_NET_ADMIN"], "drop": ["ALL"]},
                 "allowPrivilegeEscalation": false, "seccompProfile": {"type": "RuntimeDefault"}}),
         );
-        let identity = user(&model, "").unwrap();
+        let identity = identity_for_image_user(&model, "").unwrap();
         assert_eq!(
             (identity.user.as_str(), identity.groups),
             ("5:2", vec!["3".to_owned(), "4".to_owned()])
@@ -246,7 +249,7 @@ mod tests {
         assert_eq!(options.cap_add, ["NET_ADMIN"]);
         assert!(options.no_new_privileges && options.seccomp.is_empty());
         let escape = json!({"type": "Localhost", "localhostProfile": "../x"});
-        let model = pod(json!({}), json!({ "seccompProfile": escape }));
+        let model = pod_with_security_contexts(json!({}), json!({ "seccompProfile": escape }));
         assert!(security_options(&model, &model.units[0], &engine, dir).is_err());
     }
 
@@ -255,8 +258,12 @@ mod tests {
         let engine = EngineInfo { apparmor: true, ..EngineInfo::default() };
         let apparmor = |kind: &str, name: Option<&str>| {
             let profile = json!({"type": kind, "localhostProfile": name});
-            let model = pod(json!({}), json!({ "appArmorProfile": profile }));
-            apparmor(&EffectiveContext::new(&model, &model.units[0]), &engine)
+            let model =
+                pod_with_security_contexts(json!({}), json!({ "appArmorProfile": profile }));
+            resolve_apparmor_profile(
+                &EffectiveSecurityContext::new(&model, &model.units[0]),
+                &engine,
+            )
         };
         for name in ["deny-write", "/usr/bin/a", "a//b"] {
             assert_eq!(apparmor("Localhost", Some(name)).unwrap(), name);
@@ -270,11 +277,18 @@ mod tests {
 
     #[test]
     fn run_as_non_root_rejects_root() {
-        let model = pod(json!({"runAsNonRoot": true}), json!({}));
-        assert!(user(&model, "").unwrap_err().contains("image will run as root"));
-        assert!(user(&model, "www").unwrap_err().contains("non-numeric user (www)"));
-        assert!(user(&model, "1000:1000").is_ok());
-        let model = pod(json!({"runAsNonRoot": true, "runAsUser": 0}), json!({}));
-        assert!(user(&model, "7").unwrap_err().contains("breaks non-root policy"));
+        let model = pod_with_security_contexts(json!({"runAsNonRoot": true}), json!({}));
+        assert!(
+            identity_for_image_user(&model, "").unwrap_err().contains("image will run as root")
+        );
+        assert!(
+            identity_for_image_user(&model, "www").unwrap_err().contains("non-numeric user (www)")
+        );
+        assert!(identity_for_image_user(&model, "1000:1000").is_ok());
+        let model =
+            pod_with_security_contexts(json!({"runAsNonRoot": true, "runAsUser": 0}), json!({}));
+        assert!(
+            identity_for_image_user(&model, "7").unwrap_err().contains("breaks non-root policy")
+        );
     }
 }

@@ -112,8 +112,8 @@ async fn handle_request(
             return error_response(StatusCode::UNAUTHORIZED, "Unauthorized");
         }
     };
-    let verb = verb(request.method());
-    let wanted = subresources(request.uri().path());
+    let verb = verb_for_http_method(request.method());
+    let wanted = node_subresources_for_path(request.uri().path());
     for subresource in &wanted {
         match authorize(client, &user, &state.host.config.name, verb, subresource).await {
             Ok(false) => {}
@@ -171,7 +171,7 @@ async fn authenticate(
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": token}});
     let response =
-        create(&state.host.client, "authentication.k8s.io", "tokenreviews", review).await?;
+        create_review(&state.host.client, "authentication.k8s.io", "tokenreviews", review).await?;
     let status = &response["status"];
     if status["authenticated"] != true {
         return Ok(None);
@@ -199,16 +199,22 @@ async fn authorize(
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
         "spec": {"user": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra,
             "resourceAttributes": attributes}});
-    let response = create(client, "authorization.k8s.io", "subjectaccessreviews", review).await?;
+    let response =
+        create_review(client, "authorization.k8s.io", "subjectaccessreviews", review).await?;
     Ok(response["status"]["allowed"] == true)
 }
 
-async fn create(client: &SharedClient, group: &str, resource: &str, body: Value) -> Result<Value> {
+async fn create_review(
+    client: &SharedClient,
+    group: &str,
+    resource: &str,
+    body: Value,
+) -> Result<Value> {
     let target = Target::all(&Gvr::new(group, "v1", resource), "");
     client.create(&target, body, &WriteOptions::default()).await
 }
 
-fn verb(method: &Method) -> &'static str {
+fn verb_for_http_method(method: &Method) -> &'static str {
     match method.as_str() {
         "POST" => "create",
         "GET" => "get",
@@ -220,7 +226,7 @@ fn verb(method: &Method) -> &'static str {
 }
 
 /// Returns the `nodes` subresources for a path; the user needs access to any one of them.
-fn subresources(path: &str) -> Vec<&'static str> {
+fn node_subresources_for_path(path: &str) -> Vec<&'static str> {
     match path.split('/').nth(1).unwrap_or("") {
         "stats" => vec!["stats"],
         "metrics" => vec!["metrics"],
@@ -245,9 +251,9 @@ mod tests {
 
     #[test]
     fn each_path_needs_its_subresource() {
-        assert_eq!(subresources("/metrics/cadvisor"), ["metrics"]);
-        assert_eq!(subresources("/exec/ns/pod/container"), ["proxy"]);
-        assert_eq!(subresources("/pods"), ["pods", "proxy"]);
-        assert_eq!(subresources("/"), ["proxy"]);
+        assert_eq!(node_subresources_for_path("/metrics/cadvisor"), ["metrics"]);
+        assert_eq!(node_subresources_for_path("/exec/ns/pod/container"), ["proxy"]);
+        assert_eq!(node_subresources_for_path("/pods"), ["pods", "proxy"]);
+        assert_eq!(node_subresources_for_path("/"), ["proxy"]);
     }
 }

@@ -100,7 +100,7 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let query = Query::parse(request.uri().query().unwrap_or(""));
     match path.as_slice() {
-        ["healthz"] => Ok(text("text/plain", "ok")),
+        ["healthz"] => Ok(text_response("text/plain", "ok")),
         ["containerLogs", namespace, pod, container] => {
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
@@ -110,7 +110,7 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["exec", namespace, pod, .., container] => {
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
-            check_container(&pod, container)?;
+            check_container_exists(&pod, container)?;
             if query.all("command").is_empty() {
                 let text = "you must specify at least one command for the container";
                 return Err(Status::bad_request(text));
@@ -122,7 +122,7 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["attach", namespace, pod, .., container] => {
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
-            check_container(&pod, container)?;
+            check_container_exists(&pod, container)?;
             streaming::remote_command(host, request, &pod, container, &query, Verb::Attach)
                 .instrument(span)
                 .await
@@ -136,25 +136,27 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
             let items: Vec<_> = host.pods.list("").iter().map(|pod| pod.to_value()).collect();
             let list =
                 json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
-            Ok(text("application/json", list.to_string()))
+            Ok(text_response("application/json", list.to_string()))
         }
         ["stats", "summary"] => {
             let brief = query.is_set("only_cpu_and_memory");
-            Ok(text("application/json", stats::summary(host, brief).await.to_string()))
+            Ok(text_response("application/json", stats::summary(host, brief).await.to_string()))
         }
         ["metrics", "resource"] => {
-            Ok(text(METRICS_CONTENT_TYPE, stats::metrics::resource(host).await))
+            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::resource(host).await))
         }
         ["metrics", "cadvisor"] => {
-            Ok(text(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
+            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
         }
-        ["metrics"] => Ok(text(
+        ["metrics"] => Ok(text_response(
             METRICS_CONTENT_TYPE,
-            stats::volumes::metrics(host).await
-                + &stats::metrics::running_pods(host)
+            stats::volumes::render_volume_metrics(host).await
+                + &stats::metrics::running_pod_metrics(host)
                 + &kubelet::process_metrics(host),
         )),
-        ["metrics", "probes"] => Ok(text(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host))),
+        ["metrics", "probes"] => {
+            Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host)))
+        }
         _ => Err(Status::no_such_path()),
     }
 }
@@ -162,7 +164,7 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
 /// The content type of the Prometheus text format.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-fn text(kind: &'static str, body: impl Into<bytes::Bytes>) -> Response<NodeBody> {
+fn text_response(kind: &'static str, body: impl Into<bytes::Bytes>) -> Response<NodeBody> {
     let mut response = Response::new(full_body(body));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
@@ -174,7 +176,7 @@ fn find_pod(host: &SharedHost, namespace: &str, name: &str) -> Result<Arc<core::
         .ok_or_else(|| Status::failure(404, "NotFound", format!("pod {name:?} does not exist")))
 }
 
-fn check_container(pod: &Arc<core::Pod>, name: &str) -> Result<()> {
+fn check_container_exists(pod: &Arc<core::Pod>, name: &str) -> Result<()> {
     if PodModel::new(pod.clone()).unit(name).is_some() {
         return Ok(());
     }
@@ -189,7 +191,7 @@ async fn container_logs(
     container: &str,
     query: &Query,
 ) -> Result<Response<NodeBody>> {
-    check_container(pod, container)?;
+    check_container_exists(pod, container)?;
     let log = logs::stream(host, pod, container, query).await?;
     if upgrade::requested(request.headers()) != Some(Upgrade::WebSocket) {
         return Ok(logs::response(log));
@@ -201,7 +203,7 @@ async fn container_logs(
         .unwrap_or("");
     let response = upgrade::to_websocket(request.headers(), name)?;
     let upgrade = hyper::upgrade::on(&mut request);
-    streaming::spawn(host, format!("log of {container}"), async move {
+    streaming::spawn_session(host, format!("log of {container}"), async move {
         if let Ok(upgraded) = upgrade.await {
             websocket::send_log(upgraded, name == "base64.binary.k8s.io", log).await;
         }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::reconcile::Object;
 use crate::runtime::worker::probes::{Outcome, ProbeKind, ProbeTarget};
 use crate::runtime::{Host, stats};
-use crate::stdx::metrics::Family;
+use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// Clock ticks per second in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -39,7 +39,7 @@ impl ProbeCounts {
     }
 
     /// Drops the series of a pod that has left the node.
-    pub(in crate::runtime) fn forget(&self, uid: &str) {
+    pub(in crate::runtime) fn remove_pod_series(&self, uid: &str) {
         self.0.lock().remove(uid);
     }
 }
@@ -47,7 +47,7 @@ impl ProbeCounts {
 /// Renders `/metrics/probes`.
 pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
     let help = "Cumulative number of probes of a container by result.";
-    let mut family = Family::new("prober_probe_total", help);
+    let mut family = ScrapeTimeFamily::new("prober_probe_total", help);
     let pods = host.pods.list("");
     let counts = host.stats.probes.0.lock();
     for pod in pods {
@@ -57,10 +57,10 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
                 ("namespace", pod.namespace()),
                 ("pod", pod.name()),
                 ("pod_uid", pod.uid()),
-                ("probe_type", kind.title()),
+                ("probe_type", kind.display_name()),
                 ("result", result),
             ];
-            family.add(&labels, *count as f64);
+            family.add_sample(&labels, *count as f64);
         }
     }
     let mut out = String::new();
@@ -72,7 +72,7 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
 pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     let mut out = String::new();
     let mut single = |name: &str, help: &str, labels: &[(&'static str, &str)], value: f64| {
-        Family::new(name, help).with(labels, value).write(&mut out);
+        ScrapeTimeFamily::new(name, help).with_sample(labels, value).write(&mut out);
     };
     let help = "The node's name. The value is always 1.";
     single("kubelet_node_name", help, &[("node", &host.config.name)], 1.0);
@@ -88,7 +88,7 @@ pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     single("kubelet_running_containers", help, &labels, running.count() as f64);
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
     single("clusterd_tasks", "Number of live async tasks in the process.", &[], tasks as f64);
-    for (name, help, value) in process() {
+    for (name, help, value) in read_process_metrics() {
         if let Some(value) = value {
             single(name, help, &[], value);
         }
@@ -97,7 +97,7 @@ pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
 }
 
 /// Prometheus' standard process metrics: name, help, value.
-fn process() -> [(&'static str, &'static str, Option<f64>); 6] {
+fn read_process_metrics() -> [(&'static str, &'static str, Option<f64>); 6] {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
     // Fields of `/proc/PID/stat` are numbered as in proc(5). Field 2 is the command, which may contain

@@ -38,24 +38,24 @@ pub struct Disk {
     pub inodes_free: u64,
 }
 
-fn read(path: &str) -> String {
+fn read_file_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// CPU time and memory of the whole machine.
 pub fn usage(host: &Host) -> Usage {
-    let stat = read("/proc/stat");
+    let stat = read_file_or_empty("/proc/stat");
     let line = stat.lines().next().unwrap_or("");
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|text| text.parse().ok()).collect();
     // The user, nice, system, irq, softirq and steal columns.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum();
-    let memory = read("/proc/meminfo");
+    let memory = read_file_or_empty("/proc/meminfo");
     let of = |name: &str| -> u64 {
         let line = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let number = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse().ok());
         number.unwrap_or(0_u64) << KIB
     };
-    let faults = read("/proc/vmstat");
+    let faults = read_file_or_empty("/proc/vmstat");
     let faults = |name: &str| -> u64 {
         let line = faults.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -68,37 +68,37 @@ pub fn usage(host: &Host) -> Usage {
         rss: of("AnonPages"),
         page_faults: faults("pgfault"),
         major_page_faults: faults("pgmajfault"),
-        pids: processes(),
+        pids: count_processes(),
     }
 }
 
 /// Returns the number of processes and threads, from `/proc/loadavg`.
-fn processes() -> u64 {
-    let load = read("/proc/loadavg");
+fn count_processes() -> u64 {
+    let load = read_file_or_empty("/proc/loadavg");
     let counts = load.split_whitespace().nth(3).and_then(|text| text.split_once('/'));
     counts.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the `kernel.pid_max` sysctl.
 pub fn pid_max() -> u64 {
-    read("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
+    read_file_or_empty("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
 }
 
 /// Returns the boot time in seconds since the Unix epoch.
 pub fn boot_seconds() -> i64 {
-    let stat = read("/proc/stat");
+    let stat = read_file_or_empty("/proc/stat");
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
     line.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the interfaces in a process's network namespace, except loopback.
 pub fn interfaces(pid: i64) -> Vec<Interface> {
-    parse_interfaces(&read(&format!("/proc/{pid}/net/dev")))
+    parse_interfaces(&read_file_or_empty(&format!("/proc/{pid}/net/dev")))
 }
 
 /// Returns the host's interfaces, except loopback.
 pub fn own_interfaces() -> Vec<Interface> {
-    parse_interfaces(&read("/proc/self/net/dev"))
+    parse_interfaces(&read_file_or_empty("/proc/self/net/dev"))
 }
 
 fn parse_interfaces(text: &str) -> Vec<Interface> {

@@ -4,10 +4,10 @@
 
 use super::machine::Interface;
 use super::sample::{ContainerStats, Sample};
-use super::{by_pod, sum};
+use super::{group_by_pod, total_usage};
 use crate::reconcile::Object;
 use crate::runtime::{Host, SharedHost};
-use crate::stdx::metrics::Family;
+use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// Nanoseconds per second.
 const NANOS_PER_SECOND: f64 = 1e9;
@@ -25,52 +25,52 @@ fn pod_labels(one: &ContainerStats) -> [(&'static str, &str); 2] {
 pub async fn resource(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
     let (mut out, at) = (String::new(), sample.at.as_millisecond());
-    containers(&mut out, &sample);
-    pods(&mut out, &sample);
+    write_container_metrics(&mut out, &sample);
+    write_pod_metrics(&mut out, &sample);
     let help = "[STABLE] Cumulative cpu time consumed by the node in core-seconds";
-    Family::new("node_cpu_usage_seconds_total", help)
-        .with(&[], sample.machine.cpu_nanos as f64 / NANOS_PER_SECOND)
-        .write_at(&mut out, at);
+    ScrapeTimeFamily::new("node_cpu_usage_seconds_total", help)
+        .with_sample(&[], sample.machine.cpu_nanos as f64 / NANOS_PER_SECOND)
+        .write_with_timestamp(&mut out, at);
     let help = "[STABLE] Current working set of the node in bytes";
-    Family::new("node_memory_working_set_bytes", help)
-        .with(&[], sample.machine.working_set as f64)
-        .write_at(&mut out, at);
+    ScrapeTimeFamily::new("node_memory_working_set_bytes", help)
+        .with_sample(&[], sample.machine.working_set as f64)
+        .write_with_timestamp(&mut out, at);
     let help = "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise";
-    Family::new("resource_scrape_error", help).with(&[], 0.0).write(&mut out);
+    ScrapeTimeFamily::new("resource_scrape_error", help).with_sample(&[], 0.0).write(&mut out);
     out
 }
 
-fn containers(out: &mut String, sample: &Sample) {
+fn write_container_metrics(out: &mut String, sample: &Sample) {
     let help = "[STABLE] Cumulative cpu time consumed by the container in core-seconds";
-    let mut cpu = Family::new("container_cpu_usage_seconds_total", help);
+    let mut cpu = ScrapeTimeFamily::new("container_cpu_usage_seconds_total", help);
     let help = "[STABLE] Current working set of the container in bytes";
-    let mut memory = Family::new("container_memory_working_set_bytes", help);
+    let mut memory = ScrapeTimeFamily::new("container_memory_working_set_bytes", help);
     let help = "[STABLE] Start time of the container since unix epoch in seconds";
-    let mut started = Family::new("container_start_time_seconds", help);
+    let mut started = ScrapeTimeFamily::new("container_start_time_seconds", help);
     for one in &sample.containers {
         let labels = container_labels(one);
-        cpu.add(&labels, one.usage.cpu_nanos as f64 / NANOS_PER_SECOND);
-        memory.add(&labels, one.usage.working_set as f64);
-        started.add(&labels, one.started.as_nanosecond() as f64 / NANOS_PER_SECOND);
+        cpu.add_sample(&labels, one.usage.cpu_nanos as f64 / NANOS_PER_SECOND);
+        memory.add_sample(&labels, one.usage.working_set as f64);
+        started.add_sample(&labels, one.started.as_nanosecond() as f64 / NANOS_PER_SECOND);
     }
-    cpu.write_at(out, sample.at.as_millisecond());
-    memory.write_at(out, sample.at.as_millisecond());
+    cpu.write_with_timestamp(out, sample.at.as_millisecond());
+    memory.write_with_timestamp(out, sample.at.as_millisecond());
     // No timestamp: a start time does not change between scrapes.
     started.write(out);
 }
 
-fn pods(out: &mut String, sample: &Sample) {
+fn write_pod_metrics(out: &mut String, sample: &Sample) {
     let help = "[STABLE] Cumulative cpu time consumed by the pod in core-seconds";
-    let mut cpu = Family::new("pod_cpu_usage_seconds_total", help);
+    let mut cpu = ScrapeTimeFamily::new("pod_cpu_usage_seconds_total", help);
     let help = "[STABLE] Current working set of the pod in bytes";
-    let mut memory = Family::new("pod_memory_working_set_bytes", help);
-    for all in by_pod(&sample.containers).values() {
-        let (labels, usage) = (pod_labels(all[0]), sum(all));
-        cpu.add(&labels, usage.cpu_nanos as f64 / NANOS_PER_SECOND);
-        memory.add(&labels, usage.working_set as f64);
+    let mut memory = ScrapeTimeFamily::new("pod_memory_working_set_bytes", help);
+    for all in group_by_pod(&sample.containers).values() {
+        let (labels, usage) = (pod_labels(all[0]), total_usage(all));
+        cpu.add_sample(&labels, usage.cpu_nanos as f64 / NANOS_PER_SECOND);
+        memory.add_sample(&labels, usage.working_set as f64);
     }
-    cpu.write_at(out, sample.at.as_millisecond());
-    memory.write_at(out, sample.at.as_millisecond());
+    cpu.write_with_timestamp(out, sample.at.as_millisecond());
+    memory.write_with_timestamp(out, sample.at.as_millisecond());
 }
 
 /// A cAdvisor container metric: name, help and value.
@@ -115,52 +115,57 @@ pub async fn cadvisor(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
     let (mut out, at) = (String::new(), sample.at.as_millisecond());
     for (name, help, value) in CONTAINER_METRICS {
-        let mut family = Family::new(name, help);
+        let mut family = ScrapeTimeFamily::new(name, help);
         for one in &sample.containers {
             let [container, namespace, pod] = container_labels(one);
             let id = format!("/{}", one.id);
             let labels =
                 [container, namespace, pod, ("id", &id), ("image", &one.image), ("name", &one.id)];
-            family.add(&labels, value(one));
+            family.add_sample(&labels, value(one));
         }
-        family.write_at(&mut out, at);
+        family.write_with_timestamp(&mut out, at);
     }
-    let pods = by_pod(&sample.containers);
+    let pods = group_by_pod(&sample.containers);
     for (name, help, value) in NETWORK_METRICS {
-        let mut family =
-            Family::new(format!("container_network_{name}"), format!("Cumulative count of {help}"));
+        let mut family = ScrapeTimeFamily::new(
+            format!("container_network_{name}"),
+            format!("Cumulative count of {help}"),
+        );
         for all in pods.values() {
             let [namespace, pod] = pod_labels(all[0]);
             for interface in &all[0].interfaces {
                 let labels = [("interface", interface.name.as_str()), namespace, pod];
-                family.add(&labels, value(interface) as f64);
+                family.add_sample(&labels, value(interface) as f64);
             }
         }
-        family.write_at(&mut out, at);
+        family.write_with_timestamp(&mut out, at);
     }
-    Family::new("machine_cpu_cores", "Number of logical CPU cores.")
-        .with(&[], host.machine.cpus as f64)
-        .write_at(&mut out, at);
-    Family::new("machine_memory_bytes", "Amount of memory installed on the machine.")
-        .with(&[], host.machine.memory as f64)
-        .write_at(&mut out, at);
+    ScrapeTimeFamily::new("machine_cpu_cores", "Number of logical CPU cores.")
+        .with_sample(&[], host.machine.cpus as f64)
+        .write_with_timestamp(&mut out, at);
+    ScrapeTimeFamily::new("machine_memory_bytes", "Amount of memory installed on the machine.")
+        .with_sample(&[], host.machine.memory as f64)
+        .write_with_timestamp(&mut out, at);
     out
 }
 
 /// The part of `/metrics` that counts pods.
-pub fn running_pods(host: &Host) -> String {
+pub fn running_pod_metrics(host: &Host) -> String {
     let pods = host.pods.list("");
     let running = pods.iter().filter(|pod| {
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         phase == Some("Running")
     });
     let mut out = String::new();
-    Family::new("kubelet_running_pods", "[ALPHA] Number of pods that have a running pod sandbox")
-        .with(&[], running.count() as f64)
-        .write(&mut out);
+    ScrapeTimeFamily::new(
+        "kubelet_running_pods",
+        "[ALPHA] Number of pods that have a running pod sandbox",
+    )
+    .with_sample(&[], running.count() as f64)
+    .write(&mut out);
     out
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::running_pods as own;
+pub use self::running_pod_metrics as own;

@@ -20,10 +20,10 @@ use super::engine::Usage;
 use crate::object::time;
 use crate::reconcile::Object;
 use machine::{Disk, Interface};
-use sample::{ContainerStats, RatedSample};
+use sample::{ContainerStats, SampleWithCpuRates};
 
 /// Groups containers by pod uid.
-fn by_pod(containers: &[ContainerStats]) -> BTreeMap<&str, Vec<&ContainerStats>> {
+fn group_by_pod(containers: &[ContainerStats]) -> BTreeMap<&str, Vec<&ContainerStats>> {
     let mut pods = BTreeMap::<&str, Vec<&ContainerStats>>::new();
     for one in containers {
         pods.entry(one.pod.uid()).or_default().push(one);
@@ -31,7 +31,7 @@ fn by_pod(containers: &[ContainerStats]) -> BTreeMap<&str, Vec<&ContainerStats>>
     pods
 }
 
-fn sum(all: &[&ContainerStats]) -> Usage {
+fn total_usage(all: &[&ContainerStats]) -> Usage {
     let mut total = Usage::default();
     for ContainerStats { usage, .. } in all {
         total.cpu_nanos += usage.cpu_nanos;
@@ -45,11 +45,11 @@ fn sum(all: &[&ContainerStats]) -> Usage {
     total
 }
 
-fn cpu(usage: &Usage, rate: u64, now: &str) -> Value {
+fn cpu_stats_json(usage: &Usage, rate: u64, now: &str) -> Value {
     json!({"time": now, "usageNanoCores": rate, "usageCoreNanoSeconds": usage.cpu_nanos})
 }
 
-fn memory(usage: &Usage, limit: Option<u64>, now: &str) -> Value {
+fn memory_stats_json(usage: &Usage, limit: Option<u64>, now: &str) -> Value {
     let mut memory = json!({
         "time": now,
         "usageBytes": usage.memory,
@@ -65,7 +65,7 @@ fn memory(usage: &Usage, limit: Option<u64>, now: &str) -> Value {
 }
 
 /// Builds network stats. The first interface is reported as upstream's default interface.
-fn network(interfaces: &[Interface], now: &str) -> Option<Value> {
+fn network_stats_json(interfaces: &[Interface], now: &str) -> Option<Value> {
     let of = |one: &Interface| {
         json!({"name": one.name, "rxBytes": one.received[0], "rxErrors": one.received[2],
             "txBytes": one.sent[0], "txErrors": one.sent[2]})
@@ -76,7 +76,7 @@ fn network(interfaces: &[Interface], now: &str) -> Option<Value> {
     Some(network)
 }
 
-fn disk(disk: Disk, now: &str) -> Value {
+fn disk_stats_json(disk: Disk, now: &str) -> Value {
     json!({"time": now, "availableBytes": disk.available, "capacityBytes": disk.capacity,
         "usedBytes": disk.used, "inodesFree": disk.inodes_free, "inodes": disk.inodes,
         "inodesUsed": disk.inodes.saturating_sub(disk.inodes_free)})
@@ -87,25 +87,31 @@ fn disk(disk: Disk, now: &str) -> Value {
 pub async fn summary(host: &SharedHost, brief: bool) -> Value {
     let rated = host.stats.sample_with_rates(host).await;
     let now = time::seconds(rated.sample.at);
-    let pods = by_pod(&rated.sample.containers);
-    let mut pods: Vec<Value> = pods.values().map(|all| pod(&rated, all, brief, &now)).collect();
+    let pods = group_by_pod(&rated.sample.containers);
+    let mut pods: Vec<Value> =
+        pods.values().map(|all| pod_stats_json(&rated, all, brief, &now)).collect();
     if !brief {
-        let measured = volumes::collect(host).await;
+        let measured = volumes::collect_volume_stats(host).await;
         pods.iter_mut().for_each(|pod| volumes::add_to_summary(pod, &measured));
     }
-    json!({"node": node(host, &rated, brief, &now), "pods": pods,
+    json!({"node": node_stats_json(host, &rated, brief, &now), "pods": pods,
         "window": rated.window.as_secs_f64()})
 }
 
-fn pod(rated: &RatedSample, all: &[&ContainerStats], brief: bool, now: &str) -> Value {
+fn pod_stats_json(
+    rated: &SampleWithCpuRates,
+    all: &[&ContainerStats],
+    brief: bool,
+    now: &str,
+) -> Value {
     let rate = |one: &ContainerStats| rated.containers.get(&one.id).copied().unwrap_or(0);
     let container = |one: &&ContainerStats| {
         json!({"name": one.container, "startTime": time::seconds(one.started),
-            "cpu": cpu(&one.usage, rate(one), now),
-            "memory": memory(&one.usage, one.memory_limit, now)})
+            "cpu": cpu_stats_json(&one.usage, rate(one), now),
+            "memory": memory_stats_json(&one.usage, one.memory_limit, now)})
     };
     let containers: Vec<Value> = all.iter().map(container).collect();
-    let (total, rates) = (sum(all), all.iter().map(|one| rate(one)).sum());
+    let (total, rates) = (total_usage(all), all.iter().map(|one| rate(one)).sum());
     // Never empty: pods are grouped from their containers.
     let of = &all[0].pod;
     let started = of.status.as_ref().and_then(|status| status.start_time.as_ref());
@@ -114,42 +120,42 @@ fn pod(rated: &RatedSample, all: &[&ContainerStats], brief: bool, now: &str) -> 
         "podRef": {"name": of.name(), "namespace": of.namespace(), "uid": of.uid()},
         "startTime": time::seconds(started),
         "containers": containers,
-        "cpu": cpu(&total, rates, now),
-        "memory": memory(&total, None, now),
+        "cpu": cpu_stats_json(&total, rates, now),
+        "memory": memory_stats_json(&total, None, now),
     });
     if !brief {
         pod["process_stats"] = json!({ "process_count": total.pids });
         // A hostNetwork pod has no network stats of its own.
         let on_host = of.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-        if let Some(network) = network(&all[0].interfaces, now).filter(|_| !on_host) {
+        if let Some(network) = network_stats_json(&all[0].interfaces, now).filter(|_| !on_host) {
             pod["network"] = network;
         }
     }
     pod
 }
 
-fn node(host: &SharedHost, rated: &RatedSample, brief: bool, now: &str) -> Value {
+fn node_stats_json(host: &SharedHost, rated: &SampleWithCpuRates, brief: bool, now: &str) -> Value {
     let usage = &rated.sample.machine;
     let total = u64::try_from(host.machine.memory).ok();
     let started = jiff::Timestamp::from_second(machine::boot_seconds()).unwrap_or_default();
     let mut node = json!({
         "nodeName": host.config.name,
         "startTime": time::seconds(started),
-        "cpu": cpu(usage, rated.machine, now),
-        "memory": memory(usage, total, now),
+        "cpu": cpu_stats_json(usage, rated.machine, now),
+        "memory": memory_stats_json(usage, total, now),
     });
     if brief {
         return node;
     }
-    if let Some(network) = network(&machine::own_interfaces(), now) {
+    if let Some(network) = network_stats_json(&machine::own_interfaces(), now) {
         node["network"] = network;
     }
     if let Some(found) = machine::disk(&host.config.data_dir) {
-        node["fs"] = disk(found, now);
+        node["fs"] = disk_stats_json(found, now);
     }
     let images = host.engine_info.read().root.clone();
     if let Some(found) = machine::disk(std::path::Path::new(&images)) {
-        node["runtime"] = json!({"imageFs": disk(found, now), "containerFs": disk(found, now)});
+        node["runtime"] = json!({"imageFs": disk_stats_json(found, now), "containerFs": disk_stats_json(found, now)});
     }
     node["rlimit"] = json!({"time": now, "maxpid": machine::pid_max(), "curproc": usage.pids});
     node

@@ -60,7 +60,7 @@ pub struct Sample {
 
 /// A sample, with CPU rates since the previous one.
 #[derive(Clone, Debug)]
-pub struct RatedSample {
+pub struct SampleWithCpuRates {
     /// The later sample.
     pub sample: Sample,
     /// The time between the two samples.
@@ -78,7 +78,7 @@ pub struct Sampler {
     pub(crate) probes: super::kubelet::ProbeCounts,
     processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
     /// Locked while sampling, so that concurrent requests share one result.
-    last: tokio::sync::Mutex<Option<Arc<RatedSample>>>,
+    last: tokio::sync::Mutex<Option<Arc<SampleWithCpuRates>>>,
 }
 
 /// The pid and cgroups of a container, which do not change while it runs.
@@ -89,7 +89,7 @@ struct ContainerProcess {
 }
 
 /// A container that is running according to its pod's status.
-struct Running {
+struct RunningContainer {
     pod: Arc<core::Pod>,
     unit: PodContainer,
     status: core::ContainerStatus,
@@ -97,7 +97,7 @@ struct Running {
     id: String,
 }
 
-fn running(host: &SharedHost) -> Vec<Running> {
+fn running_containers(host: &SharedHost) -> Vec<RunningContainer> {
     let mut running = Vec::new();
     for pod in host.pods.list("") {
         let model = PodModel::new(pod.clone());
@@ -105,7 +105,7 @@ fn running(host: &SharedHost) -> Vec<Running> {
             let Some(status) = model.old_status(unit.name()) else { continue };
             let state = status.state.as_ref().and_then(|state| state.running.as_ref());
             let (Some(state), Some(id)) = (state, status.container_id.as_deref()) else { continue };
-            running.push(Running {
+            running.push(RunningContainer {
                 pod: pod.clone(),
                 unit: unit.clone(),
                 status: status.clone(),
@@ -120,12 +120,13 @@ fn running(host: &SharedHost) -> Vec<Running> {
 impl Sampler {
     /// Measures the machine and all running containers.
     pub async fn sample(&self, host: &SharedHost) -> Sample {
-        let running = running(host);
+        let running = running_containers(host);
         {
             let mut process = self.processes.lock();
             process.retain(|id, _| running.iter().any(|one| one.id == *id));
         }
-        let measurements = futures::stream::iter(running).map(|one| self.measure(host, one));
+        let measurements =
+            futures::stream::iter(running).map(|one| self.measure_container(host, one));
         let containers =
             measurements.buffered(CONCURRENT_MEASUREMENTS_MAX).filter_map(std::future::ready);
         let containers = containers.collect().await;
@@ -137,7 +138,11 @@ impl Sampler {
         }
     }
 
-    async fn measure(&self, host: &SharedHost, one: Running) -> Option<ContainerStats> {
+    async fn measure_container(
+        &self,
+        host: &SharedHost,
+        one: RunningContainer,
+    ) -> Option<ContainerStats> {
         let process = self.find_process(host, &one.id).await;
         let read =
             process.as_ref().and_then(|process| process.groups.as_ref()).and_then(Cgroups::usage);
@@ -173,9 +178,10 @@ impl Sampler {
     }
 
     /// Returns a sample with CPU rates. Takes about a second if there is no recent baseline.
-    pub async fn sample_with_rates(&self, host: &SharedHost) -> Arc<RatedSample> {
+    pub async fn sample_with_rates(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
         let mut last = self.last.lock().await;
-        let age = |rated: &RatedSample| host.clock.monotonic().saturating_sub(rated.sample.moment);
+        let age =
+            |rated: &SampleWithCpuRates| host.clock.monotonic().saturating_sub(rated.sample.moment);
         if let Some(rated) = last.as_ref().filter(|rated| age(rated) < WINDOW_MIN) {
             return rated.clone();
         }
@@ -187,48 +193,51 @@ impl Sampler {
                 base
             }
         };
-        let rated = Arc::new(rates(&base, self.sample(host).await));
+        let rated = Arc::new(compute_cpu_rates(&base, self.sample(host).await));
         *last = Some(rated.clone());
         rated
     }
 }
 
 /// Computes the rates between two samples. The baseline of a container that started in between is 0.
-fn rates(base: &Sample, sample: Sample) -> RatedSample {
+fn compute_cpu_rates(base: &Sample, sample: Sample) -> SampleWithCpuRates {
     let window = sample.moment.saturating_sub(base.moment);
     let before: HashMap<&str, u64> =
         base.containers.iter().map(|one| (one.id.as_str(), one.usage.cpu_nanos)).collect();
     let containers = sample.containers.iter().map(|one| {
         let rate = match before.get(one.id.as_str()) {
-            Some(before) => rate(one.usage.cpu_nanos.saturating_sub(*before), window),
+            Some(before) => to_nanocores(one.usage.cpu_nanos.saturating_sub(*before), window),
             None => {
                 let age = Duration::try_from(sample.at.duration_since(one.started));
-                rate(one.usage.cpu_nanos, age.unwrap_or(window).min(window))
+                to_nanocores(one.usage.cpu_nanos, age.unwrap_or(window).min(window))
             }
         };
         (one.id.clone(), rate)
     });
-    RatedSample {
+    SampleWithCpuRates {
         window,
-        machine: rate(sample.machine.cpu_nanos.saturating_sub(base.machine.cpu_nanos), window),
+        machine: to_nanocores(
+            sample.machine.cpu_nanos.saturating_sub(base.machine.cpu_nanos),
+            window,
+        ),
         containers: containers.collect(),
         sample,
     }
 }
 
 /// Converts nanoseconds of CPU time in a window to nanocores.
-fn rate(nanos: u64, window: Duration) -> u64 {
+fn to_nanocores(nanos: u64, window: Duration) -> u64 {
     let window = window.as_nanos().max(1);
     u64::try_from(u128::from(nanos) * 1_000_000_000 / window).unwrap_or(u64::MAX)
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{ContainerStats as Measured, RatedSample as Rated};
+pub use self::{ContainerStats as Measured, SampleWithCpuRates as Rated};
 
 impl Sampler {
     #[doc(hidden)]
-    pub async fn rated(&self, host: &SharedHost) -> Arc<RatedSample> {
+    pub async fn rated(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
         self.sample_with_rates(host).await
     }
 }
@@ -237,7 +246,7 @@ impl Sampler {
 mod tests {
     use super::*;
 
-    fn sample(second: u64, used: &[(&str, u64)]) -> Sample {
+    fn sample_with_cpu_usage(second: u64, used: &[(&str, u64)]) -> Sample {
         let start = Timestamp::from_second(1_000).unwrap();
         let container = |(id, seconds): &(&str, u64)| ContainerStats {
             pod: Arc::default(),
@@ -259,7 +268,10 @@ mod tests {
 
     #[test]
     fn rates_are_differences_over_the_window() {
-        let rated = rates(&sample(10, &[("a", 100)]), sample(20, &[("a", 105), ("new", 5)]));
+        let rated = compute_cpu_rates(
+            &sample_with_cpu_usage(10, &[("a", 100)]),
+            sample_with_cpu_usage(20, &[("a", 105), ("new", 5)]),
+        );
         assert_eq!(rated.window, Duration::from_secs(10));
         assert_eq!(rated.machine, 500_000_000);
         assert_eq!(rated.containers["a"], 500_000_000);

@@ -15,10 +15,10 @@ use tokio::sync::{Semaphore, oneshot};
 use super::machine::{self, Disk};
 use crate::object::time;
 use crate::reconcile::Object;
-use crate::runtime::volumes::record::{Record, Source};
+use crate::runtime::volumes::record::{MountRecord, VolumeBackend};
 use crate::runtime::volumes::{system, tree};
 use crate::runtime::{Host, SharedHost, csi};
-use crate::stdx::metrics::Family;
+use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// How long a measurement is reused (upstream's period).
 const AGE_MAX: Duration = Duration::from_secs(60);
@@ -29,10 +29,10 @@ static WALKS: Semaphore = Semaphore::const_new(2);
 
 /// The last measurements, by volume id.
 #[derive(Default)]
-pub(crate) struct Cache(Mutex<BTreeMap<String, Entry>>);
+pub(crate) struct VolumeUsageCache(Mutex<BTreeMap<String, CachedVolumeUsage>>);
 
 #[derive(Default)]
-struct Entry {
+struct CachedVolumeUsage {
     usage: Option<(Disk, Timestamp)>,
     /// The expiry time on the monotonic clock.
     expires: Duration,
@@ -41,20 +41,21 @@ struct Entry {
 
 /// The usage of one volume of one pod.
 pub(super) struct VolumeStats {
-    record: Record,
+    record: MountRecord,
     namespace: String,
     usage: Disk,
     at: Timestamp,
 }
 
-pub(super) async fn collect(host: &SharedHost) -> Vec<VolumeStats> {
-    let records = host.volumes().records.filter(|record| record.state.path.is_some());
-    let ids: BTreeSet<String> = records.iter().map(Record::id).collect();
-    host.volumes().usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
-    let started: Vec<_> = records.iter().filter_map(|record| refresh(host, record)).collect();
+pub(super) async fn collect_volume_stats(host: &SharedHost) -> Vec<VolumeStats> {
+    let records = host.volume_manager().records.filter(|record| record.state.path.is_some());
+    let ids: BTreeSet<String> = records.iter().map(MountRecord::id).collect();
+    host.volume_manager().usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
+    let started: Vec<_> =
+        records.iter().filter_map(|record| start_measurement_if_due(host, record)).collect();
     tokio::time::timeout(WAIT, futures::future::join_all(started)).await.ok();
-    let (pods, cache) = (host.pods.list(""), host.volumes().usage.0.lock());
-    let measured = |record: Record| {
+    let (pods, cache) = (host.pods.list(""), host.volume_manager().usage.0.lock());
+    let measured = |record: MountRecord| {
         let (usage, at) = cache.get(&record.id())?.usage?;
         let namespace = pods.iter().find(|pod| pod.uid() == record.pod)?.namespace().to_owned();
         Some(VolumeStats { record, namespace, usage, at })
@@ -63,8 +64,11 @@ pub(super) async fn collect(host: &SharedHost) -> Vec<VolumeStats> {
 }
 
 /// Starts a measurement if one is due; the returned channel signals its completion.
-fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> {
-    let mut cache = host.volumes().usage.0.lock();
+fn start_measurement_if_due(
+    host: &SharedHost,
+    record: &MountRecord,
+) -> Option<oneshot::Receiver<()>> {
+    let mut cache = host.volume_manager().usage.0.lock();
     let entry = cache.entry(record.id()).or_default();
     if entry.running || entry.expires > host.clock.monotonic() {
         return None;
@@ -75,28 +79,32 @@ fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> 
     let (tasks, host, record) = (&host.tasks, host.clone(), record.clone());
     let stop = tasks.stop_token();
     tasks.spawn_once("volume usage", async move {
-        let Some(usage) = stop.run_until_cancelled(measure(&host, &record)).await else { return };
+        let Some(usage) = stop.run_until_cancelled(measure_volume_usage(&host, &record)).await
+        else {
+            return;
+        };
         let usage = usage.unwrap_or_else(|error| {
             let (pod_uid, volume) = (&record.pod, &record.name);
             tracing::debug!(%pod_uid, %volume, "failed to measure volume usage: {error:#}");
             None
         });
         let usage = usage.map(|usage| (usage, host.clock.now()));
-        let entry = Entry { usage, expires: host.clock.monotonic() + AGE_MAX, running: false };
-        host.volumes().usage.0.lock().insert(record.id(), entry);
+        let entry =
+            CachedVolumeUsage { usage, expires: host.clock.monotonic() + AGE_MAX, running: false };
+        host.volume_manager().usage.0.lock().insert(record.id(), entry);
         done.send(()).ok();
     });
     Some(ended)
 }
 
-async fn measure(host: &Host, record: &Record) -> Result<Option<Disk>> {
+async fn measure_volume_usage(host: &Host, record: &MountRecord) -> Result<Option<Disk>> {
     let path = record.state.path.clone().context("not mounted")?;
     match &record.source {
-        Source::Csi(source) => csi::Volume::new(host, record, source).await?.stats().await,
-        Source::LocalPath { enforce_size: false, .. } => {
+        VolumeBackend::Csi(source) => csi::Volume::new(host, record, source).await?.stats().await,
+        VolumeBackend::LocalPath { enforce_size: false, .. } => {
             let (_permit, capacity) = (WALKS.acquire().await?, u64::try_from(record.capacity)?);
-            system::blocking(move || {
-                let (used, inodes) = tree::usage(&path)?;
+            system::run_on_blocking_thread(move || {
+                let (used, inodes) = tree::disk_usage(&path)?;
                 Ok(machine::disk(&path).map(|disk| Disk {
                     capacity,
                     available: capacity.saturating_sub(used).min(disk.available),
@@ -107,16 +115,16 @@ async fn measure(host: &Host, record: &Record) -> Result<Option<Disk>> {
             })
             .await
         }
-        Source::HostPath(_) => Ok(None),
+        VolumeBackend::HostPath(_) => Ok(None),
         _ if record.block => Ok(None),
-        _ => system::blocking(move || Ok(machine::disk(&path))).await,
+        _ => system::run_on_blocking_thread(move || Ok(machine::disk(&path))).await,
     }
 }
 
 /// Sets the `volume` field of a pod's `/stats/summary` entry to the usage of that pod's volumes.
 pub(super) fn add_to_summary(pod: &mut Value, all: &[VolumeStats]) {
     let entry = |one: &VolumeStats| {
-        let mut entry = super::disk(one.usage, &time::seconds(one.at));
+        let mut entry = super::disk_stats_json(one.usage, &time::seconds(one.at));
         entry["name"] = json!(one.record.volume);
         if let Some(claim) = &one.record.claim {
             entry["pvcRef"] = json!({"name": claim, "namespace": one.namespace});
@@ -142,16 +150,17 @@ const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
 ];
 
 /// Renders the `kubelet_volume_stats_*` metrics, with one series per PersistentVolumeClaim.
-pub(crate) async fn metrics(host: &SharedHost) -> String {
+pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
     let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
-    let claims: BTreeMap<_, _> = collect(host).await.into_iter().filter_map(series).collect();
+    let claims: BTreeMap<_, _> =
+        collect_volume_stats(host).await.into_iter().filter_map(series).collect();
     let mut text = String::new();
     for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {
         let help = format!("[ALPHA] {help} the volume");
-        let mut family = Family::new(format!("kubelet_volume_stats_{name}"), help);
+        let mut family = ScrapeTimeFamily::new(format!("kubelet_volume_stats_{name}"), help);
         for ((namespace, claim), usage) in &claims {
             let labels = [("namespace", namespace.as_str()), ("persistentvolumeclaim", claim)];
-            family.add(&labels, value(usage) as f64);
+            family.add_sample(&labels, value(usage) as f64);
         }
         family.write(&mut text);
     }

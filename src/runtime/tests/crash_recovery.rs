@@ -39,13 +39,13 @@ const UNLIMITED: i64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The number of steps until the simulated crash.
-struct StepBudget {
+struct CrashCountdown {
     remaining: AtomicI64,
     crashed: CancellationToken,
 }
 
-impl StepBudget {
-    async fn step(&self) {
+impl CrashCountdown {
+    async fn count_step_or_crash(&self) {
         if self.remaining.fetch_sub(1, Ordering::SeqCst) <= 0 {
             self.crashed.cancel();
             std::future::pending::<()>().await;
@@ -54,19 +54,19 @@ impl StepBudget {
 }
 
 /// Wraps a dependency so that its calls hang after the simulated crash.
-struct Crashing<T: ?Sized> {
-    budget: Arc<StepBudget>,
+struct CrashInjector<T: ?Sized> {
+    budget: Arc<CrashCountdown>,
     inner: Arc<T>,
 }
 
 macro_rules! crashing {
     ($trait:ident, $inner:ty { $($name:ident($($arg:ident: $type:ty),*) -> $out:ty;)* }) => {
         #[async_trait]
-        impl $trait for Crashing<$inner> {
+        impl $trait for CrashInjector<$inner> {
             $(async fn $name(&self, $($arg: $type),*) -> $out {
-                self.budget.step().await;
+                self.budget.count_step_or_crash().await;
                 let done = self.inner.$name($($arg),*).await;
-                self.budget.step().await;
+                self.budget.count_step_or_crash().await;
                 done
             })*
         }
@@ -137,7 +137,7 @@ impl Fixture {
     }
 
     /// Starts a kubelet that crashes after `steps` steps; the token is cancelled when it does.
-    fn process(&self, steps: i64) -> (Tasks, CancellationToken) {
+    fn start_crashing_kubelet(&self, steps: i64) -> (Tasks, CancellationToken) {
         let tasks = Tasks::new();
         let config = NodeConfig {
             name: "n1".into(),
@@ -153,21 +153,21 @@ impl Fixture {
         };
         let crashed = CancellationToken::new();
         let budget =
-            Arc::new(StepBudget { remaining: AtomicI64::new(steps), crashed: crashed.clone() });
-        let client = Arc::new(Crashing { budget: budget.clone(), inner: self.client.clone() });
-        let engine = Arc::new(Crashing { budget: budget.clone(), inner: self.engine.clone() });
-        let network = Arc::new(Crashing { budget, inner: self.network.clone() });
+            Arc::new(CrashCountdown { remaining: AtomicI64::new(steps), crashed: crashed.clone() });
+        let client = Arc::new(CrashInjector { budget: budget.clone(), inner: self.client.clone() });
+        let engine = Arc::new(CrashInjector { budget: budget.clone(), inner: self.engine.clone() });
+        let network = Arc::new(CrashInjector { budget, inner: self.network.clone() });
         let (informers, clock) = (Informers::new(client.clone(), &tasks), self.clock.clone());
         let node = Node::build(config, client, &informers, engine, network, clock, &tasks);
         node.unwrap().start();
         (tasks, crashed)
     }
 
-    fn target() -> Target {
+    fn pod_target() -> Target {
         Target::object(&core::Pod::gvr(), "default", "web")
     }
 
-    async fn create(&self) {
+    async fn create_pod(&self) {
         let container = |name: &str| {
             json!({"name": name, "image": "app:1",
                 "volumeMounts": [{"name": "v", "mountPath": "/v"}]})
@@ -181,24 +181,24 @@ impl Fixture {
         self.client.create(&all, pod, &WriteOptions::default()).await.unwrap();
     }
 
-    async fn is_ready(&self) -> bool {
-        let pod = self.client.get(&Self::target()).await.unwrap();
+    async fn is_pod_ready(&self) -> bool {
+        let pod = self.client.get(&Self::pod_target()).await.unwrap();
         let phase = meta::text(&pod, &["status", "phase"]).to_owned();
         assert!(["", "Pending", "Running"].contains(&phase.as_str()), "{:#}", pod["status"]);
         let statuses = pod["status"]["containerStatuses"].as_array().cloned().unwrap_or_default();
         phase == "Running" && statuses.len() == 2 && statuses.iter().all(|one| one["ready"] == true)
     }
 
-    async fn is_gone(&self) -> bool {
+    async fn is_pod_gone(&self) -> bool {
         let dirs = std::fs::read_dir(self.dir.path().join("pods")).unwrap().count();
-        self.client.get(&Self::target()).await.is_err()
+        self.client.get(&Self::pod_target()).await.is_err()
             && self.engine.containers().is_empty()
             && self.network.attached().is_empty()
             && dirs == 0
     }
 
     /// Waits until the condition holds; returns false if the kubelet crashes first.
-    async fn until(
+    async fn wait_unless_crashed(
         &self,
         wanted: impl AsyncFn(&Self) -> bool,
         crashed: &CancellationToken,
@@ -218,7 +218,7 @@ impl Fixture {
     }
 
     /// Asserts that exactly one sandbox and one container of each name exist, all running.
-    fn assert_single(&self, budget: i64) {
+    fn assert_no_duplicates(&self, budget: i64) {
         let mut running = Vec::new();
         for (name, (spec, container)) in self.engine.containers() {
             assert!(
@@ -237,13 +237,13 @@ impl Fixture {
 async fn pod_start_resumes_after_a_crash_at_any_step() {
     for steps in 1.. {
         let fixture = Fixture::new();
-        fixture.create().await;
-        let (process, crashed) = fixture.process(steps);
-        let completed = fixture.until(Fixture::is_ready, &crashed).await;
+        fixture.create_pod().await;
+        let (process, crashed) = fixture.start_crashing_kubelet(steps);
+        let completed = fixture.wait_unless_crashed(Fixture::is_pod_ready, &crashed).await;
         process.shutdown().await;
-        let (process, crashed) = fixture.process(UNLIMITED);
-        assert!(fixture.until(Fixture::is_ready, &crashed).await);
-        fixture.assert_single(steps);
+        let (process, crashed) = fixture.start_crashing_kubelet(UNLIMITED);
+        assert!(fixture.wait_unless_crashed(Fixture::is_pod_ready, &crashed).await);
+        fixture.assert_no_duplicates(steps);
         process.shutdown().await;
         if completed {
             return;
@@ -255,16 +255,16 @@ async fn pod_start_resumes_after_a_crash_at_any_step() {
 async fn pod_deletion_leaks_nothing_after_a_crash_at_any_step() {
     for steps in 1.. {
         let fixture = Fixture::new();
-        fixture.create().await;
-        let (process, crashed) = fixture.process(UNLIMITED);
-        assert!(fixture.until(Fixture::is_ready, &crashed).await);
+        fixture.create_pod().await;
+        let (process, crashed) = fixture.start_crashing_kubelet(UNLIMITED);
+        assert!(fixture.wait_unless_crashed(Fixture::is_pod_ready, &crashed).await);
         process.shutdown().await;
-        fixture.client.delete(&Fixture::target(), &DeleteOptions::default()).await.unwrap();
-        let (process, crashed) = fixture.process(steps);
-        let completed = fixture.until(Fixture::is_gone, &crashed).await;
+        fixture.client.delete(&Fixture::pod_target(), &DeleteOptions::default()).await.unwrap();
+        let (process, crashed) = fixture.start_crashing_kubelet(steps);
+        let completed = fixture.wait_unless_crashed(Fixture::is_pod_gone, &crashed).await;
         process.shutdown().await;
-        let (process, crashed) = fixture.process(UNLIMITED);
-        assert!(fixture.until(Fixture::is_gone, &crashed).await);
+        let (process, crashed) = fixture.start_crashing_kubelet(UNLIMITED);
+        assert!(fixture.wait_unless_crashed(Fixture::is_pod_gone, &crashed).await);
         process.shutdown().await;
         if completed {
             return;

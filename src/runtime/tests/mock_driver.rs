@@ -16,20 +16,20 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::runtime::csi::grpc::frame;
+use crate::runtime::csi::grpc::encode_frame;
 use crate::runtime::csi::messages::*;
 use crate::stdx::tasks::Tasks;
 
 pub(super) const NAME: &str = "mock.example.com";
 
-pub(super) struct MockDriver {
+pub(super) struct MockCsiDriver {
     pub socket: PathBuf,
     /// The gRPC status code with which a method fails.
     pub failures: Mutex<BTreeMap<&'static str, u16>>,
     calls: Mutex<Vec<(String, Bytes)>>,
 }
 
-impl MockDriver {
+impl MockCsiDriver {
     /// Serves until the test's runtime ends.
     pub fn start(node_dir: &Path) -> Arc<Self> {
         let socket = node_dir.join("plugins_registry/mock.sock");
@@ -57,7 +57,7 @@ impl MockDriver {
     }
 
     /// The number of NodeStageVolume, NodePublishVolume, NodeUnpublishVolume and NodeUnstageVolume calls.
-    pub fn counts(&self) -> [usize; 4] {
+    pub fn csi_call_counts(&self) -> [usize; 4] {
         ["Stage", "Publish", "Unpublish", "Unstage"]
             .map(|verb| self.requests::<()>(&format!("Node{verb}Volume")).len())
     }
@@ -78,21 +78,21 @@ impl MockDriver {
         }
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
-        let body =
-            Full::new(response(&method)).with_trailers(std::future::ready(Some(Ok(trailers))));
+        let body = Full::new(response_for_method(&method))
+            .with_trailers(std::future::ready(Some(Ok(trailers))));
         Ok(Response::new(body.boxed()))
     }
 }
 
-fn response(method: &str) -> Bytes {
+fn response_for_method(method: &str) -> Bytes {
     match method {
-        "GetInfo" => frame(&PluginInfo {
+        "GetInfo" => encode_frame(&PluginInfo {
             kind: "CSIPlugin".into(),
             name: NAME.into(),
             endpoint: String::new(),
             supported_versions: vec!["1.0.0".into()],
         }),
-        "NodeGetInfo" => frame(&NodeInfo {
+        "NodeGetInfo" => encode_frame(&NodeInfo {
             node_id: "id-1".into(),
             max_volumes: 7,
             topology: Some(Topology {
@@ -101,12 +101,12 @@ fn response(method: &str) -> Bytes {
         }),
         "NodeGetCapabilities" => {
             let all = [STAGE_UNSTAGE_VOLUME, GET_VOLUME_STATS, EXPAND_VOLUME, VOLUME_MOUNT_GROUP];
-            let all = all.map(|value| Capability { rpc: Some(Enumerated { value }) });
-            frame(&Capabilities { capabilities: all.into() })
+            let all = all.map(|value| Capability { rpc: Some(EnumFieldMessage { value }) });
+            encode_frame(&NodeCapabilitiesResponse { capabilities: all.into() })
         }
-        "NodeGetVolumeStats" => frame(&Stats {
-            usage: vec![Usage { available: 70, total: 100, used: 30, unit: BYTES }],
+        "NodeGetVolumeStats" => encode_frame(&VolumeStatsResponse {
+            usage: vec![VolumeUsage { available: 70, total: 100, used: 30, unit: BYTES }],
         }),
-        _ => frame(&()),
+        _ => encode_frame(&()),
     }
 }

@@ -6,10 +6,10 @@ use super::*;
 use crate::runtime::stats::kubelet;
 
 fn fixture() -> Fixture {
-    Fixture::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
+    Fixture::with_clock(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
 }
 
-fn live_tasks() -> usize {
+fn live_task_count() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }
 
@@ -25,31 +25,32 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
         // still.
         (String::new(), i32::from(runs.len() > 200))
     });
-    let node = fixture.build(&tasks, fixture.client.clone());
+    let node = fixture.build_node(&tasks, fixture.client.clone());
     let host = node.host.clone();
     node.start();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let idle = live_tasks();
+    let idle = live_task_count();
     let kinds = ["startupProbe", "readinessProbe", "livenessProbe"];
     let mut spec = pod_spec("main");
     for kind in kinds {
         spec["containers"][0][kind] = json!({"exec": {"command": [kind]}, "periodSeconds": 10});
     }
-    fixture.create("web", spec).await;
-    let ready = fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true).await;
+    fixture.create_pod("web", spec).await;
+    let ready =
+        fixture.wait_for_pod("web", |pod| first_container_status(pod)["ready"] == true).await;
     // Longer than the relist interval.
     tokio::time::sleep(Duration::from_secs(395)).await;
     let counts = || kinds.map(|kind| runs.lock().iter().filter(|run| *run == kind).count());
     assert_eq!(counts(), [1, 40, 40]);
-    assert_eq!(live_tasks(), idle + 3, "a worker and two probers");
+    assert_eq!(live_task_count(), idle + 3, "a worker and two probers");
     assert_eq!(fixture.wait_for_pod("web", |_| true).await, ready, "the pod is not written");
     let page = kubelet::probe_metrics(&host);
     assert!(page.contains("probe_type=\"Liveness\",result=\"successful\"} 40\n"), "{page}");
     let page = kubelet::process_metrics(&host);
     assert!(page.contains(&format!("\nclusterd_tasks {}\n", idle + 3)), "{page}");
-    fixture.delete("web", None).await;
+    fixture.delete_pod("web", None).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!((counts(), live_tasks()), ([1, 40, 40], idle));
+    assert_eq!((counts(), live_task_count()), ([1, 40, 40], idle));
     tasks.shutdown().await;
 }
 
@@ -57,17 +58,17 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
 async fn the_backoff_event_stays_recent_while_a_container_keeps_failing() {
     let fixture = fixture();
     fixture.engine.on_exec(|_, _| (String::new(), 1));
-    let node = fixture.node();
+    let node = fixture.start_node();
     let mut spec = pod_spec("main");
     spec["containers"][0]["livenessProbe"] = json!({"exec": {"command": ["false"]}});
-    fixture.create("crash", spec).await;
+    fixture.create_pod("crash", spec).await;
     tokio::time::sleep(Duration::from_secs(4 * 3600)).await;
     let events = fixture.server.all(&Gvr::new("", "v1", "events"));
     let event = events.iter().find(|event| event["reason"] == "BackOff").unwrap();
     let last: jiff::Timestamp = meta::text(event, &["lastTimestamp"]).parse().unwrap();
     assert!(fixture.clock.now().duration_since(last).as_secs() < 360, "{event}");
     let pod = fixture.wait_for_pod("crash", |_| true).await;
-    assert!(first_status(&pod)["restartCount"].as_u64() > Some(40));
+    assert!(first_container_status(&pod)["restartCount"].as_u64() > Some(40));
     let messages = fixture.dir.path().join("pods").join(meta::uid(&pod)).join("containers/main");
     assert_eq!(std::fs::read_dir(messages).unwrap().count(), 2, "termination message files");
     node.shutdown().await;
@@ -80,12 +81,12 @@ async fn a_rejected_pod_has_a_reason_and_no_container_statuses() {
     let mut spec = pod_spec("main");
     spec["os"] = json!({"name": "windows"});
     spec["initContainers"] = json!([{"name": "init", "image": "app:1"}]);
-    fixture.create("web", spec).await;
+    fixture.create_pod("web", spec).await;
     for _restart in 0..2 {
-        let node = fixture.node();
+        let node = fixture.start_node();
         tokio::time::sleep(Duration::from_secs(30)).await;
         let status =
-            fixture.wait_for_pod("web", |pod| phase(pod) == "Failed").await["status"].take();
+            fixture.wait_for_pod("web", |pod| pod_phase(pod) == "Failed").await["status"].take();
         assert_eq!(status["reason"], "UnsupportedField");
         assert!(status["containerStatuses"].is_null() && status["initContainerStatuses"].is_null());
         node.shutdown().await;

@@ -1,15 +1,15 @@
 //! Persistent volumes on a node with the in-memory engine and a mock CSI driver.
 
-use super::mock_driver::{MockDriver, NAME};
+use super::mock_driver::{MockCsiDriver, NAME};
 use super::*;
 use crate::reconcile::local_path::{DELETE_PREFIX, DRIVER};
-use crate::runtime::csi::{digest, messages};
+use crate::runtime::csi::{messages, sha256_hex};
 use crate::runtime::engine::Mount;
 use crate::runtime::stats;
 
 const CLAIMS: &str = "persistentvolumeclaims";
 
-fn gvr(resource: &str) -> Gvr {
+fn gvr_for_resource(resource: &str) -> Gvr {
     let is_storage = resource.starts_with("csi") || resource == "volumeattachments";
     Gvr::new(if is_storage { "storage.k8s.io" } else { "" }, "v1", resource)
 }
@@ -27,62 +27,79 @@ fn pod_with_claim() -> Value {
     pod_with_volume(json!({"persistentVolumeClaim": {"claimName": "web-v"}}))
 }
 
-fn local_path(handle: &str, node: &str) -> Value {
+fn local_path_volume_spec(handle: &str, node: &str) -> Value {
     json!({"csi": {"driver": DRIVER, "volumeHandle": handle, "volumeAttributes": {"node": node}}})
 }
 
 impl Fixture {
     /// The first object of a resource, or null.
     fn first_object(&self, resource: &str) -> Value {
-        self.server.all(&gvr(resource)).into_iter().next().unwrap_or_default()
+        self.server.all(&gvr_for_resource(resource)).into_iter().next().unwrap_or_default()
     }
 
-    fn set(&self, resource: &str, path: &[&str], value: Value) {
+    fn set_first_object_field(&self, resource: &str, path: &[&str], value: Value) {
         let mut object = self.first_object(resource);
         meta::set(&mut object, path, value);
-        self.server.put(&gvr(resource), object);
+        self.server.put(&gvr_for_resource(resource), object);
     }
 
     /// Creates the PVC `web-v`, bound to a PersistentVolume `pv` with this spec.
-    fn bind(&self, mut spec: Value) {
+    fn create_bound_claim(&self, mut spec: Value) {
         let claim = json!({"metadata": {"name": "web-v", "namespace": "default"},
             "spec": {"volumeName": "pv"},
             "status": {"phase": "Bound", "capacity": {"storage": "1Mi"}}});
-        spec["claimRef"] = json!({"uid": meta::uid(&self.server.put(&gvr(CLAIMS), claim))});
-        self.server
-            .put(&gvr("persistentvolumes"), json!({"metadata": {"name": "pv"}, "spec": spec}));
+        spec["claimRef"] =
+            json!({"uid": meta::uid(&self.server.put(&gvr_for_resource(CLAIMS), claim))});
+        self.server.put(
+            &gvr_for_resource("persistentvolumes"),
+            json!({"metadata": {"name": "pv"}, "spec": spec}),
+        );
     }
 
     /// Starts the mock driver with this CSIDriver spec, and binds a claim to one of its volumes.
-    fn driver(&self, spec: Value) -> Arc<MockDriver> {
-        self.server.put(&gvr("csidrivers"), json!({"metadata": {"name": NAME}, "spec": spec}));
+    fn start_mock_csi_driver(&self, spec: Value) -> Arc<MockCsiDriver> {
+        self.server.put(
+            &gvr_for_resource("csidrivers"),
+            json!({"metadata": {"name": NAME}, "spec": spec}),
+        );
         let secret = json!({"name": "login", "namespace": "default"});
-        self.server.put(&gvr("secrets"), json!({"metadata": secret, "data": {"key": "c2VzYW1l"}}));
-        self.bind(json!({"mountOptions": ["noatime"], "accessModes": ["ReadWriteMany"],
-            "csi": {"driver": NAME, "volumeHandle": "h1", "nodeStageSecretRef": secret}}));
-        MockDriver::start(self.dir.path())
+        self.server.put(
+            &gvr_for_resource("secrets"),
+            json!({"metadata": secret, "data": {"key": "c2VzYW1l"}}),
+        );
+        self.create_bound_claim(
+            json!({"mountOptions": ["noatime"], "accessModes": ["ReadWriteMany"],
+            "csi": {"driver": NAME, "volumeHandle": "h1", "nodeStageSecretRef": secret}}),
+        );
+        MockCsiDriver::start(self.dir.path())
     }
 
     async fn wait_for_event(&self, text: &str) {
-        self.wait_until(|fixture| fixture.events().iter().any(|event| event.contains(text))).await;
+        self.wait_until(|fixture| {
+            fixture.event_messages().iter().any(|event| event.contains(text))
+        })
+        .await;
     }
 
     /// Waits until the pod runs; returns its mount on /data.
-    async fn data_mount(&self, name: &str) -> Mount {
-        let pod = self.wait_for_pod(name, |pod| phase(pod) == "Running").await;
+    async fn wait_for_data_mount(&self, name: &str) -> Mount {
+        let pod = self.wait_for_pod(name, |pod| pod_phase(pod) == "Running").await;
         let specs = self.engine.containers().into_values().map(|(spec, _)| spec);
         let own = specs.filter(|spec| spec.labels[labels::POD_UID] == meta::uid(&pod));
         own.flat_map(|spec| spec.mounts).find(|mount| mount.target == "/data").unwrap()
     }
 
     async fn remove_pod(&self, name: &str) {
-        self.delete(name, Some(30)).await;
+        self.delete_pod(name, Some(30)).await;
         let is_other = |pod: &Value| meta::name(pod) != name;
-        self.wait_until(|fixture| fixture.server.all(&gvr("pods")).iter().all(is_other)).await;
+        self.wait_until(|fixture| {
+            fixture.server.all(&gvr_for_resource("pods")).iter().all(is_other)
+        })
+        .await;
     }
 
     fn start_kubelet(&self) -> SharedHost {
-        let node = self.build(&Tasks::new(), self.client.clone());
+        let node = self.build_node(&Tasks::new(), self.client.clone());
         let host = node.host.clone();
         node.start();
         host
@@ -90,11 +107,11 @@ impl Fixture {
 }
 
 /// The value of one of the claim's `kubelet_volume_stats_` metrics.
-async fn gauge(host: &SharedHost, name: &str) -> u64 {
+async fn volume_metric_value(host: &SharedHost, name: &str) -> u64 {
     let series = format!("_{name}{{namespace=\"default\",persistentvolumeclaim=\"web-v\"}} ");
     for _ in 0..2000 {
         if let [_, rest] =
-            stats::volumes::metrics(host).await.split(&series).collect::<Vec<_>>()[..]
+            stats::volumes::render_volume_metrics(host).await.split(&series).collect::<Vec<_>>()[..]
         {
             return rest.lines().next().unwrap().parse().unwrap();
         }
@@ -107,27 +124,28 @@ async fn gauge(host: &SharedHost, name: &str) -> u64 {
 async fn a_local_path_volume_outlives_its_pod_until_its_deletion_is_requested() {
     let fixture = Fixture::new();
     let host = fixture.start_kubelet();
-    fixture.create("web", pod_with_claim()).await;
+    fixture.create_pod("web", pod_with_claim()).await;
     fixture.wait_for_event("FailedMount: MountVolume.SetUp failed for volume \"v\"").await;
     assert_eq!(
-        (phase(&fixture.first_object("pods")), fixture.engine.containers().len()),
+        (pod_phase(&fixture.first_object("pods")), fixture.engine.containers().len()),
         ("Pending", 0)
     );
-    fixture.bind(local_path("pvc-1", "n1"));
-    let (mount, dir) = (fixture.data_mount("web").await, fixture.dir.path().join("storage/pvc-1"));
+    fixture.create_bound_claim(local_path_volume_spec("pvc-1", "n1"));
+    let (mount, dir) =
+        (fixture.wait_for_data_mount("web").await, fixture.dir.path().join("storage/pvc-1"));
     assert_eq!((mount.source.as_str(), mount.read_only), (dir.to_str().unwrap(), false));
     std::fs::write(dir.join("rows"), "1").unwrap();
-    assert_eq!(gauge(&host, "capacity_bytes").await, 1 << 20);
-    assert_eq!(gauge(&host, "inodes_used").await, 2);
+    assert_eq!(volume_metric_value(&host, "capacity_bytes").await, 1 << 20);
+    assert_eq!(volume_metric_value(&host, "inodes_used").await, 2);
     fixture.remove_pod("web").await;
-    assert_eq!(stats::volumes::metrics(&host).await, "");
+    assert_eq!(stats::volumes::render_volume_metrics(&host).await, "");
 
     let source = json!({"persistentVolumeClaim": {"claimName": "web-v", "readOnly": true}});
-    fixture.create("reader", pod_with_volume(source)).await;
-    assert!(fixture.data_mount("reader").await.read_only);
+    fixture.create_pod("reader", pod_with_volume(source)).await;
+    assert!(fixture.wait_for_data_mount("reader").await.read_only);
     let key = format!("{DELETE_PREFIX}pvc-1");
     let path = ["metadata", "annotations", &key];
-    fixture.set("nodes", &path, json!("requested"));
+    fixture.set_first_object_field("nodes", &path, json!("requested"));
     fixture
         .wait_until(|fixture| {
             meta::text(&fixture.first_object("nodes"), &path).contains("still uses")
@@ -146,8 +164,8 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
     let elsewhere =
         json!({"local": local, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
     for (pod, volume, error) in [
-        (pod_with_claim(), local_path("../pods", "n1"), "must be a DNS label"),
-        (pod_with_claim(), local_path("pvc-1", "n2"), "is on node \"n2\""),
+        (pod_with_claim(), local_path_volume_spec("../pods", "n1"), "must be a DNS label"),
+        (pod_with_claim(), local_path_volume_spec("pvc-1", "n2"), "is on node \"n2\""),
         (pod_with_claim(), json!({"local": local}), "does not exist"),
         (pod_with_claim(), elsewhere, "NodeAffinity check failed"),
         (
@@ -161,14 +179,18 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
             json!({"csi": {"driver": "x", "volumeHandle": "h"}}),
             "registered CSI drivers",
         ),
-        (pod_with_volume(json!({"ephemeral": {}})), local_path("pvc-1", "n1"), "pod is not owner"),
+        (
+            pod_with_volume(json!({"ephemeral": {}})),
+            local_path_volume_spec("pvc-1", "n1"),
+            "pod is not owner",
+        ),
     ] {
         let fixture = Fixture::new();
-        fixture.bind(volume);
-        let node = fixture.node();
-        fixture.create("web", pod).await;
+        fixture.create_bound_claim(volume);
+        let node = fixture.start_node();
+        fixture.create_pod("web", pod).await;
         fixture.wait_for_event(error).await;
-        assert_eq!(phase(&fixture.first_object("pods")), "Pending", "{error}");
+        assert_eq!(pod_phase(&fixture.first_object("pods")), "Pending", "{error}");
         fixture.remove_pod("web").await;
         node.shutdown().await;
     }
@@ -177,39 +199,42 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
 #[tokio::test]
 async fn a_read_write_once_pod_volume_goes_to_one_pod_at_a_time() {
     let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
-    fixture.bind(json!({"hostPath": {"path": data.path()}, "accessModes": ["ReadWriteOncePod"]}));
-    let _node = fixture.node();
-    fixture.create("first", pod_with_claim()).await;
-    let mount = fixture.data_mount("first").await;
-    fixture.create("second", pod_with_claim()).await;
+    fixture.create_bound_claim(
+        json!({"hostPath": {"path": data.path()}, "accessModes": ["ReadWriteOncePod"]}),
+    );
+    let _node = fixture.start_node();
+    fixture.create_pod("first", pod_with_claim()).await;
+    let mount = fixture.wait_for_data_mount("first").await;
+    fixture.create_pod("second", pod_with_claim()).await;
     fixture.wait_for_event("already in use by another pod").await;
     fixture.remove_pod("first").await;
-    assert_eq!(fixture.data_mount("second").await, mount);
+    assert_eq!(fixture.wait_for_data_mount("second").await, mount);
 }
 
 #[tokio::test]
 async fn after_a_host_restart_a_volume_needs_no_api_object_and_is_never_replaced_by_an_empty_one() {
     let fixture = Fixture::new();
-    fixture.bind(local_path("pvc-1", "n1"));
-    let node = fixture.node();
-    fixture.create("web", pod_with_claim()).await;
-    let (dir, away) = (fixture.data_mount("web").await.source, fixture.dir.path().join("away"));
+    fixture.create_bound_claim(local_path_volume_spec("pvc-1", "n1"));
+    let node = fixture.start_node();
+    fixture.create_pod("web", pod_with_claim()).await;
+    let (dir, away) =
+        (fixture.wait_for_data_mount("web").await.source, fixture.dir.path().join("away"));
     node.shutdown().await;
     fixture.engine.containers().values().for_each(|(_, one)| fixture.engine.exit(&one.id, 255));
-    fixture.set("persistentvolumes", &["spec"], json!({}));
+    fixture.set_first_object_field("persistentvolumes", &["spec"], json!({}));
     std::fs::rename(&dir, &away).unwrap();
-    let _node = fixture.node();
+    let _node = fixture.start_node();
     fixture.wait_for_event("is missing: restore it").await;
     std::fs::rename(&away, &dir).unwrap();
-    fixture.wait_for_pod("web", |pod| first_status(pod)["restartCount"] == 1).await;
+    fixture.wait_for_pod("web", |pod| first_container_status(pod)["restartCount"] == 1).await;
 }
 
 #[tokio::test]
 async fn a_driver_is_in_the_csi_node_while_its_socket_exists() {
     let fixture = Fixture::new();
-    let _node = fixture.node();
+    let _node = fixture.start_node();
     fixture.wait_until(|fixture| fixture.dir.path().join("plugins_registry").exists()).await;
-    let driver = MockDriver::start(fixture.dir.path());
+    let driver = MockCsiDriver::start(fixture.dir.path());
     let entries = json!([{"name": NAME, "nodeID": "id-1", "topologyKeys": ["example.com/rack"],
         "allocatable": {"count": 7}}]);
     fixture
@@ -227,21 +252,23 @@ async fn a_driver_is_in_the_csi_node_while_its_socket_exists() {
 #[tokio::test]
 async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_last_pod() {
     let fixture = Fixture::new();
-    let (driver, host) = (fixture.driver(json!({"podInfoOnMount": true})), fixture.start_kubelet());
-    let attachment = json!({"metadata": {"name": format!("csi-{}", digest(&["h1", NAME, "n1"]))},
+    let (driver, host) =
+        (fixture.start_mock_csi_driver(json!({"podInfoOnMount": true})), fixture.start_kubelet());
+    let attachment = json!({"metadata": {"name": format!("csi-{}", sha256_hex(&["h1", NAME, "n1"]))},
         "spec": {"attacher": NAME, "nodeName": "n1", "source": {}},
         "status": {"attached": false, "attachError": {"message": "no free slot"}}});
-    fixture.server.put(&gvr("volumeattachments"), attachment);
+    fixture.server.put(&gvr_for_resource("volumeattachments"), attachment);
     let mut spec = pod_with_claim();
     spec["securityContext"] = json!({"fsGroup": 2000});
-    fixture.create("a", spec).await;
+    fixture.create_pod("a", spec).await;
     fixture.wait_for_event("no free slot").await;
-    assert_eq!(driver.counts(), [0; 4]);
+    assert_eq!(driver.csi_call_counts(), [0; 4]);
     let status = json!({"attached": true, "attachmentMetadata": {"lun": "3"}});
-    fixture.set("volumeattachments", &["status"], status);
-    let mount = fixture.data_mount("a").await;
-    let stage: messages::Stage = driver.requests("NodeStageVolume").remove(0);
-    let publish: messages::Publish = driver.requests("NodePublishVolume").remove(0);
+    fixture.set_first_object_field("volumeattachments", &["status"], status);
+    let mount = fixture.wait_for_data_mount("a").await;
+    let stage: messages::NodeStageVolumeRequest = driver.requests("NodeStageVolume").remove(0);
+    let publish: messages::NodePublishVolumeRequest =
+        driver.requests("NodePublishVolume").remove(0);
     assert_eq!([&stage.secrets["key"], &stage.publish_context["lun"]], ["sesame", "3"]);
     assert_eq!((&publish.target_path, &publish.staging_path), (&mount.source, &stage.staging_path));
     assert_eq!(publish.volume_context["csi.storage.k8s.io/pod.name"], "a");
@@ -250,36 +277,37 @@ async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_las
     assert_eq!([&options.mount_flags[0], &options.volume_mount_group], ["noatime", "2000"]);
     assert_eq!(capability.access_mode.unwrap().value, 5);
 
-    fixture.create("b", pod_with_claim()).await;
-    fixture.data_mount("b").await;
-    assert_eq!(gauge(&host, "used_bytes").await, 30);
+    fixture.create_pod("b", pod_with_claim()).await;
+    fixture.wait_for_data_mount("b").await;
+    assert_eq!(volume_metric_value(&host, "used_bytes").await, 30);
     fixture.remove_pod("a").await;
-    assert_eq!(driver.counts()[1..], [2, 1, 0]);
+    assert_eq!(driver.csi_call_counts()[1..], [2, 1, 0]);
     let in_use =
         |fixture: &Fixture| fixture.first_object("nodes")["status"]["volumesInUse"].clone();
     assert_eq!(in_use(&fixture), json!([format!("kubernetes.io/csi/{NAME}^h1")]));
 
     // The last pod is deleted while the node is down, and the driver is not ready at first.
     host.tasks.shutdown().await;
-    fixture.delete("b", Some(0)).await;
+    fixture.delete_pod("b", Some(0)).await;
     driver.failures.lock().insert("NodeUnpublishVolume", 14);
-    let _node = fixture.node();
-    fixture.wait_until(|_| driver.counts()[2] > 1).await;
+    let _node = fixture.start_node();
+    fixture.wait_until(|_| driver.csi_call_counts()[2] > 1).await;
     driver.failures.lock().clear();
     fixture.wait_until(|fixture| in_use(fixture).is_null()).await;
-    assert!(matches!(driver.counts(), [_, 2, (3..), 1]));
+    assert!(matches!(driver.csi_call_counts(), [_, 2, (3..), 1]));
 }
 
 #[tokio::test]
 async fn a_failed_publish_is_undone_only_if_it_may_have_had_an_effect() {
     for (code, name, unpublished) in [(13, "Internal", 0), (4, "DeadlineExceeded", 1)] {
         let fixture = Fixture::new();
-        let (driver, node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
+        let (driver, node) =
+            (fixture.start_mock_csi_driver(json!({"attachRequired": false})), fixture.start_node());
         driver.failures.lock().insert("NodePublishVolume", code);
-        fixture.create("web", pod_with_claim()).await;
+        fixture.create_pod("web", pod_with_claim()).await;
         fixture.wait_for_event(&format!("rpc error: code = {name} desc = 100% full")).await;
         fixture.remove_pod("web").await;
-        assert_eq!(driver.counts()[2..], [unpublished, 1], "{name}");
+        assert_eq!(driver.csi_call_counts()[2..], [unpublished, 1], "{name}");
         node.shutdown().await;
     }
 }
@@ -287,27 +315,33 @@ async fn a_failed_publish_is_undone_only_if_it_may_have_had_an_effect() {
 #[tokio::test]
 async fn a_pod_and_its_files_stay_while_its_volume_cannot_be_unpublished() {
     let fixture = Fixture::new();
-    let (driver, _node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
-    fixture.create("web", pod_with_claim()).await;
-    let rows = std::path::Path::new(&fixture.data_mount("web").await.source).join("rows");
+    let (driver, _node) =
+        (fixture.start_mock_csi_driver(json!({"attachRequired": false})), fixture.start_node());
+    fixture.create_pod("web", pod_with_claim()).await;
+    let rows = std::path::Path::new(&fixture.wait_for_data_mount("web").await.source).join("rows");
     std::fs::create_dir_all(&rows).unwrap();
     driver.failures.lock().insert("NodeUnpublishVolume", 13);
-    fixture.delete("web", None).await;
+    fixture.delete_pod("web", None).await;
     fixture.wait_for_event("FailedUnMount").await;
     assert!(rows.exists() && !fixture.first_object("pods").is_null());
-    assert_eq!(driver.counts()[3], 0);
+    assert_eq!(driver.csi_call_counts()[3], 0);
 }
 
 #[tokio::test]
 async fn an_expansion_reports_its_error_and_then_its_result_in_the_claim() {
     let fixture = Fixture::new();
-    let (driver, _node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
-    fixture.create("web", pod_with_claim()).await;
-    fixture.data_mount("web").await;
+    let (driver, _node) =
+        (fixture.start_mock_csi_driver(json!({"attachRequired": false})), fixture.start_node());
+    fixture.create_pod("web", pod_with_claim()).await;
+    fixture.wait_for_data_mount("web").await;
     driver.failures.lock().insert("NodeExpandVolume", 13);
-    fixture.set("persistentvolumes", &["spec", "capacity"], json!({"storage": "2Mi"}));
+    fixture.set_first_object_field(
+        "persistentvolumes",
+        &["spec", "capacity"],
+        json!({"storage": "2Mi"}),
+    );
     let step = ["status", "allocatedResourceStatuses", "storage"];
-    fixture.set(CLAIMS, &step, json!("NodeResizePending"));
+    fixture.set_first_object_field(CLAIMS, &step, json!("NodeResizePending"));
     let status = |fixture: &Fixture| fixture.first_object(CLAIMS)["status"].clone();
     fixture
         .wait_until(|fixture| status(fixture)["conditions"][0]["type"] == "NodeResizeError")
@@ -318,25 +352,29 @@ async fn an_expansion_reports_its_error_and_then_its_result_in_the_claim() {
         status(&fixture)["conditions"][0].is_null()
             && meta::at(&fixture.first_object(CLAIMS), &step).is_none()
     );
-    let request: messages::Expand = driver.requests("NodeExpandVolume").remove(0);
+    let request: messages::NodeExpandVolumeRequest = driver.requests("NodeExpandVolume").remove(0);
     assert_eq!(request.capacity.unwrap().required_bytes, 2 << 20);
 }
 
 #[tokio::test]
 async fn an_inline_volume_needs_the_ephemeral_mode_and_is_republished_with_new_secrets() {
     let fixture = Fixture::new();
-    let (driver, _node) = (fixture.driver(json!({})), fixture.node());
+    let (driver, _node) = (fixture.start_mock_csi_driver(json!({})), fixture.start_node());
     let source =
         json!({"driver": NAME, "readOnly": true, "nodePublishSecretRef": {"name": "login"}});
-    fixture.create("web", pod_with_volume(json!({"csi": source}))).await;
+    fixture.create_pod("web", pod_with_volume(json!({"csi": source}))).await;
     fixture.wait_for_event("volume mode \"Ephemeral\" not supported").await;
-    fixture.set("csidrivers", &["spec", "volumeLifecycleModes"], json!(["Ephemeral"]));
-    assert!(fixture.data_mount("web").await.read_only);
-    fixture.set("secrets", &["data", "key"], json!("bmV3"));
-    fixture.set("csidrivers", &["spec", "requiresRepublish"], json!(true));
-    fixture.wait_until(|_| driver.counts()[1] >= 2).await;
-    let sent = driver.requests::<messages::Publish>("NodePublishVolume");
+    fixture.set_first_object_field(
+        "csidrivers",
+        &["spec", "volumeLifecycleModes"],
+        json!(["Ephemeral"]),
+    );
+    assert!(fixture.wait_for_data_mount("web").await.read_only);
+    fixture.set_first_object_field("secrets", &["data", "key"], json!("bmV3"));
+    fixture.set_first_object_field("csidrivers", &["spec", "requiresRepublish"], json!(true));
+    fixture.wait_until(|_| driver.csi_call_counts()[1] >= 2).await;
+    let sent = driver.requests::<messages::NodePublishVolumeRequest>("NodePublishVolume");
     assert_eq!([&sent[0].secrets["key"], &sent[1].secrets["key"]], ["sesame", "new"]);
     fixture.remove_pod("web").await;
-    assert_eq!(driver.counts(), [0, 2, 1, 0]);
+    assert_eq!(driver.csi_call_counts(), [0, 2, 1, 0]);
 }

@@ -58,7 +58,7 @@ pub fn write(dir: &Path, files: &Files, owner: &Owner) -> io::Result<()> {
     }
     let old = fs::read_link(dir.join(DATA)).ok();
     if let Some(old) = &old
-        && has_content(&dir.join(old), files, owner)?
+        && contains_exact_files(&dir.join(old), files, owner)?
     {
         return Ok(());
     }
@@ -73,7 +73,7 @@ pub fn write(dir: &Path, files: &Files, owner: &Owner) -> io::Result<()> {
     fs::remove_file(&new).or_else(ignore_missing)?;
     symlink(&name, &new)?;
     fs::rename(&new, dir.join(DATA))?;
-    link_names(dir, files)?;
+    sync_visible_symlinks(dir, files)?;
     if let Some(old) = old.filter(|old| is_payload_dir(old)) {
         fs::remove_dir_all(dir.join(old)).or_else(ignore_missing)?;
     }
@@ -89,7 +89,7 @@ fn is_payload_dir(name: &Path) -> bool {
 }
 
 /// Returns a file's effective mode. As upstream, `fsGroup` adds read access for owner and group.
-fn final_mode(file: &File, owner: &Owner) -> u32 {
+fn effective_file_mode(file: &File, owner: &Owner) -> u32 {
     if owner.group.is_some() { file.mode | 0o440 } else { file.mode }
 }
 
@@ -108,7 +108,7 @@ fn write_file(payload: &Path, path: &str, file: &File, owner: &Owner) -> io::Res
     let mut options = fs::OpenOptions::new();
     let mut out = options.write(true).create_new(true).mode(0o600).open(&target)?;
     out.write_all(&file.bytes)?;
-    set_owner_and_mode(&target, final_mode(file, owner), owner, file.user)
+    set_owner_and_mode(&target, effective_file_mode(file, owner), owner, file.user)
 }
 
 fn set_owner_and_mode(
@@ -128,12 +128,12 @@ fn set_owner_and_mode(
 }
 
 /// Whether the payload directory `dir` contains exactly `files`.
-fn has_content(dir: &Path, files: &Files, owner: &Owner) -> io::Result<bool> {
+fn contains_exact_files(dir: &Path, files: &Files, owner: &Owner) -> io::Result<bool> {
     for (path, file) in files {
         let path = dir.join(path);
         let Ok(metadata) = fs::metadata(&path) else { return Ok(false) };
         let mode = metadata.permissions().mode() & 0o7777;
-        if mode != final_mode(file, owner) || fs::read(&path)? != file.bytes {
+        if mode != effective_file_mode(file, owner) || fs::read(&path)? != file.bytes {
             return Ok(false);
         }
     }
@@ -151,7 +151,7 @@ fn count_files(dir: &Path) -> io::Result<usize> {
 }
 
 /// Creates the visible symlinks through `..data`, and removes stale ones.
-fn link_names(dir: &Path, files: &Files) -> io::Result<()> {
+fn sync_visible_symlinks(dir: &Path, files: &Files) -> io::Result<()> {
     let first = |path: &String| path.split('/').next().unwrap_or("").to_owned();
     let names: BTreeSet<String> = files.keys().map(first).collect();
     for name in &names {
@@ -175,7 +175,7 @@ fn link_names(dir: &Path, files: &Files) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn file(text: &str) -> File {
+    fn file_with_text(text: &str) -> File {
         File { bytes: text.as_bytes().to_vec(), mode: 0o640, user: false }
     }
 
@@ -183,7 +183,8 @@ mod tests {
     fn an_update_replaces_the_payload_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("v");
-        let first = [("a".to_owned(), file("1")), ("d/x".to_owned(), file("2"))].into();
+        let first =
+            [("a".to_owned(), file_with_text("1")), ("d/x".to_owned(), file_with_text("2"))].into();
         write(&dir, &first, &Owner::default()).unwrap();
         let before = fs::read_link(dir.join(DATA)).unwrap();
         assert_eq!(fs::read_to_string(dir.join("d/x")).unwrap(), "2");
@@ -191,7 +192,8 @@ mod tests {
         // Writing the same content changes nothing.
         write(&dir, &first, &Owner::default()).unwrap();
         assert_eq!(fs::read_link(dir.join(DATA)).unwrap(), before);
-        let second = [("a".to_owned(), file("3")), ("b".to_owned(), file("4"))].into();
+        let second =
+            [("a".to_owned(), file_with_text("3")), ("b".to_owned(), file_with_text("4"))].into();
         write(&dir, &second, &Owner::default()).unwrap();
         assert_eq!(fs::read_to_string(dir.join("a")).unwrap(), "3");
         assert!(!dir.join("d").exists() && !dir.join(before).exists());
@@ -207,7 +209,7 @@ mod tests {
     fn paths_outside_the_volume_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "a/../../x", "..x", ""] {
-            let files = [(path.to_owned(), file("1"))].into();
+            let files = [(path.to_owned(), file_with_text("1"))].into();
             assert!(write(dir.path(), &files, &Owner::default()).is_err(), "{path}");
         }
     }

@@ -6,26 +6,30 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1 as core;
 
-use super::record::Record;
-use super::system::{self, program, run};
+use super::record::MountRecord;
+use super::system::{self, host_command, run};
 
-fn options(record: &Record, more: Option<&str>) -> Vec<String> {
+fn mount_options(record: &MountRecord, more: Option<&str>) -> Vec<String> {
     record.options.iter().map(String::as_str).chain(more).map(str::to_owned).collect()
 }
 
 /// Returns the path of a host directory for containers to mount. The directory is bind-mounted on
 /// `target` only if the volume has mount options.
-pub(super) async fn directory(record: &Record, dir: PathBuf, target: PathBuf) -> Result<PathBuf> {
+pub(super) async fn set_up_host_directory(
+    record: &MountRecord,
+    dir: PathBuf,
+    target: PathBuf,
+) -> Result<PathBuf> {
     if record.options.is_empty() {
         return Ok(dir);
     }
-    system::mount("none", &dir, &target, &options(record, Some("bind"))).await?;
+    system::mount("none", &dir, &target, &mount_options(record, Some("bind"))).await?;
     Ok(target)
 }
 
 /// Sets up a `local` volume: a directory, a raw block device, or a file system on a block device.
-pub(super) async fn local(
-    record: &Record,
+pub(super) async fn set_up_local_volume(
+    record: &MountRecord,
     source: &core::LocalVolumeSource,
     target: PathBuf,
 ) -> Result<PathBuf> {
@@ -37,18 +41,18 @@ pub(super) async fn local(
         return Ok(path);
     }
     if kind.is_dir() {
-        return directory(record, path, target).await;
+        return set_up_host_directory(record, path, target).await;
     }
     ensure!(kind.is_block_device(), "path {path:?} is neither a directory nor a block device");
     if system::is_mounted(&target).await? {
         return Ok(target);
     }
     let wanted = source.fs_type.as_deref().filter(|kind| !kind.is_empty());
-    if is_blank(&path).await? {
+    if is_unformatted_device(&path).await? {
         ensure!(!record.read_only, "cannot mount the unformatted device {path:?} read-only");
         let kind = wanted.unwrap_or("ext4");
         ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
-        run(program(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
+        run(host_command(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
     }
     // Read-only access is applied to the container's mount instead, because the kernel refuses to mount
     // one device both read-only and read-write.
@@ -57,23 +61,24 @@ pub(super) async fn local(
 }
 
 /// Whether a device has neither a file system nor a partition table.
-async fn is_blank(device: &Path) -> Result<bool> {
+async fn is_unformatted_device(device: &Path) -> Result<bool> {
     use tokio::io::AsyncReadExt;
     // blkid exits with 2 for an unreadable device, too.
     let read = async { tokio::fs::File::open(device).await?.read_u64().await };
     read.await.with_context(|| format!("cannot read {device:?}"))?;
-    let output = run(program("blkid").arg("-p").arg(device), &[0, 2]).await?;
+    let output = run(host_command("blkid").arg("-p").arg(device), &[0, 2]).await?;
     Ok(output.status.code() == Some(2) && output.stderr.is_empty())
 }
 
 /// Mounts an NFS export with the host's `mount.nfs`.
-pub(super) async fn nfs(
-    record: &Record,
+pub(super) async fn mount_nfs(
+    record: &MountRecord,
     source: &core::NFSVolumeSource,
     target: PathBuf,
 ) -> Result<PathBuf> {
-    let options = options(record, record.read_only.then_some("ro"));
-    let mounted = system::mount("nfs", Path::new(&export(source)?), &target, &options).await;
+    let options = mount_options(record, record.read_only.then_some("ro"));
+    let mounted =
+        system::mount("nfs", Path::new(&nfs_mount_source(source)?), &target, &options).await;
     match Path::new("/sbin/mount.nfs").exists() {
         true => mounted?,
         false => mounted.context("mount.nfs is missing: install nfs-common or nfs-utils")?,
@@ -83,7 +88,7 @@ pub(super) async fn nfs(
 
 /// Builds the NFS source `server:/path`. It must not look like a command-line option, because `mount`
 /// passes it to `mount.nfs` without `--`.
-fn export(source: &core::NFSVolumeSource) -> Result<String> {
+fn nfs_mount_source(source: &core::NFSVolumeSource) -> Result<String> {
     let (server, path) = (&source.server, &source.path);
     let allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]%".contains(c);
     ensure!(
@@ -104,7 +109,7 @@ mod tests {
     fn an_nfs_server_is_a_name_or_an_address() {
         let of = |server: &str| {
             let (server, path) = (server.to_owned(), "/a b".to_owned());
-            export(&core::NFSVolumeSource { server, path, read_only: None }).ok()
+            nfs_mount_source(&core::NFSVolumeSource { server, path, read_only: None }).ok()
         };
         assert_eq!(of("nas.example").as_deref(), Some("nas.example:/a b"));
         assert_eq!(of("fd00::1").as_deref(), Some("[fd00::1]:/a b"));

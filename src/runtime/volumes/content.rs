@@ -33,7 +33,7 @@ pub fn files(
             optional: source.optional,
             mode: source.default_mode,
         };
-        projection.config_map(model, snapshot, &mut files)?;
+        projection.add_config_map_files(model, snapshot, &mut files)?;
     } else if let Some(source) = &volume.secret {
         let projection = KeyProjection {
             name: source.secret_name.as_deref().unwrap_or(""),
@@ -41,7 +41,7 @@ pub fn files(
             optional: source.optional,
             mode: source.default_mode,
         };
-        projection.secret(model, snapshot, &mut files)?;
+        projection.add_secret_files(model, snapshot, &mut files)?;
     } else if let Some(source) = &volume.downward_api {
         let items = source.items.as_deref().unwrap_or_default();
         add_downward_api_files(model, items, source.default_mode, snapshot, &mut files)?;
@@ -49,7 +49,7 @@ pub fn files(
         for part in source.sources.iter().flatten() {
             let part =
                 ProjectedSource { volume: &volume.name, source: part, mode: source.default_mode };
-            part.add(model, snapshot, tokens, &mut files)?;
+            part.add_source_files(model, snapshot, tokens, &mut files)?;
         }
     } else {
         return Err(format!("volume {:?} has no source that this node supports", volume.name));
@@ -65,12 +65,12 @@ struct KeyProjection<'a> {
     mode: Option<i32>,
 }
 
-fn mode(own: Option<i32>, default: Option<i32>) -> u32 {
+fn file_mode_or_default(own: Option<i32>, default: Option<i32>) -> u32 {
     own.or(default).unwrap_or(DEFAULT_MODE) as u32 & 0o7777
 }
 
 impl KeyProjection<'_> {
-    fn config_map(
+    fn add_config_map_files(
         &self,
         model: &PodModel,
         snapshot: &Snapshot,
@@ -86,7 +86,7 @@ impl KeyProjection<'_> {
         self.add_files("configmap", model, data, files)
     }
 
-    fn secret(
+    fn add_secret_files(
         &self,
         model: &PodModel,
         snapshot: &Snapshot,
@@ -115,7 +115,10 @@ impl KeyProjection<'_> {
         };
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
             for (key, bytes) in data {
-                files.insert(key, File { bytes, mode: mode(None, self.mode), user: false });
+                files.insert(
+                    key,
+                    File { bytes, mode: file_mode_or_default(None, self.mode), user: false },
+                );
             }
             return Ok(());
         };
@@ -127,7 +130,7 @@ impl KeyProjection<'_> {
                 let object = format!("{}/{}", model.pod.namespace(), self.name);
                 return Err(format!("references non-existent {kind} key: {} ({object})", item.key));
             };
-            let mode = mode(item.mode, self.mode);
+            let mode = file_mode_or_default(item.mode, self.mode);
             files.insert(item.path.clone(), File { bytes: bytes.clone(), mode, user: false });
         }
         Ok(())
@@ -151,7 +154,7 @@ fn add_downward_api_files(
             }
             (None, None) => continue,
         };
-        let mode = mode(item.mode, default);
+        let mode = file_mode_or_default(item.mode, default);
         files.insert(item.path.clone(), File { bytes: text.into_bytes(), mode, user: false });
     }
     Ok(())
@@ -165,7 +168,7 @@ struct ProjectedSource<'a> {
 }
 
 impl ProjectedSource<'_> {
-    fn add(
+    fn add_source_files(
         &self,
         model: &PodModel,
         snapshot: &Snapshot,
@@ -179,7 +182,7 @@ impl ProjectedSource<'_> {
                 optional: source.optional,
                 mode: self.mode,
             };
-            projection.config_map(model, snapshot, files)?;
+            projection.add_config_map_files(model, snapshot, files)?;
         }
         if let Some(source) = &self.source.secret {
             let projection = KeyProjection {
@@ -188,7 +191,7 @@ impl ProjectedSource<'_> {
                 optional: source.optional,
                 mode: self.mode,
             };
-            projection.secret(model, snapshot, files)?;
+            projection.add_secret_files(model, snapshot, files)?;
         }
         if let Some(source) = &self.source.downward_api {
             let items = source.items.as_deref().unwrap_or_default();
@@ -201,7 +204,7 @@ impl ProjectedSource<'_> {
             };
             let grouped = model.spec().security_context.as_ref().and_then(|own| own.fs_group);
             let private = token_user(model).is_some() || grouped.is_some();
-            let mode = if private { TOKEN_MODE } else { mode(None, self.mode) };
+            let mode = if private { TOKEN_MODE } else { file_mode_or_default(None, self.mode) };
             let bytes = token.clone().into_bytes();
             files.insert(source.path.clone(), File { bytes, mode, user: true });
         }
@@ -223,14 +226,14 @@ pub fn token_user(model: &PodModel) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::{Value, json};
     use std::sync::Arc;
 
-    fn project(volume: Value, pod: Value) -> Result<Files, String> {
+    fn project_volume_files(volume: Value, pod: Value) -> Result<Files, String> {
         let mut spec = json!({"containers": [{"name": "a", "securityContext": pod}]});
         spec["volumes"] = json!([volume]);
-        let model = model(spec);
+        let model = pod_model_from_spec(spec);
         let map =
             json!({"metadata": {"name": "m"}, "data": {"a": "1"}, "binaryData": {"b": "AAE="}});
         let map = Arc::new(serde_json::from_value(map).unwrap());
@@ -242,18 +245,22 @@ mod tests {
 
     #[test]
     fn items_choose_keys_modes_and_paths() {
-        let all = project(json!({"name": "v", "configMap": {"name": "m"}}), json!({})).unwrap();
+        let all = project_volume_files(json!({"name": "v", "configMap": {"name": "m"}}), json!({}))
+            .unwrap();
         assert_eq!((all["a"].bytes.as_slice(), all["a"].mode), (b"1".as_slice(), 0o644));
         assert_eq!(all["b"].bytes, [0, 1]);
         let items = json!([{"key": "a", "path": "x/y", "mode": 256}]);
         let volume = json!({"name": "v", "configMap": {"name": "m", "items": items}});
-        let some = project(volume, json!({})).unwrap();
+        let some = project_volume_files(volume, json!({})).unwrap();
         assert_eq!(some.keys().collect::<Vec<_>>(), ["x/y"]);
         assert_eq!(some["x/y"].mode, 0o400);
         let volume = json!({"name": "v", "configMap": {"name": "no"}});
-        assert_eq!(project(volume, json!({})).unwrap_err(), "configmap \"no\" not found");
+        assert_eq!(
+            project_volume_files(volume, json!({})).unwrap_err(),
+            "configmap \"no\" not found"
+        );
         let volume = json!({"name": "v", "secret": {"secretName": "no", "optional": true}});
-        assert!(project(volume, json!({})).unwrap().is_empty());
+        assert!(project_volume_files(volume, json!({})).unwrap().is_empty());
     }
 
     #[test]
@@ -262,9 +269,9 @@ mod tests {
             {"downwardAPI": {"items": [
                 {"path": "n", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
         let volume = json!({"name": "v", "projected": {"sources": sources}});
-        let open = project(volume.clone(), json!({})).unwrap();
+        let open = project_volume_files(volume.clone(), json!({})).unwrap();
         assert_eq!((open["token"].mode, open["n"].bytes.as_slice()), (0o644, b"web".as_slice()));
-        let own = project(volume, json!({"runAsUser": 7})).unwrap();
+        let own = project_volume_files(volume, json!({"runAsUser": 7})).unwrap();
         assert_eq!((own["token"].mode, own["token"].user), (0o600, true));
     }
 }

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::local_path::Volume;
 use super::manager::write_options;
-use super::record::{Record, Source};
-use super::resolve::{fetch, storage};
+use super::record::{MountRecord, VolumeBackend};
+use super::resolve::{get_api_object, storage_bytes};
 use crate::client::PatchKind;
 use crate::object::time;
 use crate::reconcile::{EventType, Object};
@@ -26,55 +26,57 @@ fn resize_status(claim: &Claim) -> Option<&str> {
     Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get("storage")?.as_str())
 }
 
-fn conditions(claim: &Claim) -> &[core::PersistentVolumeClaimCondition] {
+fn claim_conditions(claim: &Claim) -> &[core::PersistentVolumeClaimCondition] {
     claim.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
 }
 
-fn capacity(claim: &Claim) -> i64 {
-    storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
+fn claim_capacity_bytes(claim: &Claim) -> i64 {
+    storage_bytes(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
 }
 
 /// Whether the PVC is waiting for node expansion. Older resizers signal this only with a condition, not
 /// in `allocatedResourceStatuses`.
-fn is_pending(claim: &Claim) -> bool {
+fn is_node_expansion_pending(claim: &Claim) -> bool {
     match resize_status(claim) {
         Some(step) => ["NodeResizePending", IN_PROGRESS].contains(&step),
-        None => conditions(claim).iter().any(|one| one.type_ == PENDING),
+        None => claim_conditions(claim).iter().any(|one| one.type_ == PENDING),
     }
 }
 
 /// Expands a mounted volume if its claim is waiting for node expansion.
-pub(super) async fn sync(
+pub(super) async fn expand_if_pending(
     host: &Host,
     model: &PodModel,
-    mut record: Record,
+    mut record: MountRecord,
     cached: &Claim,
 ) -> Result<()> {
-    if !is_pending(cached) && capacity(cached) <= record.capacity {
+    if !is_node_expansion_pending(cached) && claim_capacity_bytes(cached) <= record.capacity {
         return Ok(());
     }
-    let _lock = host.volumes().lock(&record.id()).await;
-    let claim: Claim = fetch(host, cached.namespace(), cached.name()).await?;
-    if is_pending(&claim) {
-        record.capacity = finish(host, model, &record, claim).await?;
-    } else if capacity(&claim) > record.capacity {
-        record.capacity = capacity(&claim);
+    let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
+    let claim: Claim = get_api_object(host, cached.namespace(), cached.name()).await?;
+    if is_node_expansion_pending(&claim) {
+        record.capacity = expand_and_mark_resized(host, model, &record, claim).await?;
+    } else if claim_capacity_bytes(&claim) > record.capacity {
+        record.capacity = claim_capacity_bytes(&claim);
         // Another node has already updated the PVC's capacity, but a ReadWriteMany volume must be
         // expanded on every node.
         if record.has_mode("ReadWriteMany") && claim.annotation(NOT_REQUIRED).is_none() {
-            grow(host, &record, record.capacity).await?;
+            expand_volume(host, &record, record.capacity).await?;
         }
     }
-    host.volumes().records.put(&host.config, &record).await
+    host.volume_manager().records.put(&host.config, &record).await
 }
 
-async fn grow(host: &Host, record: &Record, bytes: i64) -> Result<()> {
+async fn expand_volume(host: &Host, record: &MountRecord, bytes: i64) -> Result<()> {
     match &record.source {
-        Source::Csi(source) => csi::Volume::new(host, record, source).await?.expand(bytes).await,
-        Source::LocalPath { handle, enforce_size: true } => {
-            Volume::new(host, handle).grow(bytes).await
+        VolumeBackend::Csi(source) => {
+            csi::Volume::new(host, record, source).await?.expand(bytes).await
         }
-        Source::Local(_) if !record.block => {
+        VolumeBackend::LocalPath { handle, enforce_size: true } => {
+            Volume::new(host, handle).grow_filesystem(bytes).await
+        }
+        VolumeBackend::Local(_) if !record.block => {
             anyhow::bail!("local volumes are not expanded: grow the file system on the node")
         }
         _ => Ok(()),
@@ -83,23 +85,28 @@ async fn grow(host: &Host, record: &Record, bytes: i64) -> Result<()> {
 
 /// Expands the volume to its PersistentVolume's size, marks the resize as finished in the PVC's status,
 /// and returns that size.
-async fn finish(host: &Host, model: &PodModel, record: &Record, mut claim: Claim) -> Result<i64> {
-    let volume: core::PersistentVolume = fetch(host, "", &record.name).await?;
+async fn expand_and_mark_resized(
+    host: &Host,
+    model: &PodModel,
+    record: &MountRecord,
+    mut claim: Claim,
+) -> Result<i64> {
+    let volume: core::PersistentVolume = get_api_object(host, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
-    let bytes = storage(Some(&size));
+    let bytes = storage_bytes(Some(&size));
     if resize_status(&claim).is_some_and(|step| step != IN_PROGRESS) {
         let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
-        claim = patch(host, &claim, status).await?;
+        claim = patch_claim_status(host, &claim, status).await?;
     }
-    if let Err(error) = grow(host, record, bytes).await {
+    if let Err(error) = expand_volume(host, record, bytes).await {
         report_failure(host, &claim, &error).await?;
         return Err(error);
     }
     let done = [PENDING, ERROR, "Resizing", "ControllerResizeError"];
-    let left = conditions(&claim).iter().filter(|one| !done.contains(&one.type_.as_str()));
+    let left = claim_conditions(&claim).iter().filter(|one| !done.contains(&one.type_.as_str()));
     let status = json!({"capacity": size, "conditions": left.collect::<Vec<_>>(),
         "allocatedResourceStatuses": {"storage": null}});
-    patch(host, &claim, status).await?;
+    patch_claim_status(host, &claim, status).await?;
     let (name, node) = (&record.name, &host.config.name);
     let message = format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}");
     host.pod_event(model, EventType::Normal, "FileSystemResizeSuccessful", message);
@@ -107,13 +114,14 @@ async fn finish(host: &Host, model: &PodModel, record: &Record, mut claim: Claim
 }
 
 async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Result<()> {
-    let infeasible = error.downcast_ref::<RpcError>().is_some_and(RpcError::is_infeasible);
+    let infeasible = error.downcast_ref::<RpcError>().is_some_and(RpcError::is_permanent);
     // Write the error condition only once: each PVC update wakes the pod's volume task, which would
     // bypass its backoff.
-    if !infeasible && conditions(claim).iter().any(|one| one.type_ == ERROR) {
+    if !infeasible && claim_conditions(claim).iter().any(|one| one.type_ == ERROR) {
         return Ok(());
     }
-    let others = conditions(claim).iter().filter(|one| one.type_ != ERROR).map(|one| json!(one));
+    let others =
+        claim_conditions(claim).iter().filter(|one| one.type_ != ERROR).map(|one| json!(one));
     let own = json!({"type": ERROR, "status": "True",
         "lastTransitionTime": time::seconds(host.clock.now()),
         "message": format!("failed to expand pvc with {error:#}")});
@@ -121,10 +129,10 @@ async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Re
     if infeasible {
         status["allocatedResourceStatuses"] = json!({"storage": "NodeResizeInfeasible"});
     }
-    patch(host, claim, status).await.map(drop)
+    patch_claim_status(host, claim, status).await.map(drop)
 }
 
-async fn patch(host: &Host, claim: &Claim, status: Value) -> Result<Claim> {
+async fn patch_claim_status(host: &Host, claim: &Claim, status: Value) -> Result<Claim> {
     let version = &claim.metadata.resource_version;
     let body = json!({"metadata": {"resourceVersion": version}, "status": status});
     let target = claim.target().sub("status");

@@ -211,11 +211,11 @@ pub(crate) fn mount_points() -> std::io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mountinfo")?;
     let lines = table.split(|byte| *byte == b'\n');
     let points = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    Ok(points.map(unescape).collect())
+    Ok(points.map(unescape_mountinfo_path).collect())
 }
 
 /// Decodes the octal escapes (such as `\040` for a space) in a `mountinfo` path.
-fn unescape(text: &[u8]) -> PathBuf {
+fn unescape_mountinfo_path(text: &[u8]) -> PathBuf {
     let (mut path, mut rest) = (Vec::with_capacity(text.len()), text);
     while let [first, after @ ..] = rest {
         let digits = after.get(..3).filter(|_| *first == b'\\');
@@ -228,7 +228,7 @@ fn unescape(text: &[u8]) -> PathBuf {
 }
 
 /// Canonicalizes a path for comparison with `mountinfo`; returns `None` if it does not exist.
-pub(super) fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
+pub(super) fn canonicalize_if_exists(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     match dir.canonicalize() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         found => found.map(Some),
@@ -237,13 +237,13 @@ pub(super) fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
 
 /// Whether `dir` is a mount point.
 pub fn is_mount_point(dir: &Path) -> std::io::Result<bool> {
-    let Some(dir) = resolved(dir)? else { return Ok(false) };
+    let Some(dir) = canonicalize_if_exists(dir)? else { return Ok(false) };
     Ok(mount_points()?.contains(&dir))
 }
 
 /// Returns the mount points strictly below `dir`, innermost last.
 pub fn mounts_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let Some(dir) = resolved(dir)? else { return Ok(Vec::new()) };
+    let Some(dir) = canonicalize_if_exists(dir)? else { return Ok(Vec::new()) };
     let mut points = mount_points()?;
     points.retain(|point| point.starts_with(&dir) && *point != dir);
     points.sort();
@@ -253,7 +253,7 @@ pub fn mounts_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 /// Unmounts everything below `dir` and removes it recursively, never touching mounted data. If `dir`
 /// itself is a mount point, it is only emptied.
 pub fn remove(dir: &Path) -> std::io::Result<()> {
-    let Some(dir) = resolved(dir)? else { return Ok(()) };
+    let Some(dir) = canonicalize_if_exists(dir)? else { return Ok(()) };
     mounts_below(&dir)?.iter().rev().try_for_each(|point| unmount(point))?;
     if let Some(left) = mounts_below(&dir)?.last() {
         return Err(Error::other(format!(
@@ -394,8 +394,8 @@ mod tests {
 
     #[test]
     fn mount_points_are_unescaped_and_found_through_symlinks() {
-        assert_eq!(unescape(br"/a\040b\134c\011"), Path::new("/a b\\c\t"));
-        assert_eq!(unescape(br"/a\9b\04"), Path::new(r"/a\9b\04"));
+        assert_eq!(unescape_mountinfo_path(br"/a\040b\134c\011"), Path::new("/a b\\c\t"));
+        assert_eq!(unescape_mountinfo_path(br"/a\9b\04"), Path::new(r"/a\9b\04"));
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         std::os::unix::fs::symlink("/", &link).unwrap();

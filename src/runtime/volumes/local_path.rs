@@ -13,11 +13,13 @@ use rustix::fs::FallocateFlags;
 use serde_json::json;
 
 use super::manager::write_options;
-use super::record::{Record, csi_id};
-use super::system::{self, blocking, program, run};
+use super::record::{MountRecord, csi_unique_volume_name};
+use super::system::{self, host_command, run, run_on_blocking_thread};
 use crate::client::PatchKind;
 use crate::reconcile::Object;
-use crate::reconcile::local_path::{DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_handle};
+use crate::reconcile::local_path::{
+    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
+};
 use crate::runtime::Host;
 
 /// The smallest ext4 file system with a journal.
@@ -37,7 +39,7 @@ pub(super) struct Volume {
 
 impl Volume {
     pub fn new(host: &Host, handle: &str) -> Self {
-        let storage = host.volumes().storage_dir(&host.config);
+        let storage = host.volume_manager().storage_dir(&host.config);
         let directory = storage.join(handle);
         Self {
             image: directory.with_extension("img"),
@@ -51,25 +53,28 @@ impl Volume {
 
     /// Fails if a volume that the pod has used is gone, as when its disk is not mounted yet. An empty
     /// replacement would look like data loss to the application.
-    async fn prepare(&self, record: &Record, data: &Path) -> Result<()> {
+    async fn prepare(&self, record: &MountRecord, data: &Path) -> Result<()> {
         ensure!(
             record.state.path.is_none() || tokio::fs::try_exists(data).await?,
             "{} is missing: restore it, or delete the pod to start with an empty volume",
             data.display()
         );
         let storage = self.storage.clone();
-        blocking(|| Ok(fs::DirBuilder::new().recursive(true).mode(0o700).create(storage)?)).await
+        run_on_blocking_thread(|| {
+            Ok(fs::DirBuilder::new().recursive(true).mode(0o700).create(storage)?)
+        })
+        .await
     }
 
     /// Returns the path of a volume that is a plain directory, creating it on first use.
-    pub async fn directory(&self, record: &Record) -> Result<PathBuf> {
+    pub async fn directory(&self, record: &MountRecord) -> Result<PathBuf> {
         self.prepare(record, &self.directory).await?;
         ensure_world_writable_dir(self.directory.clone()).await
     }
 
     /// Mounts the volume's ext4 image and returns a subdirectory for pods, because databases refuse a
     /// data directory that contains `lost+found`.
-    pub async fn mount(&self, record: &Record) -> Result<PathBuf> {
+    pub async fn mount(&self, record: &MountRecord) -> Result<PathBuf> {
         self.prepare(record, &self.image).await?;
         if !tokio::fs::try_exists(&self.image).await? {
             let formatted = self.format(record.capacity).await;
@@ -78,7 +83,7 @@ impl Volume {
         }
         // Retry a failed online resize. If it fails again, the claim's status reports it.
         if tokio::fs::try_exists(&self.resizing).await?
-            && let Err(error) = self.grow(record.capacity).await
+            && let Err(error) = self.grow_filesystem(record.capacity).await
         {
             tracing::debug!(volume = %record.name, "failed to resize volume before mounting: {error:#}");
         }
@@ -92,42 +97,42 @@ impl Volume {
     }
 
     async fn format(&self, bytes: i64) -> Result<()> {
-        reserve(&self.partial, bytes).await?;
+        preallocate_file(&self.partial, bytes).await?;
         let arguments = ["-qF", "-m0", "-b4096", "-i16384", "-Enodiscard"];
-        run(program("mkfs.ext4").args(arguments).arg(&self.partial), &[0]).await?;
+        run(host_command("mkfs.ext4").args(arguments).arg(&self.partial), &[0]).await?;
         tokio::fs::rename(&self.partial, &self.image).await?;
         Ok(tokio::fs::File::open(&self.storage).await?.sync_all().await?)
     }
 
     /// Grows the file system to at least `bytes`, mounted or not.
-    pub async fn grow(&self, bytes: i64) -> Result<()> {
-        let fits = tokio::fs::metadata(&self.image).await?.len() >= image_bytes(bytes);
+    pub async fn grow_filesystem(&self, bytes: i64) -> Result<()> {
+        let fits = tokio::fs::metadata(&self.image).await?.len() >= disk_image_size(bytes);
         if fits && !tokio::fs::try_exists(&self.resizing).await? {
             return Ok(());
         }
         tokio::fs::File::create(&self.resizing).await?.sync_all().await?;
-        reserve(&self.image, bytes).await?;
+        preallocate_file(&self.image, bytes).await?;
         // Check for a loop device to tell whether the image is mounted. This also detects mounts in other
         // mount namespaces.
         let list = ["--noheadings", "--output", "NAME", "--associated"];
-        let devices = run(program("losetup").args(list).arg(&self.image), &[0]).await?.stdout;
+        let devices = run(host_command("losetup").args(list).arg(&self.image), &[0]).await?.stdout;
         if let Some(device) = String::from_utf8(devices)?.split_whitespace().next() {
-            run(program("losetup").args(["--set-capacity", device]), &[0]).await?;
-            run(program("resize2fs").arg(device), &[0])
+            run(host_command("losetup").args(["--set-capacity", device]), &[0]).await?;
+            run(host_command("resize2fs").arg(device), &[0])
                 .await
                 .context("online resize failed; recreate the pod to resize offline")?;
         } else {
-            run(program("e2fsck").args(["-f", "-p"]).arg(&self.image), &[0, 1]).await?;
-            run(program("resize2fs").arg(&self.image), &[0]).await?;
+            run(host_command("e2fsck").args(["-f", "-p"]).arg(&self.image), &[0, 1]).await?;
+            run(host_command("resize2fs").arg(&self.image), &[0]).await?;
             // resize2fs truncates the file if it leaves a last, tiny block group unused.
-            reserve(&self.image, bytes).await?;
+            preallocate_file(&self.image, bytes).await?;
         }
         Ok(tokio::fs::remove_file(&self.resizing).await?)
     }
 
     async fn delete(self) -> Result<()> {
         self.unmount().await?;
-        blocking(move || {
+        run_on_blocking_thread(move || {
             let (dir, shown) = (&self.directory, self.directory.display());
             ensure!(!super::host::is_mount_point(dir)?, "{shown} is a mount point: unmount it");
             super::clean(dir)?;
@@ -140,7 +145,7 @@ impl Volume {
 
 /// Creates a directory that every user may write to, unless it exists.
 async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
-    blocking(move || {
+    run_on_blocking_thread(move || {
         if !path.try_exists()? {
             // Create it under a temporary name, so that a crash cannot leave it with the wrong mode.
             let new = path.with_extension("new");
@@ -153,14 +158,14 @@ async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
     .await
 }
 
-fn image_bytes(capacity: i64) -> u64 {
+fn disk_image_size(capacity: i64) -> u64 {
     u64::try_from(capacity).unwrap_or(0).max(IMAGE_BYTES_MIN).next_multiple_of(1 << 20)
 }
 
 /// Extends a file with allocated blocks, so that a full host disk causes no I/O errors in it.
-async fn reserve(path: &Path, capacity: i64) -> Result<()> {
-    let (path, bytes) = (path.to_owned(), image_bytes(capacity));
-    blocking(move || {
+async fn preallocate_file(path: &Path, capacity: i64) -> Result<()> {
+    let (path, bytes) = (path.to_owned(), disk_image_size(capacity));
+    run_on_blocking_thread(move || {
         let mut options = fs::File::options();
         let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         let (have, disk) = (file.metadata()?.len(), rustix::fs::fstatvfs(&file)?);
@@ -184,14 +189,14 @@ async fn reserve(path: &Path, capacity: i64) -> Result<()> {
 
 /// Deletes the `local-path` volumes whose deletion is requested by a Node annotation, and writes each
 /// result back to that annotation.
-pub(super) async fn delete_requested(host: &Host) -> Result<()> {
+pub(super) async fn delete_requested_volumes(host: &Host) -> Result<()> {
     let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
     let mut result = Ok(());
     for (key, old) in node.metadata.annotations.iter().flatten() {
         let Some(handle) = key.strip_prefix(DELETE_PREFIX).filter(|_| old != DELETE_DONE) else {
             continue;
         };
-        let deleted = delete(host, handle).await;
+        let deleted = delete_volume(host, handle).await;
         let new = match &deleted {
             Ok(()) => DELETE_DONE.to_owned(),
             Err(error) => format!("{DELETE_FAILED}{error:#}"),
@@ -208,11 +213,11 @@ pub(super) async fn delete_requested(host: &Host) -> Result<()> {
     result
 }
 
-async fn delete(host: &Host, handle: &str) -> Result<()> {
-    ensure!(is_handle(handle), "{handle:?} is not a volume handle");
-    let id = csi_id(DRIVER, handle);
-    let _lock = host.volumes().lock(&id).await;
-    let users = host.volumes().records.filter(|record| record.id() == id);
+async fn delete_volume(host: &Host, handle: &str) -> Result<()> {
+    ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
+    let id = csi_unique_volume_name(DRIVER, handle);
+    let _lock = host.volume_manager().acquire_named_lock(&id).await;
+    let users = host.volume_manager().records.filter(|record| record.id() == id);
     ensure!(users.is_empty(), "a pod on the node still uses the volume");
     Volume::new(host, handle).delete().await
 }

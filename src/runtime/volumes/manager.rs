@@ -1,6 +1,6 @@
 //! The node's volume manager: claims, generic ephemeral volumes, inline NFS and inline CSI volumes.
 //!
-//! Each pod with such volumes has one task ([`super::mounter`]) from [`prepare`] to [`release`].
+//! Each pod with such volumes has one task ([`super::mounter`]) from [`wait_for_pod_mounts`] to [`unmount_pod_volumes`].
 //! Operations on the same storage are serialized; a slow volume delays only the pods that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::record::Records;
+use super::record::MountRecords;
 use super::{Volumes, local_path, mounter, resolve};
 use crate::client::WriteOptions;
 use crate::reconcile::Object;
@@ -35,27 +35,27 @@ pub(crate) const RETRY: Backoff =
 /// The state of all volumes of a node.
 #[derive(Default)]
 pub(crate) struct Manager {
-    pub records: Records,
+    pub records: MountRecords,
     pub drivers: csi::registry::Drivers,
-    pub usage: stats::volumes::Cache,
+    pub usage: stats::volumes::VolumeUsageCache,
     /// Wakes the volume manager's node-wide sync loops.
     pub changed: watch::Sender<()>,
-    pods: Mutex<BTreeMap<String, PodTask>>,
-    /// The uids of pods whose last [`release`] has failed.
+    pods: Mutex<BTreeMap<String, PodMountTask>>,
+    /// The uids of pods whose last [`unmount_pod_volumes`] has failed.
     unreleased: Mutex<BTreeSet<String>>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     storage_dir: OnceLock<PathBuf>,
 }
 
 #[derive(Clone)]
-struct PodTask {
+struct PodMountTask {
     stop: CancellationToken,
     /// Set once all volumes are mounted; closed when the task has ended.
     mounted: watch::Receiver<Option<Volumes>>,
 }
 
 impl Host {
-    pub(crate) fn volumes(&self) -> &Manager {
+    pub(crate) fn volume_manager(&self) -> &Manager {
         &self.sources.volumes
     }
 }
@@ -63,7 +63,7 @@ impl Host {
 impl Node {
     /// Sets where `local-path` volumes are stored. Call it before [`Node::start`].
     pub(crate) fn set_storage_dir(&self, dir: PathBuf) {
-        self.host.volumes().storage_dir.get_or_init(|| dir);
+        self.host.volume_manager().storage_dir.get_or_init(|| dir);
     }
 }
 
@@ -85,7 +85,7 @@ impl Manager {
     }
 
     /// Acquires the lock with this name, creating it on demand.
-    pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub async fn acquire_named_lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
@@ -107,7 +107,11 @@ impl Manager {
     }
 
     /// A container's `volumeDevices`.
-    pub fn devices(&self, model: &PodModel, unit: &PodContainer) -> Result<Vec<Device>, String> {
+    pub fn container_volume_devices(
+        &self,
+        model: &PodModel,
+        unit: &PodContainer,
+    ) -> Result<Vec<Device>, String> {
         let device = |wanted: &core::VolumeDevice| {
             let name = &wanted.name;
             let record = self.records.get(model.pod.uid(), name).filter(|record| record.block);
@@ -125,20 +129,26 @@ impl Manager {
 
 /// Loads the state and starts the node-wide tasks. Call it before any pod worker runs.
 pub(crate) fn start(host: &SharedHost) {
-    host.volumes().records.load(&host.config);
+    host.volume_manager().records.load(&host.config);
     csi::registry::start(host);
-    start_loop(host, "local-path deletion", |host| local_path::delete_requested(host).boxed());
-    start_loop(host, "orphaned volumes", |host| release_orphans(host).boxed());
-    start_loop(host, "CSI node status", |host| csi::node_status::sync(host).boxed());
+    start_sync_loop(host, "local-path deletion", |host| {
+        local_path::delete_requested_volumes(host).boxed()
+    });
+    start_sync_loop(host, "orphaned volumes", |host| unmount_orphaned_volumes(host).boxed());
+    start_sync_loop(host, "CSI node status", |host| csi::node_status::sync(host).boxed());
 }
 
 /// Runs `sync` when the Node object or the manager's state changes, and with backoff after errors.
-fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFuture<'_, Result<()>>) {
+fn start_sync_loop(
+    host: &SharedHost,
+    name: &'static str,
+    sync: fn(&Host) -> BoxFuture<'_, Result<()>>,
+) {
     let shared = host.clone();
     host.tasks.spawn_loop(name, RESTART, move || {
         let host = shared.clone();
         async move {
-            let (wake, own) = (host.volumes().changed.clone(), host.config.name.clone());
+            let (wake, own) = (host.volume_manager().changed.clone(), host.config.name.clone());
             let mut changed = wake.subscribe();
             let _subscription = host.nodes.subscribe(move |notice| {
                 if notice.new.is_some_and(|node| node.name() == own) {
@@ -164,7 +174,7 @@ fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFutur
 }
 
 /// Waits until the pod's PVC, NFS and CSI volumes are mounted, or until `stop` is cancelled.
-pub(crate) async fn prepare(
+pub(crate) async fn wait_for_pod_mounts(
     host: &SharedHost,
     model: &PodModel,
     stop: &CancellationToken,
@@ -175,18 +185,20 @@ pub(crate) async fn prepare(
     let mut task = {
         // A cluster restore may bring back a deleted pod, so wait for any unmount of its volumes to
         // finish.
-        let _lock = host.volumes().lock(model.pod.uid()).await;
-        host.volumes().unreleased.lock().remove(model.pod.uid());
-        let mut pods = host.volumes().pods.lock();
+        let _lock = host.volume_manager().acquire_named_lock(model.pod.uid()).await;
+        host.volume_manager().unreleased.lock().remove(model.pod.uid());
+        let mut pods = host.volume_manager().pods.lock();
         pods.retain(|_, task| task.mounted.has_changed().is_ok());
-        pods.entry(model.pod.uid().to_owned()).or_insert_with(|| spawn(host, model)).clone()
+        pods.entry(model.pod.uid().to_owned())
+            .or_insert_with(|| spawn_mount_task(host, model))
+            .clone()
     };
     let mounted = async { task.mounted.wait_for(Option::is_some).await.ok()?.clone() };
     let mounted = stop.run_until_cancelled(mounted).await.flatten();
     mounted.ok_or_else(|| "stopped waiting for the pod's volumes".to_owned())
 }
 
-fn spawn(host: &SharedHost, model: &PodModel) -> PodTask {
+fn spawn_mount_task(host: &SharedHost, model: &PodModel) -> PodMountTask {
     let (sender, mounted) = watch::channel(None);
     let (tasks, shutdown) = (host.tasks.child(), host.tasks.stop_token());
     let stop = tasks.stop_token();
@@ -194,13 +206,13 @@ fn spawn(host: &SharedHost, model: &PodModel) -> PodTask {
     host.tasks.spawn_once(format!("volumes {}", model.pod.name()), async move {
         shutdown.run_until_cancelled(run).await;
     });
-    PodTask { stop, mounted }
+    PodMountTask { stop, mounted }
 }
 
 /// Unmounts a pod's subpaths and managed volumes. Its directory must stay until this succeeds.
-pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
-    let manager = host.volumes();
-    let _lock = manager.lock(uid).await;
+pub(crate) async fn unmount_pod_volumes(host: &Host, uid: &str) -> Result<(), String> {
+    let manager = host.volume_manager();
+    let _lock = manager.acquire_named_lock(uid).await;
     unmount_all(host, uid).await.inspect_err(|_| {
         if manager.unreleased.lock().insert(uid.to_owned()) {
             manager.changed.send_replace(());
@@ -210,14 +222,14 @@ pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
 
 /// Retries unmounting the volumes of deleted pods. After a reboot they are found before their CSI driver
 /// has registered, and their replacement pods wait for the volumes.
-async fn release_orphans(host: &Host) -> Result<()> {
-    let manager = host.volumes();
+async fn unmount_orphaned_volumes(host: &Host) -> Result<()> {
+    let manager = host.volume_manager();
     let (uids, mut result) = (manager.unreleased.lock().clone(), Ok(()));
     for uid in uids {
         if host.pods.list("").iter().any(|pod| pod.uid() == uid) {
             continue;
         }
-        let _lock = manager.lock(&uid).await;
+        let _lock = manager.acquire_named_lock(&uid).await;
         if manager.unreleased.lock().contains(&uid) {
             let unmounted = unmount_all(host, &uid).instrument(orphan_span(&uid)).await;
             result = result.and(unmounted.map_err(|error| format!("pod {uid}: {error}")));
@@ -227,17 +239,18 @@ async fn release_orphans(host: &Host) -> Result<()> {
 }
 
 async fn unmount_all(host: &Host, uid: &str) -> Result<(), String> {
-    let manager = host.volumes();
+    let manager = host.volume_manager();
     let task = manager.pods.lock().remove(uid);
     if let Some(mut task) = task {
         // Wait for the operation in progress, or its mount could outlive the unmount.
         task.stop.cancel();
         while task.mounted.changed().await.is_ok() {}
     }
-    let records = manager.records.of_pod(uid);
+    let records = manager.records.records_for_pod(uid);
     if !records.is_empty() {
         let subpaths = host.config.pod_dir(uid).join("volume-subpaths");
-        let cleaned = super::system::blocking(move || Ok(super::clean(&subpaths)?)).await;
+        let cleaned =
+            super::system::run_on_blocking_thread(move || Ok(super::clean(&subpaths)?)).await;
         cleaned.map_err(|error| format!("{error:#}"))?;
     }
     let mut result = Ok(());

@@ -71,13 +71,13 @@ pub fn prepare(
     let mut volumes = Volumes::new();
     for volume in model.spec().volumes.iter().flatten().filter(|one| !manager::is_managed(one)) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
-        let path = prepare_one(pod_dir, model, volume, snapshot, tokens).map_err(fail)?;
+        let path = prepare_volume(pod_dir, model, volume, snapshot, tokens).map_err(fail)?;
         volumes.insert(volume.name.clone(), path);
     }
     Ok(volumes)
 }
 
-fn prepare_one(
+fn prepare_volume(
     pod_dir: &Path,
     model: &PodModel,
     volume: &core::Volume,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::local_path::Volume;
 use super::manager::{RETRY, is_managed};
-use super::record::{Record, Source};
+use super::record::{MountRecord, VolumeBackend};
 use super::{Volumes, builtin, expand, resolve, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
@@ -60,7 +60,7 @@ pub(super) async fn run(
             (claim, subscription)
         });
     }
-    let mut drivers = host.volumes().drivers.subscribe();
+    let mut drivers = host.volume_manager().drivers.subscribe();
     let (mounted, started) = (Volumes::new(), Instant::now());
     let mut mounter =
         Mounter { host, model, claims, mounted, republish: BTreeMap::new(), started, failures: 0 };
@@ -89,16 +89,16 @@ impl Mounter {
                 Ok(delay) => delays.extend(delay),
                 // Poll, because a node is not authorized to watch a VolumeAttachment that does not exist
                 // yet.
-                Err(error) if error.is::<csi::NotAttached>() && waited < ATTACH_TIMEOUT => {
+                Err(error) if error.is::<csi::NotAttachedError>() && waited < ATTACH_TIMEOUT => {
                     delays.push(Duration::from_millis(100) + waited / 8);
                 }
                 Err(error) => {
-                    self.report("FailedMount", "SetUp", volume, &error);
+                    self.record_mount_failure("FailedMount", "SetUp", volume, &error);
                     failed = true;
                 }
             }
-            if let Err(error) = self.sync_size(volume).await {
-                self.report("VolumeResizeFailed", "NodeExpandVolume", volume, &error);
+            if let Err(error) = self.sync_volume_size(volume).await {
+                self.record_mount_failure("VolumeResizeFailed", "NodeExpandVolume", volume, &error);
                 failed = true;
             }
         }
@@ -106,8 +106,8 @@ impl Mounter {
         delays.into_iter().chain(failed.then(|| RETRY.delay(self.failures))).min()
     }
 
-    fn record(&self, volume: &core::Volume) -> Option<Record> {
-        self.host.volumes().records.get(self.model.pod.uid(), &volume.name)
+    fn find_mount_record(&self, volume: &core::Volume) -> Option<MountRecord> {
+        self.host.volume_manager().records.get(self.model.pod.uid(), &volume.name)
     }
 
     async fn sync_mount(&mut self, volume: &core::Volume) -> Result<Option<Duration>> {
@@ -116,34 +116,44 @@ impl Mounter {
         if is_new {
             self.mounted.insert(volume.name.clone(), mount(host, model, volume).await?);
         }
-        let Some(record) = self.record(volume) else { return Ok(None) };
-        let Source::Csi(source) = &record.source else { return Ok(None) };
-        if csi::registry::spec(host, &source.driver).await?.requires_republish != Some(true) {
+        let Some(record) = self.find_mount_record(volume) else { return Ok(None) };
+        let VolumeBackend::Csi(source) = &record.source else { return Ok(None) };
+        if csi::registry::csi_driver_spec(host, &source.driver).await?.requires_republish
+            != Some(true)
+        {
             return Ok(None);
         }
         if let Some(due) = self.republish.get(&volume.name).filter(|due| **due > Instant::now()) {
             return Ok(Some(*due - Instant::now()));
         }
         if !is_new {
-            let _lock = host.volumes().lock(&record.id()).await;
+            let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
             csi::Volume::new(host, &record, source).await?.republish(model).await?;
         }
         self.republish.insert(volume.name.clone(), Instant::now() + REPUBLISH_INTERVAL);
         Ok(Some(REPUBLISH_INTERVAL))
     }
 
-    async fn sync_size(&self, volume: &core::Volume) -> Result<()> {
-        let record = self.record(volume).filter(|record| !record.read_only);
+    async fn sync_volume_size(&self, volume: &core::Volume) -> Result<()> {
+        let record = self.find_mount_record(volume).filter(|record| !record.read_only);
         let Some(record) = record.filter(|_| self.mounted.contains_key(&volume.name)) else {
             return Ok(());
         };
         let cached = |name: &String| self.claims.get(name)?.0.get(self.model.pod.namespace(), name);
         let Some(claim) = record.claim.as_ref().and_then(cached) else { return Ok(()) };
-        expand::sync(&self.host, &self.model, record, &claim).await
+        expand::expand_if_pending(&self.host, &self.model, record, &claim).await
     }
 
-    fn report(&self, reason: &str, step: &str, volume: &core::Volume, error: &anyhow::Error) {
-        let name = self.record(volume).map_or_else(|| volume.name.clone(), |record| record.name);
+    fn record_mount_failure(
+        &self,
+        reason: &str,
+        step: &str,
+        volume: &core::Volume,
+        error: &anyhow::Error,
+    ) {
+        let name = self
+            .find_mount_record(volume)
+            .map_or_else(|| volume.name.clone(), |record| record.name);
         let message = format!("MountVolume.{step} failed for volume {name:?} : {error:#}");
         self.host.pod_event(&self.model, EventType::Warning, reason, message);
     }
@@ -151,12 +161,16 @@ impl Mounter {
 
 /// Returns the volume to mount. It is resolved from the API until the first successful mount, so that a
 /// corrected PersistentVolume takes effect; after that the stored record is used.
-async fn desired_record(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<Record> {
-    let known = host.volumes().records.get(model.pod.uid(), &volume.name);
+async fn desired_mount_record(
+    host: &Host,
+    model: &PodModel,
+    volume: &core::Volume,
+) -> Result<MountRecord> {
+    let known = host.volume_manager().records.get(model.pod.uid(), &volume.name);
     if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
         return Ok(known.clone());
     }
-    let mut record = resolve::resolve(host, model, volume).await?;
+    let mut record = resolve::resolve_mount_record(host, model, volume).await?;
     match known {
         Some(known) if known.id() == record.id() && known.target() == record.target() => {
             record.state = known.state;
@@ -164,7 +178,7 @@ async fn desired_record(host: &Host, model: &PodModel, volume: &core::Volume) ->
         Some(known) => unmount(host, &known).await?,
         None => {}
     }
-    let others = host.volumes().records.of_pod(&record.pod);
+    let others = host.volume_manager().records.records_for_pod(&record.pod);
     ensure!(
         others.iter().all(|one| one.target() != record.target() || one.id() == record.id()),
         "an inline volume and a PV of this pod are both named {:?}: rename one",
@@ -176,9 +190,9 @@ async fn desired_record(host: &Host, model: &PodModel, volume: &core::Volume) ->
 /// Mounts a volume, or finds it mounted; returns the path for containers.
 async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
     let (mut record, records) =
-        (desired_record(host, model, volume).await?, &host.volumes().records);
-    let _lock = host.volumes().lock(&record.id()).await;
-    let others = records.sharing(&record);
+        (desired_mount_record(host, model, volume).await?, &host.volume_manager().records);
+    let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
+    let others = records.others_sharing_volume(&record);
     ensure!(
         !record.has_mode("ReadWriteOncePod") || others.iter().all(|one| one.pod == record.pod),
         "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
@@ -186,20 +200,27 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
     records.put(&host.config, &record).await?;
     let target = host.config.data_dir.join(record.target());
     let path = match record.source.clone() {
-        Source::HostPath(source) => {
+        VolumeBackend::HostPath(source) => {
             let check = move || super::host::host_path(&source).map_err(|error| anyhow!(error));
-            builtin::directory(&record, system::blocking(check).await?, target).await?
+            builtin::set_up_host_directory(
+                &record,
+                system::run_on_blocking_thread(check).await?,
+                target,
+            )
+            .await?
         }
-        Source::Local(source) => builtin::local(&record, &source, target).await?,
-        Source::Nfs(source) => builtin::nfs(&record, &source, target).await?,
-        Source::LocalPath { handle, enforce_size: true } => {
+        VolumeBackend::Local(source) => {
+            builtin::set_up_local_volume(&record, &source, target).await?
+        }
+        VolumeBackend::Nfs(source) => builtin::mount_nfs(&record, &source, target).await?,
+        VolumeBackend::LocalPath { handle, enforce_size: true } => {
             Volume::new(host, &handle).mount(&record).await?
         }
-        Source::LocalPath { handle, enforce_size: false } => {
+        VolumeBackend::LocalPath { handle, enforce_size: false } => {
             let dir = Volume::new(host, &handle).directory(&record).await?;
-            builtin::directory(&record, dir, target).await?
+            builtin::set_up_host_directory(&record, dir, target).await?
         }
-        Source::Csi(source) => {
+        VolumeBackend::Csi(source) => {
             // A volume that is still mounted after a kubelet restart needs no calls to the CSI driver or
             // the API server.
             if record.state.path.is_none() || !system::is_mounted(&target).await? {
@@ -210,7 +231,8 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
     };
     // As upstream, only the first pod applies `fsGroup`, so files do not change under a running pod.
     let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
-    let is_local = matches!(record.source, Source::Local(_) | Source::LocalPath { .. });
+    let is_local =
+        matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });
     if is_first && is_local && !record.block && !record.read_only {
         tree::apply_fs_group(model, &path).await?;
     }
@@ -220,14 +242,16 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
 }
 
 /// Undoes a complete or partial mount and removes its record. It deletes no data.
-pub(super) async fn unmount(host: &Host, record: &Record) -> Result<()> {
-    let manager = host.volumes();
-    let _lock = manager.lock(&record.id()).await;
+pub(super) async fn unmount(host: &Host, record: &MountRecord) -> Result<()> {
+    let manager = host.volume_manager();
+    let _lock = manager.acquire_named_lock(&record.id()).await;
     match &record.source {
-        Source::Csi(_) if !record.state.staged && !record.state.published => {}
-        Source::Csi(source) => csi::Volume::new(host, record, source).await?.unmount().await?,
-        Source::LocalPath { handle, enforce_size: true } => {
-            if manager.records.sharing(record).is_empty() {
+        VolumeBackend::Csi(_) if !record.state.staged && !record.state.published => {}
+        VolumeBackend::Csi(source) => {
+            csi::Volume::new(host, record, source).await?.unmount().await?
+        }
+        VolumeBackend::LocalPath { handle, enforce_size: true } => {
+            if manager.records.others_sharing_volume(record).is_empty() {
                 Volume::new(host, handle).unmount().await?;
             }
         }

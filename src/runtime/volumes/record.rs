@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::system::blocking;
+use super::system::run_on_blocking_thread;
 use crate::reconcile::local_path::DRIVER;
 use crate::runtime::NodeConfig;
 
@@ -24,7 +24,7 @@ const FILE: &str = "mounts.json";
 /// The storage behind a volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Source {
+pub(crate) enum VolumeBackend {
     HostPath(core::HostPathVolumeSource),
     Local(core::LocalVolumeSource),
     Nfs(core::NFSVolumeSource),
@@ -34,7 +34,7 @@ pub(crate) enum Source {
 
 /// The mount state of one volume of one pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct MountRecord {
     /// The pod's uid.
     pub pod: String,
     /// The name in the pod's `spec.volumes`.
@@ -43,21 +43,21 @@ pub(crate) struct Record {
     pub name: String,
     /// The claim's name; `None` for an inline volume.
     pub claim: Option<String>,
-    pub source: Source,
+    pub source: VolumeBackend,
     pub block: bool,
     pub read_only: bool,
     pub options: Vec<String>,
     pub access_modes: Vec<String>,
     /// The volume's size in bytes when this node last mounted or expanded it.
     pub capacity: i64,
-    pub state: State,
+    pub state: MountProgress,
 }
 
 /// The progress of a mount. `staged` and `published` assume that the CSI call took effect unless it has
 /// definitely failed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct State {
+pub(crate) struct MountProgress {
     /// Whether the volume must be listed in the Node's `status.volumesInUse`.
     pub in_use: bool,
     pub staged: bool,
@@ -67,16 +67,18 @@ pub(crate) struct State {
 }
 
 /// The name of a CSI volume in the Node's status.
-pub(crate) fn csi_id(driver: &str, handle: &str) -> String {
+pub(crate) fn csi_unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-impl Record {
+impl MountRecord {
     /// Identifies the underlying volume. All pods that share the volume get the same id.
     pub fn id(&self) -> String {
         match (&self.source, &self.claim) {
-            (Source::Csi(source), _) => csi_id(&source.driver, &source.volume_handle),
-            (Source::LocalPath { handle, .. }, _) => csi_id(DRIVER, handle),
+            (VolumeBackend::Csi(source), _) => {
+                csi_unique_volume_name(&source.driver, &source.volume_handle)
+            }
+            (VolumeBackend::LocalPath { handle, .. }, _) => csi_unique_volume_name(DRIVER, handle),
             (_, Some(_)) => format!("pv/{}", self.name),
             (_, None) => format!("inline/{}/{}", self.pod, self.name),
         }
@@ -86,11 +88,11 @@ impl Record {
     pub fn target(&self) -> PathBuf {
         let (pod, name) = (&self.pod, &self.name);
         PathBuf::from(match self.source {
-            Source::Csi(_) if self.block => {
+            VolumeBackend::Csi(_) if self.block => {
                 format!("plugins/kubernetes.io/csi/volumeDevices/publish/{name}/{pod}")
             }
-            Source::Csi(_) => format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount"),
-            Source::Nfs(_) => format!("pods/{pod}/volumes/kubernetes.io~nfs/{name}"),
+            VolumeBackend::Csi(_) => format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount"),
+            VolumeBackend::Nfs(_) => format!("pods/{pod}/volumes/kubernetes.io~nfs/{name}"),
             _ => format!("pods/{pod}/volumes/kubernetes.io~local-volume/{name}"),
         })
     }
@@ -102,9 +104,9 @@ impl Record {
 
 /// All mount records, by pod uid. Only one task at a time modifies a given pod's records.
 #[derive(Default)]
-pub(crate) struct Records(Mutex<BTreeMap<String, Vec<Record>>>);
+pub(crate) struct MountRecords(Mutex<BTreeMap<String, Vec<MountRecord>>>);
 
-impl Records {
+impl MountRecords {
     /// Loads the records that the previous process persisted.
     pub fn load(&self, config: &NodeConfig) {
         for entry in fs::read_dir(config.data_dir.join("pods")).into_iter().flatten().flatten() {
@@ -120,44 +122,46 @@ impl Records {
         }
     }
 
-    pub fn of_pod(&self, uid: &str) -> Vec<Record> {
+    pub fn records_for_pod(&self, uid: &str) -> Vec<MountRecord> {
         self.0.lock().get(uid).cloned().unwrap_or_default()
     }
 
-    pub fn get(&self, uid: &str, volume: &str) -> Option<Record> {
+    pub fn get(&self, uid: &str, volume: &str) -> Option<MountRecord> {
         self.0.lock().get(uid)?.iter().find(|one| one.volume == volume).cloned()
     }
 
-    pub fn filter(&self, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
+    pub fn filter(&self, wanted: impl Fn(&MountRecord) -> bool) -> Vec<MountRecord> {
         self.0.lock().values().flatten().filter(|one| wanted(one)).cloned().collect()
     }
 
     /// Returns the other mount records that refer to the same underlying volume.
-    pub fn sharing(&self, record: &Record) -> Vec<Record> {
+    pub fn others_sharing_volume(&self, record: &MountRecord) -> Vec<MountRecord> {
         let id = record.id();
         self.filter(|one| (one.pod != record.pod || one.volume != record.volume) && one.id() == id)
     }
 
     /// Stores a record durably, if it has changed.
-    pub async fn put(&self, config: &NodeConfig, record: &Record) -> Result<()> {
-        let mut records = self.of_pod(&record.pod);
+    pub async fn put(&self, config: &NodeConfig, record: &MountRecord) -> Result<()> {
+        let mut records = self.records_for_pod(&record.pod);
         if records.contains(record) {
             return Ok(());
         }
         records.retain(|one| one.volume != record.volume);
         records.push(record.clone());
         let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
-        blocking(move || write(&dir, &copy)).await.context("cannot save the mount's state")?;
+        run_on_blocking_thread(move || write_mount_records(&dir, &copy))
+            .await
+            .context("cannot save the mount's state")?;
         self.0.lock().insert(record.pod.clone(), records);
         Ok(())
     }
 
     /// Removes a record. A full disk does not stop this: a stale record only repeats an unmount.
-    pub async fn remove(&self, config: &NodeConfig, record: &Record) {
-        let mut records = self.of_pod(&record.pod);
+    pub async fn remove(&self, config: &NodeConfig, record: &MountRecord) {
+        let mut records = self.records_for_pod(&record.pod);
         records.retain(|one| one.volume != record.volume);
         let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
-        if let Err(error) = blocking(move || write(&dir, &copy)).await {
+        if let Err(error) = run_on_blocking_thread(move || write_mount_records(&dir, &copy)).await {
             tracing::warn!(volume = %record.name, "failed to persist volume state: {error:#}");
         }
         match records.is_empty() {
@@ -167,7 +171,7 @@ impl Records {
     }
 }
 
-fn write(dir: &Path, records: &[Record]) -> Result<()> {
+fn write_mount_records(dir: &Path, records: &[MountRecord]) -> Result<()> {
     let path = dir.join(FILE);
     if records.is_empty() {
         return super::system::remove_file(&path);

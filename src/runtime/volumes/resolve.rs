@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource;
 
-use super::record::{Record, Source, State};
+use super::record::{MountProgress, MountRecord, VolumeBackend};
 use crate::client::Target;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{Object, local_path, predicates};
@@ -14,12 +14,16 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
 
 /// Gets one object from the API server.
-pub(crate) async fn fetch<T: Object>(host: &Host, namespace: &str, name: &str) -> Result<T> {
+pub(crate) async fn get_api_object<T: Object>(
+    host: &Host,
+    namespace: &str,
+    name: &str,
+) -> Result<T> {
     Ok(T::from_value(host.client.get(&Target::object(&T::gvr(), namespace, name)).await?)?)
 }
 
 /// The bytes of `storage` in a resource list, or 0.
-pub(super) fn storage(list: Option<&BTreeMap<String, resource::Quantity>>) -> i64 {
+pub(super) fn storage_bytes(list: Option<&BTreeMap<String, resource::Quantity>>) -> i64 {
     let text = list.and_then(|list| list.get("storage"));
     text.and_then(|text| Quantity::parse(&text.0).ok()).map_or(0, |size| size.units())
 }
@@ -38,16 +42,16 @@ pub(super) fn claims_read_only(volume: &core::Volume) -> bool {
 }
 
 /// Builds the record for a volume that is not mounted yet.
-pub(super) async fn resolve(
+pub(super) async fn resolve_mount_record(
     host: &Host,
     model: &PodModel,
     volume: &core::Volume,
-) -> Result<Record> {
+) -> Result<MountRecord> {
     let record = match claim_name(model, volume) {
-        Some(claim) => from_claim(host, model, volume, &claim)
+        Some(claim) => mount_record_from_claim(host, model, volume, &claim)
             .await
             .with_context(|| format!("error processing PVC {}/{claim}", model.pod.namespace()))?,
-        None => new_record(model, volume, inline(model, volume)?),
+        None => new_mount_record(model, volume, inline_volume_source(model, volume)?),
     };
     let name = &volume.name;
     for unit in &model.units {
@@ -63,13 +67,13 @@ pub(super) async fn resolve(
     Ok(record)
 }
 
-fn new_record(model: &PodModel, volume: &core::Volume, source: Source) -> Record {
+fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBackend) -> MountRecord {
     let read_only = match &source {
-        Source::Nfs(source) => source.read_only,
-        Source::Csi(source) => source.read_only,
+        VolumeBackend::Nfs(source) => source.read_only,
+        VolumeBackend::Csi(source) => source.read_only,
         _ => None,
     };
-    Record {
+    MountRecord {
         pod: model.pod.uid().to_owned(),
         volume: volume.name.clone(),
         name: volume.name.clone(),
@@ -80,21 +84,21 @@ fn new_record(model: &PodModel, volume: &core::Volume, source: Source) -> Record
         options: Vec::new(),
         access_modes: vec!["ReadWriteOnce".to_owned()],
         capacity: 0,
-        state: State::default(),
+        state: MountProgress::default(),
     }
 }
 
-fn inline(model: &PodModel, volume: &core::Volume) -> Result<Source> {
+fn inline_volume_source(model: &PodModel, volume: &core::Volume) -> Result<VolumeBackend> {
     if let Some(source) = &volume.nfs {
-        return Ok(Source::Nfs(source.clone()));
+        return Ok(VolumeBackend::Nfs(source.clone()));
     }
     let source = volume.csi.clone().context("the volume has no source")?;
     let secret = source.node_publish_secret_ref.map(|secret| core::SecretReference {
         name: Some(secret.name),
         namespace: Some(model.pod.namespace().to_owned()),
     });
-    Ok(Source::Csi(core::CSIPersistentVolumeSource {
-        volume_handle: format!("csi-{}", csi::digest(&[model.pod.uid(), &volume.name])),
+    Ok(VolumeBackend::Csi(core::CSIPersistentVolumeSource {
+        volume_handle: format!("csi-{}", csi::sha256_hex(&[model.pod.uid(), &volume.name])),
         driver: source.driver,
         fs_type: source.fs_type,
         read_only: source.read_only,
@@ -104,15 +108,16 @@ fn inline(model: &PodModel, volume: &core::Volume) -> Result<Source> {
     }))
 }
 
-async fn from_claim(
+async fn mount_record_from_claim(
     host: &Host,
     model: &PodModel,
     volume: &core::Volume,
     name: &str,
-) -> Result<Record> {
+) -> Result<MountRecord> {
     let (pod, namespace) = (&model.pod, model.pod.namespace());
-    let claim: core::PersistentVolumeClaim =
-        fetch(host, namespace, name).await.context("failed to fetch PVC from API server")?;
+    let claim: core::PersistentVolumeClaim = get_api_object(host, namespace, name)
+        .await
+        .context("failed to fetch PVC from API server")?;
     ensure!(!claim.is_deleting(), "PVC is being deleted");
     ensure!(
         volume.ephemeral.is_none() || claim.controller().is_some_and(|of| of.uid == pod.uid()),
@@ -122,7 +127,7 @@ async fn from_claim(
     let status = claim.status.clone().unwrap_or_default();
     let bound = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
     ensure!(status.phase.as_deref() == Some("Bound") && !bound.is_empty(), "PVC is not bound");
-    let found: core::PersistentVolume = fetch(host, "", &bound)
+    let found: core::PersistentVolume = get_api_object(host, "", &bound)
         .await
         .with_context(|| format!("failed to fetch PV {bound} from API server"))?;
     let spec = found.spec.unwrap_or_default();
@@ -135,38 +140,44 @@ async fn from_claim(
             "NodeAffinity check failed for volume {bound:?} : no matching NodeSelectorTerms"
         );
     }
-    let mut record = new_record(model, volume, source(host, &spec)?);
+    let mut record = new_mount_record(model, volume, persistent_volume_source(host, &spec)?);
     // A pod that names a claim twice gets one mount, which is writable if either use is.
     let uses = model.spec().volumes.iter().flatten();
     let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
     record.read_only |= uses.all(claims_read_only);
     record.block = spec.volume_mode.as_deref() == Some("Block");
     ensure!(
-        !record.block || matches!(record.source, Source::Local(_) | Source::Csi(_)),
+        !record.block || matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::Csi(_)),
         "PV {bound}: volumeMode Block needs a local volume or a CSI driver"
     );
-    record.capacity = storage(status.capacity.as_ref().or(spec.capacity.as_ref()));
+    record.capacity = storage_bytes(status.capacity.as_ref().or(spec.capacity.as_ref()));
     record.options = spec.mount_options.unwrap_or_default();
     record.access_modes = spec.access_modes.unwrap_or_default();
     (record.name, record.claim) = (bound, Some(name.to_owned()));
     Ok(record)
 }
 
-fn source(host: &Host, spec: &core::PersistentVolumeSpec) -> Result<Source> {
+fn persistent_volume_source(
+    host: &Host,
+    spec: &core::PersistentVolumeSpec,
+) -> Result<VolumeBackend> {
     if let Some(source) = spec.csi.as_ref().filter(|source| source.driver == local_path::DRIVER) {
         let attribute = |key: &str| source.volume_attributes.as_ref()?.get(key).cloned();
         let handle = source.volume_handle.clone();
-        ensure!(local_path::is_handle(&handle), "volumeHandle {handle:?} must be a DNS label");
+        ensure!(
+            local_path::is_valid_volume_handle(&handle),
+            "volumeHandle {handle:?} must be a DNS label"
+        );
         let node = attribute(local_path::NODE_ATTRIBUTE).unwrap_or_default();
         ensure!(node == host.config.name, "the volume's data is on node {node:?}");
         let enforce_size = attribute(local_path::ENFORCE_SIZE).as_deref() == Some("true");
-        return Ok(Source::LocalPath { handle, enforce_size });
+        return Ok(VolumeBackend::LocalPath { handle, enforce_size });
     }
     Ok(match (&spec.csi, &spec.local, &spec.host_path, &spec.nfs) {
-        (Some(source), ..) => Source::Csi(source.clone()),
-        (_, Some(source), ..) => Source::Local(source.clone()),
-        (_, _, Some(source), _) => Source::HostPath(source.clone()),
-        (.., Some(source)) => Source::Nfs(source.clone()),
+        (Some(source), ..) => VolumeBackend::Csi(source.clone()),
+        (_, Some(source), ..) => VolumeBackend::Local(source.clone()),
+        (_, _, Some(source), _) => VolumeBackend::HostPath(source.clone()),
+        (.., Some(source)) => VolumeBackend::Nfs(source.clone()),
         _ => bail!("the PV's type is not supported: use csi, local, hostPath or nfs"),
     })
 }

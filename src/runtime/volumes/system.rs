@@ -15,7 +15,7 @@ use super::host;
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `work` on a blocking thread, in the current span.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let span = tracing::Span::current();
@@ -23,7 +23,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Builds the command for a host program, which is found even if `PATH` lacks the `sbin` directories.
-pub(super) fn program(name: &str) -> Command {
+pub(super) fn host_command(name: &str) -> Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     let mut command = Command::new(name);
@@ -50,15 +50,15 @@ pub(super) async fn run(command: &mut Command, good: &[i32]) -> Result<Output> {
 }
 
 /// Checks `mountinfo` without accessing `path`, which would hang on an unresponsive network mount.
-fn has_mount(path: &Path) -> Result<bool> {
+fn is_in_mountinfo(path: &Path) -> Result<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
-    let Some(parent) = host::resolved(parent)? else { return Ok(false) };
+    let Some(parent) = host::canonicalize_if_exists(parent)? else { return Ok(false) };
     Ok(host::mount_points()?.contains(&parent.join(name)))
 }
 
 pub(crate) async fn is_mounted(path: &Path) -> Result<bool> {
     let path = path.to_owned();
-    blocking(move || has_mount(&path)).await
+    run_on_blocking_thread(move || is_in_mountinfo(&path)).await
 }
 
 /// Mounts `source` on the directory `target`, unless something is mounted there.
@@ -72,7 +72,7 @@ pub(super) async fn mount(
         return Ok(());
     }
     tokio::fs::create_dir_all(target).await?;
-    let mut command = program("mount");
+    let mut command = host_command("mount");
     command.kill_on_drop(true).args(["-t", kind]);
     if !options.is_empty() {
         command.args(["-o", &options.join(",")]);
@@ -85,8 +85,8 @@ pub(super) async fn mount(
 /// Unmounts `target` and removes the empty mount point.
 pub(super) async fn unmount(target: &Path) -> Result<()> {
     let target = target.to_owned();
-    blocking(move || {
-        while has_mount(&target)? {
+    run_on_blocking_thread(move || {
+        while is_in_mountinfo(&target)? {
             rustix::mount::unmount(&target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
                 .with_context(|| format!("cannot unmount {}", target.display()))?;
         }

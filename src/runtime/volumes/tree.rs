@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
-use super::system::blocking;
+use super::system::run_on_blocking_thread;
 use crate::runtime::pod::model::PodModel;
 
 /// Maximum directory depth; each level needs a file descriptor.
@@ -20,7 +20,10 @@ const DEPTH_MAX: usize = 256;
 const LINKS_MAX: usize = 100_000;
 
 /// Visits every entry in post-order, so `root` comes last.
-fn walk(root: &Path, visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>) -> Result<()> {
+fn walk_post_order(
+    root: &Path,
+    visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>,
+) -> Result<()> {
     let listing = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut open = vec![Dir::new(rustix::fs::open(root, listing, Mode::empty())?)?];
@@ -51,9 +54,9 @@ fn walk(root: &Path, visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>)
 }
 
 /// Returns the bytes and inodes used by a directory tree.
-pub(crate) fn usage(root: &Path) -> Result<(u64, u64)> {
+pub(crate) fn disk_usage(root: &Path) -> Result<(u64, u64)> {
     let (mut bytes, mut inodes, mut linked) = (0, 0, HashSet::new());
-    walk(root, &mut |_, stat| {
+    walk_post_order(root, &mut |_, stat| {
         if linked.contains(&stat.st_ino) {
             return Ok(());
         }
@@ -74,11 +77,12 @@ pub(crate) async fn apply_fs_group(model: &PodModel, root: &Path) -> Result<()> 
     let Some(group) = context.fs_group else { return Ok(()) };
     let trust_root = context.fs_group_change_policy.as_deref() == Some("OnRootMismatch");
     let root = root.to_owned();
-    let change = move || set_group(&root, u32::try_from(i32::try_from(group)?)?, trust_root);
-    blocking(change).await.context("applyFSGroup failed")
+    let change =
+        move || set_group_ownership(&root, u32::try_from(i32::try_from(group)?)?, trust_root);
+    run_on_blocking_thread(change).await.context("applyFSGroup failed")
 }
 
-fn set_group(root: &Path, group: u32, trust_root: bool) -> Result<()> {
+fn set_group_ownership(root: &Path, group: u32, trust_root: bool) -> Result<()> {
     let mask = |stat: &Stat| match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory => 0o2770,
         FileType::Symlink => 0,
@@ -97,7 +101,7 @@ fn set_group(root: &Path, group: u32, trust_root: bool) -> Result<()> {
         rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode)
     };
     let mut last_error = None;
-    walk(root, &mut |file, stat| {
+    walk_post_order(root, &mut |file, stat| {
         if !is_set(stat) {
             last_error = change(file, stat).err().or(last_error);
         }
@@ -133,13 +137,13 @@ mod tests {
         let own = rustix::process::getegid().as_raw();
         let group = if rustix::process::geteuid().is_root() { 2000 } else { own };
         let state = |path: &Path| path.metadata().map(|m| (m.gid(), m.mode() & 0o7770)).unwrap();
-        set_group(&root, group, true).unwrap();
+        set_group_ownership(&root, group, true).unwrap();
         assert_eq!([state(&root), state(&root.join("a"))], [(group, 0o2770); 2]);
         assert_eq!((state(&file), state(&outside)), ((group, 0o660), (own, 0o400)));
         private(&file);
-        set_group(&root, group, true).unwrap();
+        set_group_ownership(&root, group, true).unwrap();
         assert_eq!(state(&file).1, 0o400, "OnRootMismatch looks at the root only");
-        set_group(&root, group, false).unwrap();
+        set_group_ownership(&root, group, false).unwrap();
         assert_eq!(state(&file).1, 0o660);
     }
 
@@ -150,7 +154,7 @@ mod tests {
         fs::write(path("a"), (0..1 << 16).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
         fs::hard_link(path("a"), path("b")).unwrap();
         fs::File::create(path("sparse")).unwrap().set_len(1 << 30).unwrap();
-        let (bytes, inodes) = usage(dir.path()).unwrap();
+        let (bytes, inodes) = disk_usage(dir.path()).unwrap();
         assert_eq!((bytes >> 16, inodes), (1, 3));
     }
 }

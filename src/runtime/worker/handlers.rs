@@ -14,7 +14,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 
 impl Worker {
     /// Replaces the known containers with a full list from the engine.
-    pub(super) fn observe(&mut self, containers: Vec<Container>) {
+    pub(super) fn replace_known_containers(&mut self, containers: Vec<Container>) {
         self.observed = true;
         let (mut sandboxes, mut attempts) = (Vec::new(), BTreeMap::<String, Vec<Container>>::new());
         for container in containers {
@@ -64,7 +64,10 @@ impl Worker {
                 // A placeholder, so that the message is read only once.
                 self.termination_messages.insert(container.id.clone(), String::new());
                 let (host, model) = (self.host.clone(), self.model.clone());
-                self.spawn("", ops::read_termination_message(host, model, unit, container));
+                self.spawn_operation(
+                    "",
+                    ops::read_termination_message(host, model, unit, container),
+                );
             }
         }
     }
@@ -129,7 +132,7 @@ impl Worker {
         self.sync_derived_state();
     }
 
-    pub(super) fn handle_result(&mut self, done: OperationResult) {
+    pub(super) fn handle_operation_result(&mut self, done: OperationResult) {
         match done {
             OperationResult::Setup(result) => {
                 self.busy.remove("");
@@ -200,7 +203,7 @@ impl Worker {
             Err(error) => {
                 tracing::debug!(%error, "failed to set up pod");
                 // Do not delay the teardown of a terminating pod; its setup is not retried.
-                if self.termination().is_none() {
+                if self.termination_reason().is_none() {
                     self.retry_after("", RETRY);
                 }
             }

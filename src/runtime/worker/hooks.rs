@@ -34,7 +34,7 @@ pub async fn run_command(host: &Host, container: &str, command: &[String]) -> Co
     let spec = ExecSpec { command: command.to_vec(), tty: false, stdin: false };
     let (caller, result) = oneshot::channel();
     let work = supervise_command(host.engine.clone(), container.to_owned(), spec, caller);
-    streaming::spawn(host, format!("command in {container}"), work);
+    streaming::spawn_session(host, format!("command in {container}"), work);
     result.await.unwrap_or_else(|_| Err("the kubelet is shutting down".to_owned()))
 }
 

@@ -96,16 +96,16 @@ impl HttpGet {
     async fn send_once(&self) -> Result<HttpResponse, String> {
         let stream = dial(&self.host, self.port).await?;
         if self.scheme != "https" {
-            return self.send_on(stream).await;
+            return self.send_over_stream(stream).await;
         }
         let config = tls_config()?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         let connector = tokio_rustls::TlsConnector::from(config);
         let stream = connector.connect(name, stream).await.map_err(|error| error.to_string())?;
-        self.send_on(stream).await
+        self.send_over_stream(stream).await
     }
 
-    async fn send_on<S>(&self, stream: S) -> Result<HttpResponse, String>
+    async fn send_over_stream<S>(&self, stream: S) -> Result<HttpResponse, String>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -113,7 +113,7 @@ impl HttpGet {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
         let exchange = async move {
-            let raw = sender.send_request(self.request()?).await.map_err(text)?;
+            let raw = sender.send_request(self.build_request()?).await.map_err(text)?;
             let code = raw.status().as_u16();
             let location = raw.headers().get(http::header::LOCATION);
             let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -130,7 +130,7 @@ impl HttpGet {
         }
     }
 
-    fn request(&self) -> Result<http::Request<Empty<Bytes>>, String> {
+    fn build_request(&self) -> Result<http::Request<Empty<Bytes>>, String> {
         let mut builder = http::Request::get(&self.path);
         let given = |name: &str| self.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
         for (name, value) in &self.headers {
@@ -169,7 +169,7 @@ fn tls_config() -> Result<Arc<rustls::ClientConfig>, String> {
     let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let verifier = Arc::new(NoVerification { provider });
+    let verifier = Arc::new(AcceptAnyCertificate { provider });
     Ok(Arc::new(
         builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
     ))
@@ -177,11 +177,11 @@ fn tls_config() -> Result<Arc<rustls::ClientConfig>, String> {
 
 /// Accepts any certificate: a probe checks availability, not identity.
 #[derive(Debug)]
-struct NoVerification {
+struct AcceptAnyCertificate {
     provider: Arc<rustls::crypto::CryptoProvider>,
 }
 
-impl ServerCertVerifier for NoVerification {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -227,7 +227,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     /// Starts a server that sends the next response on each connection.
-    async fn server(responses: Vec<&'static str>) -> u16 {
+    async fn start_mock_server(responses: Vec<&'static str>) -> u16 {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         Tasks::new().spawn_once("server", async move {
@@ -257,10 +257,10 @@ mod tests {
     async fn redirects_to_the_same_host_are_followed() {
         let moved = "HTTP/1.1 302 Found\r\nlocation: /there\r\ncontent-length: 0\r\n\r\n";
         let fine = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-        let response = get(server(vec![moved, fine]).await).send().await.unwrap();
+        let response = get(start_mock_server(vec![moved, fine]).await).send().await.unwrap();
         assert_eq!((response.code, response.body.as_str()), (200, "ok"));
         let away = "HTTP/1.1 302 Found\r\nlocation: http://a.b/\r\ncontent-length: 0\r\n\r\n";
-        assert_eq!(get(server(vec![away]).await).send().await.unwrap().code, 302);
+        assert_eq!(get(start_mock_server(vec![away]).await).send().await.unwrap().code, 302);
     }
 
     #[tokio::test]

@@ -172,7 +172,7 @@ impl Worker {
             observed: false,
         };
         match containers {
-            Some(containers) => worker.observe(containers),
+            Some(containers) => worker.replace_known_containers(containers),
             None => mailbox.overflow.store(true, Ordering::SeqCst),
         }
         (mailbox, worker)
@@ -252,7 +252,7 @@ impl Worker {
             None => self.handle_event(Event::Gone).await,
         }
         match self.host.engine.list(labels::POD_UID, &uid).await {
-            Ok(containers) => self.observe(containers),
+            Ok(containers) => self.replace_known_containers(containers),
             Err(error) => {
                 tracing::debug!(%error, "failed to list the pod's containers");
                 self.mailbox.overflow.store(true, Ordering::SeqCst);
@@ -271,7 +271,7 @@ impl Worker {
                 let message = format!("{field} is not supported by this node");
                 Some(("UnsupportedField".to_owned(), message))
             }
-            None => admission::rejection(&self.host, &self.model.pod),
+            None => admission::check_pod_admission(&self.host, &self.model.pod),
         };
         if let Some((reason, message)) = rejection {
             let model = &self.model;
@@ -308,7 +308,7 @@ impl Worker {
                 self.retry_at.retain(|name, _| !waiting.get(name).is_some_and(config));
             }
             Event::Probe { id, kind, good } => self.handle_probe_result(&id, kind, good),
-            Event::Done(done) => self.handle_result(done),
+            Event::Done(done) => self.handle_operation_result(done),
         }
     }
 
@@ -336,7 +336,7 @@ impl Worker {
             }
             self.cancel_starts.cancel();
             self.shorten_grace_period();
-        } else if self.termination().is_none() && self.cancel_starts.is_cancelled() {
+        } else if self.termination_reason().is_none() && self.cancel_starts.is_cancelled() {
             // The pod was terminating, but a cluster restore has undone its deletion.
             (self.cancel_starts, self.grace) =
                 (CancellationToken::new(), self.model.grace_seconds());
@@ -354,12 +354,16 @@ impl Worker {
             if let Some(container) = plan::newest(&self.attempts, name)
                 && plan::is_running(Some(container))
             {
-                self.spawn_detached(ops::stop_now(self.host.clone(), container.id.clone(), grace));
+                self.spawn_detached(ops::stop_with_shorter_grace(
+                    self.host.clone(),
+                    container.id.clone(),
+                    grace,
+                ));
             }
         }
     }
 
-    fn termination(&self) -> Option<TerminationReason> {
+    fn termination_reason(&self) -> Option<TerminationReason> {
         if self.gone || self.model.pod.is_deleting() {
             return Some(TerminationReason::Deleted);
         }
@@ -378,7 +382,7 @@ impl Worker {
 
     /// Plans, starts the due operations and reports the status. Returns the time of the next sync.
     fn sync(&mut self) -> Option<Timestamp> {
-        let deadline = self.check_deadline();
+        let deadline = self.enforce_active_deadline();
         let now = self.host.clock.now();
         self.retry_at.retain(|_, until| *until > now);
         self.write_retry_at.take_if(|until| *until <= now);
@@ -390,20 +394,20 @@ impl Worker {
             busy: &self.busy,
             restarts: &self.restarts,
             held: &self.retry_at,
-            end: self.termination(),
+            end: self.termination_reason(),
             torn_down: self.torn_down,
             now,
         };
         let Plan { steps, wake } = plan::plan(&state);
         let finished = steps.contains(&Step::Finished);
         for step in steps {
-            self.execute(step);
+            self.execute_plan_step(step);
         }
         self.sync_probers();
-        self.refresh(now);
-        let idle = self.report();
+        self.refresh_volumes_if_due(now);
+        let idle = self.report_status_if_changed();
         if finished && idle {
-            self.finish();
+            self.finalize_terminated_pod();
         }
         // Retry if the containers could not be listed.
         let relist_retry = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
@@ -412,15 +416,16 @@ impl Worker {
     }
 
     /// Fails the pod once `activeDeadlineSeconds` is exceeded; otherwise returns the deadline.
-    fn check_deadline(&mut self) -> Option<Timestamp> {
+    fn enforce_active_deadline(&mut self) -> Option<Timestamp> {
         let seconds = self.model.spec().active_deadline_seconds?;
         let status = self.model.pod.status.as_ref();
         let started = status.and_then(|status| status.start_time.as_ref());
         let started = started.map_or(self.first_seen, |time| time.0);
         let deadline = started + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let is_terminating =
-            self.model.is_terminal() || self.failure.is_some() || self.termination().is_some();
-        if is_terminating || plan::is_completed(&self.model, &self.attempts) {
+        let is_terminating = self.model.is_terminal()
+            || self.failure.is_some()
+            || self.termination_reason().is_some();
+        if is_terminating || plan::is_pod_completed(&self.model, &self.attempts) {
             return None;
         }
         if deadline > self.host.clock.now() {
@@ -434,9 +439,9 @@ impl Worker {
         None
     }
 
-    fn execute(&mut self, step: Step) {
+    fn execute_plan_step(&mut self, step: Step) {
         match step {
-            Step::Setup { attempt } => self.start_setup(attempt),
+            Step::Setup { attempt } => self.start_pod_setup(attempt),
             Step::Start { name, attempt, restarts } => {
                 if let Some(restarts) = restarts {
                     self.restarts.insert(name.clone(), restarts);
@@ -447,7 +452,7 @@ impl Worker {
                 self.kill_container(&name, &id, message, because);
             }
             Step::BackOff { name, delay, .. } => self.back_off(&name, delay),
-            Step::TearDown => self.start_teardown(),
+            Step::TearDown => self.start_pod_teardown(),
             Step::Finished => {}
         }
     }
@@ -464,12 +469,18 @@ impl Worker {
         }
         if let Some(unit) = self.model.unit(name) {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
-            self.host.container_event(&self.model, unit, EventType::Warning, "BackOff", message);
+            self.host.record_container_event(
+                &self.model,
+                unit,
+                EventType::Warning,
+                "BackOff",
+                message,
+            );
         }
     }
 
     /// Returns the pod IP that probes and lifecycle hooks connect to.
-    fn address(&self) -> Option<IpAddr> {
+    fn probe_pod_ip(&self) -> Option<IpAddr> {
         match self.model.host_network() {
             true => Some(self.host.config.ip),
             false => self.addresses.first().copied(),
@@ -477,18 +488,30 @@ impl Worker {
     }
 
     /// Refreshes the volumes if their content is stale or a token is due for renewal.
-    fn refresh(&mut self, now: Timestamp) {
+    fn refresh_volumes_if_due(&mut self, now: Timestamp) {
         let due = self.stale_volumes || self.renew_at.is_some_and(|renew| renew <= now);
-        if !due || self.refreshing || self.sandbox_id.is_none() || self.termination().is_some() {
+        if !due
+            || self.refreshing
+            || self.sandbox_id.is_none()
+            || self.termination_reason().is_some()
+        {
             return;
         }
         (self.refreshing, self.stale_volumes, self.renew_at) = (true, false, None);
-        let refresh = setup::refresh(self.host.clone(), self.model.clone(), self.addresses.clone());
-        self.spawn("", async move { OperationResult::Refresh(refresh.await) });
+        let refresh = setup::refresh_volume_content(
+            self.host.clone(),
+            self.model.clone(),
+            self.addresses.clone(),
+        );
+        self.spawn_operation("", async move { OperationResult::Refresh(refresh.await) });
     }
 
     /// Spawns an operation whose result comes back as an event.
-    fn spawn(&self, key: &str, operation: impl Future<Output = OperationResult> + Send + 'static) {
+    fn spawn_operation(
+        &self,
+        key: &str,
+        operation: impl Future<Output = OperationResult> + Send + 'static,
+    ) {
         let guard =
             LostResultGuard { mailbox: self.mailbox.clone(), key: key.to_owned(), armed: true };
         self.spawn_detached(async move {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::hooks;
 use super::plan::{self, FailedProbe};
 use super::probes::ProbeKind;
-use super::setup::{remove_named, setup, snapshot};
+use super::setup::{read_env_and_volume_inputs, remove_container_attempt, set_up_pod};
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker};
 use crate::reconcile::informer::CacheSync;
@@ -41,13 +41,13 @@ const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
 const RETAINED_ATTEMPTS: usize = 2;
 
 impl Worker {
-    pub(super) fn start_setup(&mut self, attempt: u32) {
+    pub(super) fn start_pod_setup(&mut self, attempt: u32) {
         self.busy.insert(String::new());
         let existing = self.sandbox.clone();
         let (host, model, stop) =
             (self.host.clone(), self.model.clone(), self.cancel_starts.clone());
-        self.spawn("", async move {
-            let result = setup(&host, &model, attempt, existing, &stop).await;
+        self.spawn_operation("", async move {
+            let result = set_up_pod(&host, &model, attempt, existing, &stop).await;
             OperationResult::Setup(result)
         });
     }
@@ -65,7 +65,7 @@ impl Worker {
             list.iter().rev().skip(RETAINED_ATTEMPTS - 1).map(|container| container.id.clone());
         // Remove a container that was created but never started, because the new one needs its name.
         let unstarted = list.last().filter(|last| last.state == State::Created);
-        let start = Start {
+        let start = StartContainerOperation {
             host: self.host.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
@@ -74,7 +74,7 @@ impl Worker {
             target,
             volumes: self.volumes.clone(),
             addresses: self.addresses.clone(),
-            address: self.address(),
+            address: self.probe_pod_ip(),
             remove: unstarted
                 .map(|unstarted| unstarted.id.clone())
                 .into_iter()
@@ -83,7 +83,7 @@ impl Worker {
             stop: self.cancel_starts.clone(),
         };
         let name = name.to_owned();
-        self.spawn(&name.clone(), async move {
+        self.spawn_operation(&name.clone(), async move {
             let result = start.run().await;
             OperationResult::Start { name, result }
         });
@@ -98,35 +98,34 @@ impl Worker {
     ) {
         let Some(unit) = self.model.unit(name) else { return };
         self.busy.insert(name.to_owned());
-        self.host.container_event(&self.model, unit, EventType::Normal, "Killing", message);
-        let kill = Kill {
+        self.host.record_container_event(&self.model, unit, EventType::Normal, "Killing", message);
+        let kill = KillContainerOperation {
             host: self.host.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
             id: id.to_owned(),
-            grace: grace(&self.model, unit, because, self.grace),
-            address: self.address(),
+            grace: termination_grace_period(&self.model, unit, because, self.grace),
+            address: self.probe_pod_ip(),
         };
         let name = name.to_owned();
-        self.spawn(&name.clone(), async move {
+        self.spawn_operation(&name.clone(), async move {
             let container = kill.run().await;
             OperationResult::Kill { name, container }
         });
     }
 
-    pub(super) fn start_teardown(&mut self) {
+    pub(super) fn start_pod_teardown(&mut self) {
         self.busy.insert(String::new());
         self.sandbox_id = None;
         let sandbox = self.sandbox.take();
         let (host, model) = (self.host.clone(), self.model.clone());
-        self.spawn(
-            "",
-            async move { OperationResult::TearDown(teardown(&host, &model, sandbox).await) },
-        );
+        self.spawn_operation("", async move {
+            OperationResult::TearDown(teardown(&host, &model, sandbox).await)
+        });
     }
 }
 
-fn grace(
+fn termination_grace_period(
     model: &PodModel,
     unit: &PodContainer,
     because: Option<FailedProbe>,
@@ -145,7 +144,7 @@ fn grace(
 }
 
 /// Stops a container with a shorter grace period, while an earlier stop is still in progress.
-pub(super) async fn stop_now(host: SharedHost, id: String, grace: i64) {
+pub(super) async fn stop_with_shorter_grace(host: SharedHost, id: String, grace: i64) {
     let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
     if let Err(error) = host.engine.stop(&id, grace).await {
         tracing::debug!(container = %id, %error, "failed to stop container");
@@ -153,7 +152,7 @@ pub(super) async fn stop_now(host: SharedHost, id: String, grace: i64) {
 }
 
 /// The operation that starts one container.
-struct Start {
+struct StartContainerOperation {
     host: SharedHost,
     model: Arc<PodModel>,
     unit: PodContainer,
@@ -167,7 +166,7 @@ struct Start {
     stop: CancellationToken,
 }
 
-impl Start {
+impl StartContainerOperation {
     async fn run(self) -> Result<Container, StartError> {
         for id in &self.remove {
             self.host.engine.remove(id).await.ok();
@@ -178,7 +177,8 @@ impl Start {
             tokio::fs::remove_file(file).await.ok();
         }
         let prepare = async {
-            let snapshot = self.snapshot().await.map_err(|error| self.config_error(error))?;
+            let snapshot =
+                self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
             let image =
                 images::ensure(&self.host, &self.model, &self.unit, &snapshot.secrets).await;
             let image = image.map_err(|error| StartError {
@@ -191,7 +191,7 @@ impl Start {
         let (snapshot, image) = tokio::select! {
             prepared = prepare => prepared?,
             // The pod is terminating, so the container is no longer needed.
-            () = self.stop.cancelled() => return Err(self.failed("ContainerCreating", "")),
+            () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let parts = ContainerInputs {
             attempt: self.attempt,
@@ -205,30 +205,28 @@ impl Start {
         let spec = spec.map_err(|error| self.config_error(error))?;
         let permit = tokio::select! {
             permit = self.host.turns.container() => permit,
-            () = self.stop.cancelled() => return Err(self.failed("ContainerCreating", "")),
+            () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let id = permit.run(self.create_and_start(&spec)).await?;
-        self.post_start(&id).await?;
-        self.host
-            .engine
-            .inspect(&id)
-            .await
-            .map_err(|error| self.failed("ContainerStatusUnknown", &error.to_string()))
+        self.run_post_start_hook(&id).await?;
+        self.host.engine.inspect(&id).await.map_err(|error| {
+            self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
+        })
     }
 
     /// Creates and starts the container, and returns its id.
     async fn create_and_start(&self, spec: &ContainerSpec) -> Result<String, StartError> {
-        let id = match self.create(spec).await {
+        let id = match self.create_container(spec).await {
             Ok(id) => id,
             Err(error) => {
                 self.record_failure(&error.to_string());
-                return Err(self.failed("CreateContainerError", &error.to_string()));
+                return Err(self.retryable_start_error("CreateContainerError", &error.to_string()));
             }
         };
         self.record_event("Created", "Container created");
         if let Err(error) = self.host.engine.start(&id).await {
             self.record_failure(&error.to_string());
-            let mut failed = self.failed("RunContainerError", &error.to_string());
+            let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
             failed.container = self.host.engine.inspect(&id).await.ok().map(Box::new);
             // The container counts as exited, so the restart backoff applies.
             failed.retry = Some(self.host.clock.now());
@@ -238,31 +236,33 @@ impl Start {
         Ok(id)
     }
 
-    async fn create(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
-        let devices = self.host.volumes().devices(&self.model, &self.unit);
+    async fn create_container(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
+        let devices = self.host.volume_manager().container_volume_devices(&self.model, &self.unit);
         let devices = devices.map_err(EngineError::Failed)?;
         match self.host.engine.create_with_devices(spec, &devices).await {
             Err(EngineError::Conflict(_)) => {
-                remove_named(&self.host, &self.model, self.unit.name(), self.attempt).await?;
+                remove_container_attempt(&self.host, &self.model, self.unit.name(), self.attempt)
+                    .await?;
                 self.host.engine.create_with_devices(spec, &devices).await
             }
             other => other,
         }
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, String> {
+    async fn read_container_inputs(&self) -> Result<Snapshot, String> {
         let services = &self.host.services;
         let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
         synced.map_err(|_| {
             "services have not yet been read at least once, cannot construct envvars".to_owned()
         })?;
-        let mut found = snapshot(&self.host, &self.model, &self.addresses).await?;
+        let mut found =
+            read_env_and_volume_inputs(&self.host, &self.model, &self.addresses).await?;
         found.services = services.list(self.model.pod.namespace());
         found.services.extend(services.get("default", "kubernetes"));
         Ok(found)
     }
 
-    async fn post_start(&self, id: &str) -> Result<(), StartError> {
+    async fn run_post_start_hook(&self, id: &str) -> Result<(), StartError> {
         let lifecycle = self.unit.spec.lifecycle.as_ref();
         let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref()) else {
             return Ok(());
@@ -273,14 +273,14 @@ impl Start {
             () = self.stop.cancelled() => return Ok(()),
         };
         let Err(error) = end else { return Ok(()) };
-        self.host.container_event(
+        self.host.record_container_event(
             &self.model,
             &self.unit,
             EventType::Warning,
             "FailedPostStartHook",
             "PostStartHook failed".to_owned(),
         );
-        let kill = Kill {
+        let kill = KillContainerOperation {
             host: self.host.clone(),
             model: self.model.clone(),
             unit: self.unit.clone(),
@@ -288,7 +288,7 @@ impl Start {
             grace: Duration::from_secs(u64::try_from(self.model.grace_seconds()).unwrap_or(0)),
             address: self.address,
         };
-        let mut failed = self.failed("PostStartHookError", &error);
+        let mut failed = self.retryable_start_error("PostStartHookError", &error);
         failed.container = kill.run().await.map(Box::new);
         failed.retry = Some(self.host.clock.now());
         Err(failed)
@@ -296,20 +296,32 @@ impl Start {
 
     fn record_event(&self, reason: &str, message: &str) {
         let (model, unit) = (&self.model, &self.unit);
-        self.host.container_event(model, unit, EventType::Normal, reason, message.to_owned());
+        self.host.record_container_event(
+            model,
+            unit,
+            EventType::Normal,
+            reason,
+            message.to_owned(),
+        );
     }
 
     fn record_failure(&self, error: &str) {
         let message = format!("Error: {error}");
-        self.host.container_event(&self.model, &self.unit, EventType::Warning, "Failed", message);
+        self.host.record_container_event(
+            &self.model,
+            &self.unit,
+            EventType::Warning,
+            "Failed",
+            message,
+        );
     }
 
     fn config_error(&self, error: String) -> StartError {
         self.record_failure(&error);
-        self.failed(super::CONFIG_ERROR, &error)
+        self.retryable_start_error(super::CONFIG_ERROR, &error)
     }
 
-    fn failed(&self, reason: &str, message: &str) -> StartError {
+    fn retryable_start_error(&self, reason: &str, message: &str) -> StartError {
         StartError {
             waiting: Waiting { reason: reason.to_owned(), message: message.to_owned() },
             retry: Some(self.host.clock.now() + RETRY),
@@ -319,7 +331,7 @@ impl Start {
 }
 
 /// The operation that runs a container's preStop hook and stops it.
-struct Kill {
+struct KillContainerOperation {
     host: SharedHost,
     model: Arc<PodModel>,
     unit: PodContainer,
@@ -328,7 +340,7 @@ struct Kill {
     address: Option<IpAddr>,
 }
 
-impl Kill {
+impl KillContainerOperation {
     async fn run(self) -> Option<Container> {
         let started = self.host.clock.monotonic();
         let lifecycle = self.unit.spec.lifecycle.as_ref();
@@ -338,7 +350,7 @@ impl Kill {
             let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
             if let Ok(Err(error)) = tokio::time::timeout(self.grace, run).await {
                 tracing::debug!(container = %self.id, %error, "preStop hook failed");
-                self.host.container_event(
+                self.host.record_container_event(
                     &self.model,
                     &self.unit,
                     EventType::Warning,
@@ -425,7 +437,7 @@ async fn teardown(host: &Host, model: &PodModel, sandbox: Option<Container>) -> 
     if let Some(sandbox) = sandbox {
         host.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
     }
-    volumes::manager::release(host, uid).await.inspect_err(|error| {
+    volumes::manager::unmount_pod_volumes(host, uid).await.inspect_err(|error| {
         host.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
     })?;
     let pod_dir = host.config.pod_dir(uid);

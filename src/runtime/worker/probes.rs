@@ -46,7 +46,7 @@ impl ProbeKind {
         }
     }
 
-    pub(in crate::runtime) fn title(self) -> &'static str {
+    pub(in crate::runtime) fn display_name(self) -> &'static str {
         match self {
             Self::Startup => "Startup",
             Self::Readiness => "Readiness",
@@ -137,7 +137,7 @@ pub async fn run_periodically(
             outcome = run_once(&host, &probe, &subject, timeout).await;
         }
         host.stats.probes.record(&subject, kind, &outcome);
-        let title = kind.title();
+        let title = kind.display_name();
         let message = match &outcome {
             Outcome::Success => None,
             Outcome::Failure(text) => Some(format!("{title} probe failed: {text}")),
@@ -147,7 +147,7 @@ pub async fn run_periodically(
         };
         if let Some(message) = message {
             let (model, unit) = (&subject.model, &subject.unit);
-            host.container_event(model, unit, EventType::Warning, "Unhealthy", message);
+            host.record_container_event(model, unit, EventType::Warning, "Unhealthy", message);
         }
         let good = match outcome {
             Outcome::Success => true,
@@ -203,7 +203,7 @@ pub async fn run_once(
     if let Some(action) = &probe.grpc {
         let port = u16::try_from(action.port).unwrap_or(0);
         let service = action.service.as_deref().unwrap_or("");
-        return match tokio::time::timeout(timeout, grpc(&address, port, service)).await {
+        return match tokio::time::timeout(timeout, grpc_probe(&address, port, service)).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 let text =
@@ -254,7 +254,7 @@ fn health_check_request(service: &str) -> Vec<u8> {
 }
 
 /// Calls `grpc.health.v1.Health/Check`. Its two small messages are encoded by hand.
-async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
+async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
     let fail = |error: String| Outcome::Failure(format!("service unhealthy: {error}"));
     let stream = match http_get::dial(host, port).await {
         Ok(stream) => stream,

@@ -29,7 +29,7 @@ impl Worker {
 
     /// Starts the probers that are missing. A terminating pod keeps only its readiness probers.
     pub(super) fn sync_probers(&mut self) {
-        if self.termination().is_some() {
+        if self.termination_reason().is_some() {
             self.probers.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
             return;
         }
@@ -54,7 +54,7 @@ impl Worker {
                     model: self.model.clone(),
                     unit: unit.clone(),
                     id: container.id.clone(),
-                    address: self.address(),
+                    address: self.probe_pod_ip(),
                     age: age.try_into().unwrap_or(Duration::ZERO),
                 };
                 let guard = self.start_prober(kind, subject);

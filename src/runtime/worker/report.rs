@@ -9,7 +9,7 @@ use crate::reconcile::{CacheEntry, Object};
 use k8s_openapi::api::core::v1 as core;
 use std::sync::Arc;
 
-fn pods() -> Gvr {
+fn pods_gvr() -> Gvr {
     Gvr::new("", "v1", "pods")
 }
 
@@ -21,8 +21,9 @@ impl Worker {
             .values()
             .filter_map(|list| list.last())
             .any(|container| plan::is_running(Some(container)));
-        let completed = plan::is_completed(&self.model, &self.attempts);
-        let ended = !running && self.busy.is_empty() && (self.termination().is_some() || completed);
+        let completed = plan::is_pod_completed(&self.model, &self.attempts);
+        let ended =
+            !running && self.busy.is_empty() && (self.termination_reason().is_some() || completed);
         let sandbox = self.sandbox.as_ref();
         status::status(&StatusInputs {
             model: &self.model,
@@ -42,7 +43,7 @@ impl Worker {
     }
 
     /// Starts a status update if the status has changed. Returns true if there is nothing to write.
-    pub(super) fn report(&mut self) -> bool {
+    pub(super) fn report_status_if_changed(&mut self) -> bool {
         if self.gone || self.deleting {
             return true;
         }
@@ -64,10 +65,10 @@ impl Worker {
         self.last_patch = Some(last_patch);
         let pod = &self.model.pod;
         tracing::trace!(%patch, "updating pod status");
-        let target = Target::object(&pods(), pod.namespace(), pod.name()).sub("status");
+        let target = Target::object(&pods_gvr(), pod.namespace(), pod.name()).sub("status");
         let client = self.host.client.clone();
         self.writing = true;
-        self.spawn("", async move {
+        self.spawn_operation("", async move {
             let options =
                 WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() };
             let response = client.patch(&target, PatchKind::Strategic, patch, &options).await;
@@ -92,9 +93,9 @@ impl Worker {
     }
 
     /// Deletes a terminated pod from the API if it is marked for deletion, then releases its local state.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn finalize_terminated_pod(&mut self) {
         if self.gone {
-            self.clean_up();
+            self.release_pod_resources();
             return;
         }
         if !self.model.pod.is_deleting() || self.deleting || self.write_retry_at.is_some() {
@@ -102,14 +103,14 @@ impl Worker {
         }
         self.deleting = true;
         let pod = &self.model.pod;
-        let target = Target::object(&pods(), pod.namespace(), pod.name());
+        let target = Target::object(&pods_gvr(), pod.namespace(), pod.name());
         let options = DeleteOptions {
             grace_period_seconds: Some(0),
             uid: Some(pod.uid().to_owned()),
             ..DeleteOptions::default()
         };
         let client = self.host.client.clone();
-        self.spawn("", async move {
+        self.spawn_operation("", async move {
             OperationResult::Deleted(client.delete(&target, &options).await.map(drop))
         });
     }
@@ -118,8 +119,10 @@ impl Worker {
         self.deleting = false;
         match result {
             // Finalizers may keep the object, but the kubelet is done with the pod.
-            Ok(()) => self.clean_up(),
-            Err(status) if status.is_not_found() || status.is_conflict() => self.clean_up(),
+            Ok(()) => self.release_pod_resources(),
+            Err(status) if status.is_not_found() || status.is_conflict() => {
+                self.release_pod_resources()
+            }
             Err(status) => {
                 tracing::debug!(error = %status, "failed to delete pod");
                 self.write_retry_at = Some(self.host.clock.now() + WRITE_RETRY);
@@ -127,11 +130,11 @@ impl Worker {
         }
     }
 
-    fn clean_up(&mut self) {
+    fn release_pod_resources(&mut self) {
         let uid = self.model.pod.uid().to_owned();
         self.host.sources.release(&uid);
         self.host.images.forget(&uid);
-        self.host.stats.probes.forget(&uid);
+        self.host.stats.probes.remove_pod_series(&uid);
         self.spawn_detached(ops::remove_pod_resources(self.host.clone(), uid));
         self.mailbox.finished.store(true, std::sync::atomic::Ordering::SeqCst);
         self.ended = true;

@@ -24,7 +24,7 @@ use crate::runtime::volumes::{self, Tokens, Volumes};
 use crate::runtime::{Host, SharedHost, labels};
 
 /// Reads the current inputs of a pod's environment and volumes, except Services.
-pub(super) async fn snapshot(
+pub(super) async fn read_env_and_volume_inputs(
     host: &Host,
     model: &PodModel,
     addresses: &[IpAddr],
@@ -35,13 +35,13 @@ pub(super) async fn snapshot(
         config_maps: found.config_maps,
         secrets: found.secrets,
         services: Vec::new(),
-        node: host.downward_info(),
+        node: host.downward_api_node_info(),
         addresses: addresses.to_vec(),
     })
 }
 
 /// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
-pub(super) async fn setup(
+pub(super) async fn set_up_pod(
     host: &SharedHost,
     model: &PodModel,
     attempt: u32,
@@ -50,7 +50,7 @@ pub(super) async fn setup(
 ) -> Result<ReadySandbox, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
-    let managed = volumes::manager::prepare(host, model, stop).await?;
+    let managed = volumes::manager::wait_for_pod_mounts(host, model, stop).await?;
     let mounts = async {
         let prepared = prepare_volumes(host, model, &[]).await;
         prepared.inspect_err(|error| {
@@ -72,7 +72,7 @@ pub(super) async fn setup(
     volumes.extend(managed);
     let (sandbox, addresses) = sandbox?;
     let text = |error: std::io::Error| format!("cannot write the pod's files: {error}");
-    write_files(host, model, &pod_dir, &addresses).await.map_err(text)?;
+    write_pod_network_files(host, model, &pod_dir, &addresses).await.map_err(text)?;
     Ok(ReadySandbox { sandbox, addresses, volumes, renew })
 }
 
@@ -132,7 +132,7 @@ async fn create_sandbox(
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
-            remove_named(host, model, labels::SANDBOX_NAME, attempt).await?;
+            remove_container_attempt(host, model, labels::SANDBOX_NAME, attempt).await?;
             host.engine.create(&spec).await?
         }
         other => other?,
@@ -141,7 +141,7 @@ async fn create_sandbox(
     host.engine.inspect(&id).await
 }
 
-pub(super) async fn remove_named(
+pub(super) async fn remove_container_attempt(
     host: &Host,
     model: &PodModel,
     container: &str,
@@ -156,7 +156,7 @@ pub(super) async fn remove_named(
     Ok(())
 }
 
-async fn write_files(
+async fn write_pod_network_files(
     host: &Host,
     model: &PodModel,
     pod_dir: &Path,
@@ -182,8 +182,8 @@ async fn prepare_volumes(
     addresses: &[IpAddr],
 ) -> Result<(Volumes, Option<Timestamp>), String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
-    let snapshot = snapshot(host, model, addresses).await?;
-    let (tokens, renew) = tokens(host, model).await?;
+    let snapshot = read_env_and_volume_inputs(host, model, addresses).await?;
+    let (tokens, renew) = request_projected_tokens(host, model).await?;
     let (model, node_dir) = (model.clone(), host.config.data_dir.clone());
     let prepare = move || {
         kubelet_dir::ensure_mounted(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
@@ -194,7 +194,7 @@ async fn prepare_volumes(
 }
 
 /// Rewrites a pod's volumes with current content; returns the time of the next token renewal.
-pub(super) async fn refresh(
+pub(super) async fn refresh_volume_content(
     host: SharedHost,
     model: Arc<PodModel>,
     addresses: Vec<IpAddr>,
@@ -203,13 +203,16 @@ pub(super) async fn refresh(
 }
 
 /// Requests tokens for all projected volumes; also returns the earliest renewal time.
-async fn tokens(host: &Host, model: &PodModel) -> Result<(Tokens, Option<Timestamp>), String> {
+async fn request_projected_tokens(
+    host: &Host,
+    model: &PodModel,
+) -> Result<(Tokens, Option<Timestamp>), String> {
     let mut tokens = Tokens::new();
     let mut renew: Option<Timestamp> = None;
     for volume in model.spec().volumes.iter().flatten() {
         let sources = volume.projected.iter().flat_map(|all| all.sources.iter().flatten());
         for source in sources.filter_map(|source| source.service_account_token.as_ref()) {
-            let (token, due) = token(host, model, source).await?;
+            let (token, due) = get_service_account_token(host, model, source).await?;
             renew = Some(renew.map_or(due, |known| known.min(due)));
             tokens.insert((volume.name.clone(), source.path.clone()), token);
         }
@@ -217,7 +220,7 @@ async fn tokens(host: &Host, model: &PodModel) -> Result<(Tokens, Option<Timesta
     Ok((tokens, renew))
 }
 
-async fn token(
+async fn get_service_account_token(
     host: &Host,
     model: &PodModel,
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
@@ -258,7 +261,7 @@ mod tests {
 
     use super::*;
     use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
-    use crate::runtime::pod::model::tests::model;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
     use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
 
@@ -288,8 +291,8 @@ mod tests {
     #[tokio::test]
     async fn a_network_failure_does_not_remove_an_existing_sandbox() {
         let (fixture, tasks) = (Fixture::new(), Tasks::new());
-        let mut host = Arc::into_inner(fixture.host(&tasks)).unwrap();
-        let model = model(json!({"containers": [{"name": "main"}]}));
+        let mut host = Arc::into_inner(fixture.unstarted_kubelet_host(&tasks)).unwrap();
+        let model = pod_model_from_spec(json!({"containers": [{"name": "main"}]}));
         let stop = CancellationToken::new();
         let (sandbox, _) = ensure_sandbox(&host, &model, 0, None, &stop).await.unwrap();
         host.network = Arc::new(FailingNetwork);

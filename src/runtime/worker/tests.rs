@@ -5,12 +5,12 @@ use serde_json::json;
 
 use super::*;
 use crate::runtime::engine::State;
-use crate::runtime::pod::model::tests::model;
+use crate::runtime::pod::model::tests::pod_model_from_spec;
 use crate::runtime::tests::Fixture;
 use crate::stdx::tasks::Tasks;
 
 /// The only container of the pod.
-fn running() -> Container {
+fn running_container() -> Container {
     let labels = [(labels::CONTAINER, "main"), (labels::ATTEMPT, "0")];
     Container {
         id: "main-0".to_owned(),
@@ -21,17 +21,25 @@ fn running() -> Container {
     }
 }
 
-fn worker(fixture: &Fixture, tasks: &Tasks) -> Worker {
-    let pod = model(json!({"containers": [{"name": "main"}]})).pod;
-    Worker::new(fixture.host(tasks), CacheEntry::changed(pod), Some(vec![running()])).1
+fn new_worker(fixture: &Fixture, tasks: &Tasks) -> Worker {
+    let pod = pod_model_from_spec(json!({"containers": [{"name": "main"}]})).pod;
+    Worker::new(
+        fixture.unstarted_kubelet_host(tasks),
+        CacheEntry::changed(pod),
+        Some(vec![running_container()]),
+    )
+    .1
 }
 
 #[tokio::test]
 async fn a_failed_kill_is_not_retried_immediately() {
     let (fixture, tasks) = (Fixture::new(), Tasks::new());
-    let mut worker = worker(&fixture, &tasks);
+    let mut worker = new_worker(&fixture, &tasks);
     worker.busy.insert("main".to_owned());
-    worker.handle_result(OperationResult::Kill { name: "main".to_owned(), container: None });
+    worker.handle_operation_result(OperationResult::Kill {
+        name: "main".to_owned(),
+        container: None,
+    });
     assert!(worker.busy.is_empty() && worker.retry_at.contains_key("main"));
     tasks.shutdown().await;
 }
@@ -39,14 +47,14 @@ async fn a_failed_kill_is_not_retried_immediately() {
 #[tokio::test]
 async fn a_running_container_has_its_waiting_reason_cleared() {
     let (fixture, tasks) = (Fixture::new(), Tasks::new());
-    let mut worker = worker(&fixture, &tasks);
+    let mut worker = new_worker(&fixture, &tasks);
     let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: String::new() };
     worker.waiting.insert("main".to_owned(), waiting);
     worker.busy.insert("main".to_owned());
-    worker.observe(vec![running()]);
+    worker.replace_known_containers(vec![running_container()]);
     assert!(worker.waiting.contains_key("main"), "its start may still fail");
     worker.busy.clear();
-    worker.observe(vec![running()]);
+    worker.replace_known_containers(vec![running_container()]);
     assert!(worker.waiting.is_empty());
     tasks.shutdown().await;
 }
@@ -54,7 +62,7 @@ async fn a_running_container_has_its_waiting_reason_cleared() {
 #[tokio::test]
 async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
     let (fixture, tasks) = (Fixture::new(), Tasks::new());
-    let mut worker = worker(&fixture, &tasks);
+    let mut worker = new_worker(&fixture, &tasks);
     let alive = worker.model.pod.clone();
     let mut terminating = (*alive).clone();
     terminating.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
@@ -63,12 +71,12 @@ async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
     worker.handle_event(Event::Gone).await;
     worker.handle_event(Event::Pod(CacheEntry { object: alive.clone(), at: 6 })).await;
     assert_eq!(
-        (worker.termination(), worker.grace),
+        (worker.termination_reason(), worker.grace),
         (Some(TerminationReason::Deleted), 1),
         "a stale update is ignored"
     );
     worker.handle_event(Event::Pod(CacheEntry { object: alive, at: 8 })).await;
-    assert_eq!((worker.termination(), worker.grace), (None, 30));
+    assert_eq!((worker.termination_reason(), worker.grace), (None, 30));
     assert!(!worker.cancel_starts.is_cancelled());
     tasks.shutdown().await;
 }
@@ -76,7 +84,7 @@ async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
 #[tokio::test]
 async fn a_retry_time_that_has_passed_does_not_make_the_worker_spin() {
     let (fixture, tasks) = (Fixture::new(), Tasks::new());
-    let mut worker = worker(&fixture, &tasks);
+    let mut worker = new_worker(&fixture, &tasks);
     worker.busy.insert("main".to_owned());
     (worker.write_retry_at, worker.renew_at) =
         (Some(Timestamp::UNIX_EPOCH), Some(Timestamp::UNIX_EPOCH));

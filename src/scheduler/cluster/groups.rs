@@ -22,7 +22,7 @@ pub struct PodCounts {
 }
 
 #[derive(Debug)]
-struct Group {
+struct PodSelectorGroup {
     /// A pod belongs to the group if it matches all of these.
     sets: Vec<PodSet>,
     rows: HashMap<usize, PodCounts>,
@@ -32,7 +32,7 @@ struct Group {
 /// An LRU cache of pod groups with their per-node counts.
 #[derive(Debug, Default)]
 pub struct Groups {
-    groups: Vec<Option<Group>>,
+    groups: Vec<Option<PodSelectorGroup>>,
     free: Vec<usize>,
     ids: HashMap<Vec<PodSet>, usize>,
     index: SetIndex,
@@ -62,10 +62,10 @@ impl Groups {
             self.evict_oldest();
         }
         self.uses += 1;
-        let mut group = Group { sets, rows: HashMap::new(), last_used: self.uses };
+        let mut group = PodSelectorGroup { sets, rows: HashMap::new(), last_used: self.uses };
         for (row, pod) in pods {
             if group.sets.iter().all(|set| set.matches(pod, namespaces)) {
-                group.count(row, pod, 1);
+                group.adjust_pod_count(row, pod, 1);
             }
         }
         let id = self.free.pop().unwrap_or_else(|| {
@@ -92,30 +92,31 @@ impl Groups {
             if let Some(group) = &mut self.groups[id]
                 && group.sets.iter().all(|set| set.matches(pod, namespaces))
             {
-                group.count(row, pod, sign);
+                group.adjust_pod_count(row, pod, sign);
             }
         }
     }
 
     /// Evicts the groups that use a namespace selector. Called when namespace labels change.
     pub fn forget_selected_namespaces(&mut self) {
-        let by_label = |group: &Group| group.sets.iter().any(|set| !set.namespace_selector.nothing);
-        let stale = |(id, group): (usize, &Option<Group>)| {
+        let by_label =
+            |group: &PodSelectorGroup| group.sets.iter().any(|set| !set.namespace_selector.nothing);
+        let stale = |(id, group): (usize, &Option<PodSelectorGroup>)| {
             group.as_ref().is_some_and(by_label).then_some(id)
         };
         let stale: Vec<usize> = self.groups.iter().enumerate().filter_map(stale).collect();
-        stale.into_iter().for_each(|id| self.forget(id));
+        stale.into_iter().for_each(|id| self.remove_group(id));
     }
 
     fn evict_oldest(&mut self) {
         let groups = self.groups.iter().enumerate();
         let last_used = groups.filter_map(|(id, group)| Some((group.as_ref()?.last_used, id)));
         if let Some((_, id)) = last_used.min() {
-            self.forget(id);
+            self.remove_group(id);
         }
     }
 
-    fn forget(&mut self, id: usize) {
+    fn remove_group(&mut self, id: usize) {
         let Some(group) = self.groups[id].take() else { return };
         if let Some(first) = group.sets.first() {
             self.index.remove(id, first);
@@ -125,8 +126,8 @@ impl Groups {
     }
 }
 
-impl Group {
-    fn count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
+impl PodSelectorGroup {
+    fn adjust_pod_count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
         let counts = self.rows.entry(row).or_default();
         counts.all += sign;
         counts.staying += if pod.terminating { 0 } else { sign };

@@ -75,7 +75,7 @@ struct LabelIndex {
 }
 
 impl LabelIndex {
-    fn bucket(&mut self, selector: &Selector) -> &mut Vec<usize> {
+    fn bucket_for_selector(&mut self, selector: &Selector) -> &mut Vec<usize> {
         match required_label(selector) {
             Some((key, value)) => {
                 let values = self.by_label.entry(key.to_owned()).or_default();
@@ -86,7 +86,7 @@ impl LabelIndex {
     }
 
     fn remove(&mut self, id: usize, selector: &Selector) {
-        self.bucket(selector).retain(|other| *other != id);
+        self.bucket_for_selector(selector).retain(|other| *other != id);
         if let Some((key, value)) = required_label(selector)
             && let Some(values) = self.by_label.get_mut(key)
         {
@@ -99,7 +99,7 @@ impl LabelIndex {
         }
     }
 
-    fn collect(&self, pod: &PodInfo, into: &mut Vec<usize>) {
+    fn collect_candidate_ids(&self, pod: &PodInfo, into: &mut Vec<usize>) {
         into.extend(&self.unindexed);
         for (key, value) in pod.labels().into_iter().flatten() {
             let found = self.by_label.get(key).and_then(|values| values.get(value));
@@ -120,11 +120,15 @@ impl SetIndex {
     /// Indexes a set under `id`.
     pub fn insert(&mut self, id: usize, set: &PodSet) {
         if !set.namespace_selector.nothing {
-            self.any_namespace.bucket(&set.labels).push(id);
+            self.any_namespace.bucket_for_selector(&set.labels).push(id);
             return;
         }
         for namespace in &set.namespaces {
-            self.namespaces.entry(namespace.clone()).or_default().bucket(&set.labels).push(id);
+            self.namespaces
+                .entry(namespace.clone())
+                .or_default()
+                .bucket_for_selector(&set.labels)
+                .push(id);
         }
     }
 
@@ -147,9 +151,9 @@ impl SetIndex {
     /// [`PodSet::matches`].
     pub fn candidates(&self, pod: &PodInfo) -> Vec<usize> {
         let mut found = Vec::new();
-        self.any_namespace.collect(pod, &mut found);
+        self.any_namespace.collect_candidate_ids(pod, &mut found);
         if let Some(index) = self.namespaces.get(&pod.key.0) {
-            index.collect(pod, &mut found);
+            index.collect_candidate_ids(pod, &mut found);
         }
         found
     }

@@ -158,7 +158,7 @@ impl NodeTable {
         self.names.get(name).copied().filter(|row| self.present[*row])
     }
 
-    fn row_of(&mut self, name: &str) -> usize {
+    fn node_row_index(&mut self, name: &str) -> usize {
         if let Some(row) = self.names.get(name) {
             return *row;
         }
@@ -184,7 +184,7 @@ impl NodeTable {
     /// Adds or updates a node.
     pub fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
-        let row = self.row_of(&name);
+        let row = self.node_row_index(&name);
         let status = node.status.as_ref();
         let mut allocatable = predicates::amounts(status.and_then(|all| all.allocatable.as_ref()));
         for (column, resource) in COLUMNS.iter().enumerate() {
@@ -212,10 +212,12 @@ impl NodeTable {
     }
 
     fn set_images(&mut self, row: usize, old: Option<&Node>, new: Option<&Node>) {
-        fn images(node: Option<&Node>) -> Option<&Vec<k8s_openapi::api::core::v1::ContainerImage>> {
+        fn node_images(
+            node: Option<&Node>,
+        ) -> Option<&Vec<k8s_openapi::api::core::v1::ContainerImage>> {
             node?.status.as_ref()?.images.as_ref()
         }
-        let (old, new) = (images(old), images(new));
+        let (old, new) = (node_images(old), node_images(new));
         if old == new {
             return;
         }
@@ -247,7 +249,7 @@ impl NodeTable {
 
     /// Adds a bound or assumed pod that is not in the table yet. Returns the node's row.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
-        let row = self.row_of(node);
+        let row = self.node_row_index(node);
         self.adjust_requested(row, &info, 1);
         self.row_by_pod.insert(info.uid.clone(), row);
         self.details[row].pods.insert(info.uid.clone(), info);

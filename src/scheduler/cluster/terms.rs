@@ -42,12 +42,15 @@ impl Affinity {
             (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
         let namespace = pod.metadata.namespace.as_deref().unwrap_or("");
         let terms = |all: Option<&Vec<PodAffinityTerm>>| -> Vec<Term> {
-            all.into_iter().flatten().map(|one| term(namespace, one)).collect()
+            all.into_iter().flatten().map(|one| parse_affinity_term(namespace, one)).collect()
         };
         let weighted = |all: Option<&Vec<WeightedPodAffinityTerm>>, sign: i64| {
             let all: Vec<_> = all.into_iter().flatten().collect();
             let with_weight = move |one: &&WeightedPodAffinityTerm| {
-                (sign * i64::from(one.weight), term(namespace, &one.pod_affinity_term))
+                (
+                    sign * i64::from(one.weight),
+                    parse_affinity_term(namespace, &one.pod_affinity_term),
+                )
             };
             all.iter().map(with_weight).collect::<Vec<_>>()
         };
@@ -67,7 +70,7 @@ impl Affinity {
     }
 }
 
-fn term(namespace: &str, term: &PodAffinityTerm) -> Term {
+fn parse_affinity_term(namespace: &str, term: &PodAffinityTerm) -> Term {
     let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
     if namespaces.is_empty() && term.namespace_selector.is_none() {
         namespaces.insert(namespace.to_owned());
@@ -91,7 +94,7 @@ pub enum Effect {
 
 /// A pod affinity term, and the nodes that run pods with this term.
 #[derive(Debug)]
-pub struct IndexedTerm {
+pub struct IndexedAffinityTerm {
     /// The selector and topology key.
     pub term: Term,
     effect: Effect,
@@ -103,7 +106,7 @@ pub struct IndexedTerm {
 /// The affinity terms of all assigned pods.
 #[derive(Debug, Default)]
 pub struct Terms {
-    entries: Vec<Option<IndexedTerm>>,
+    entries: Vec<Option<IndexedAffinityTerm>>,
     free: Vec<usize>,
     ids: HashMap<(Term, Effect), usize>,
     index: SetIndex,
@@ -114,17 +117,24 @@ impl Terms {
     pub fn count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
         let Some(affinity) = &pod.affinity else { return };
         for term in &affinity.forbidden {
-            self.adjust(row, term, Effect::Forbids, 1, sign);
+            self.adjust_term_weight(row, term, Effect::Forbids, 1, sign);
         }
         for term in &affinity.required {
-            self.adjust(row, term, Effect::Weighs, REQUIRED_AFFINITY_WEIGHT, sign);
+            self.adjust_term_weight(row, term, Effect::Weighs, REQUIRED_AFFINITY_WEIGHT, sign);
         }
         for (weight, term) in &affinity.preferred {
-            self.adjust(row, term, Effect::Weighs, *weight, sign);
+            self.adjust_term_weight(row, term, Effect::Weighs, *weight, sign);
         }
     }
 
-    fn adjust(&mut self, row: usize, term: &Term, effect: Effect, weight: i64, sign: i64) {
+    fn adjust_term_weight(
+        &mut self,
+        row: usize,
+        term: &Term,
+        effect: Effect,
+        weight: i64,
+        sign: i64,
+    ) {
         let key = (term.clone(), effect);
         let id = match self.ids.get(&key) {
             Some(id) => *id,
@@ -153,18 +163,19 @@ impl Terms {
             self.entries.len() - 1
         });
         self.index.insert(id, &term.pods);
-        self.entries[id] = Some(IndexedTerm { term, effect, rows: HashMap::new(), pod_count: 0 });
+        self.entries[id] =
+            Some(IndexedAffinityTerm { term, effect, rows: HashMap::new(), pod_count: 0 });
         self.ids.insert(key, id);
         id
     }
 
     /// Returns the terms of assigned pods that select `pod` and have this effect.
-    pub fn matching(
+    pub fn terms_selecting_pod(
         &self,
         pod: &PodInfo,
         effect: Effect,
         namespaces: &NamespaceLabels,
-    ) -> Vec<&IndexedTerm> {
+    ) -> Vec<&IndexedAffinityTerm> {
         if self.ids.is_empty() {
             return Vec::new();
         }
@@ -178,7 +189,7 @@ impl Terms {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::IndexedTerm as HeldTerm;
+pub use self::IndexedAffinityTerm as HeldTerm;
 
 impl Terms {
     #[doc(hidden)]
@@ -187,7 +198,7 @@ impl Terms {
         pod: &PodInfo,
         effect: Effect,
         namespaces: &NamespaceLabels,
-    ) -> Vec<&IndexedTerm> {
-        self.matching(pod, effect, namespaces)
+    ) -> Vec<&IndexedAffinityTerm> {
+        self.terms_selecting_pod(pod, effect, namespaces)
     }
 }

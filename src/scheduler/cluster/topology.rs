@@ -13,7 +13,7 @@ pub const TOPOLOGY_KEYS_MAX: usize = 64;
 const NO_DOMAIN: u32 = u32::MAX;
 
 #[derive(Debug, Default)]
-struct KeyDomains {
+struct TopologyKeyDomains {
     /// Per node index: the id of the node's topology domain, that is, of its value for the topology
     /// label.
     domains: Vec<u32>,
@@ -23,13 +23,13 @@ struct KeyDomains {
     free: Vec<u32>,
 }
 
-impl KeyDomains {
-    fn set(&mut self, row: usize, value: Option<&str>) {
+impl TopologyKeyDomains {
+    fn set_node_domain(&mut self, row: usize, value: Option<&str>) {
         if self.domains.len() <= row {
             self.domains.resize(row + 1, NO_DOMAIN);
         }
         let before = self.domains[row];
-        let now = value.map_or(NO_DOMAIN, |value| self.id(value));
+        let now = value.map_or(NO_DOMAIN, |value| self.intern_domain(value));
         if now != NO_DOMAIN {
             self.nodes[now as usize] += 1;
         }
@@ -43,7 +43,7 @@ impl KeyDomains {
         }
     }
 
-    fn id(&mut self, value: &str) -> u32 {
+    fn intern_domain(&mut self, value: &str) -> u32 {
         if let Some(id) = self.ids.get(value) {
             return *id;
         }
@@ -60,7 +60,7 @@ impl KeyDomains {
 #[derive(Debug, Default)]
 pub struct Topology {
     keys: HashMap<String, usize>,
-    columns: Vec<KeyDomains>,
+    columns: Vec<TopologyKeyDomains>,
 }
 
 impl Topology {
@@ -76,8 +76,8 @@ impl Topology {
         key: &str,
         values: impl Iterator<Item = (usize, Option<&'a str>)>,
     ) -> usize {
-        let mut column = KeyDomains::default();
-        values.for_each(|(row, value)| column.set(row, value));
+        let mut column = TopologyKeyDomains::default();
+        values.for_each(|(row, value)| column.set_node_domain(row, value));
         self.columns.push(column);
         self.keys.insert(key.to_owned(), self.columns.len() - 1);
         self.columns.len() - 1
@@ -86,7 +86,7 @@ impl Topology {
     /// Updates the domains of a node that was added, changed or removed.
     pub fn set<'a>(&mut self, row: usize, label: impl Fn(&str) -> Option<&'a str>) {
         for (key, column) in &self.keys {
-            self.columns[*column].set(row, label(key));
+            self.columns[*column].set_node_domain(row, label(key));
         }
     }
 

@@ -17,7 +17,7 @@ use crate::scheduler::pod::PodInfo;
 type OwnerKey = (String, String, String);
 
 #[derive(Debug)]
-struct Service {
+struct ServiceSelector {
     labels: BTreeMap<String, String>,
     set: PodSet,
 }
@@ -25,7 +25,7 @@ struct Service {
 /// The selectors of Services and of pod controllers.
 #[derive(Debug, Default)]
 pub struct Workloads {
-    services: Vec<Option<Service>>,
+    services: Vec<Option<ServiceSelector>>,
     free: Vec<usize>,
     service_ids: HashMap<(String, String), usize>,
     index: SetIndex,
@@ -54,7 +54,7 @@ impl Workloads {
         });
         let set = PodSet::in_namespace(namespace, Selector::from_pairs(labels));
         self.index.insert(id, &set);
-        self.services[id] = Some(Service { labels: labels.clone(), set });
+        self.services[id] = Some(ServiceSelector { labels: labels.clone(), set });
         self.service_ids.insert(key, id);
     }
 
@@ -129,7 +129,7 @@ impl Budget {
 
     /// Whether preempting `pod` counts against the budget. As upstream, an empty selector matches no pod
     /// here.
-    pub fn covers(&self, pod: &PodInfo) -> bool {
+    pub fn applies_to_pod(&self, pod: &PodInfo) -> bool {
         let labelled = pod.labels().is_some_and(|labels| !labels.is_empty());
         labelled
             && !self.pods.labels.is_everything()
@@ -142,6 +142,6 @@ impl Budget {
 impl Budget {
     #[doc(hidden)]
     pub fn guards(&self, pod: &PodInfo) -> bool {
-        self.covers(pod)
+        self.applies_to_pod(pod)
     }
 }

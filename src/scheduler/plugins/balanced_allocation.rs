@@ -26,14 +26,14 @@ impl Plugin for BalancedAllocation {
         }
         let allocatable = [node.allocatable("cpu"), node.allocatable("memory")];
         let used = [node.requested("cpu"), node.requested("memory")];
-        let with = balance([used[0] + cpu, used[1] + memory], allocatable);
-        let without = balance(used, allocatable);
+        let with = balance_score([used[0] + cpu, used[1] + memory], allocatable);
+        let without = balance_score(used, allocatable);
         SCORE_MAX / 2 + (SCORE_MAX / 2 + with - without) / 2
     }
 }
 
 /// One minus the standard deviation of the utilizations, scaled to [`SCORE_MAX`].
-fn balance(used: [i64; 2], allocatable: [i64; 2]) -> i64 {
+fn balance_score(used: [i64; 2], allocatable: [i64; 2]) -> i64 {
     let shares: Vec<f64> = used
         .iter()
         .zip(allocatable)
@@ -50,12 +50,12 @@ fn balance(used: [i64; 2], allocatable: [i64; 2]) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use super::balance;
+    use super::balance_score;
 
     #[test]
     fn even_use_scores_highest() {
-        assert_eq!(balance([50, 50], [100, 100]), 100);
-        assert_eq!(balance([100, 0], [100, 100]), 50);
-        assert!(balance([60, 40], [100, 100]) > balance([80, 20], [100, 100]));
+        assert_eq!(balance_score([50, 50], [100, 100]), 100);
+        assert_eq!(balance_score([100, 0], [100, 100]), 50);
+        assert!(balance_score([60, 40], [100, 100]) > balance_score([80, 20], [100, 100]));
     }
 }

@@ -17,7 +17,7 @@ const CONTAINER_BYTES_MAX: i64 = 1000 * MIB;
 pub struct ImageLocality;
 
 /// Appends ":latest" to a name without a tag or digest.
-fn full_name(image: &str) -> String {
+fn normalized_image_name(image: &str) -> String {
     if image.rfind(':') <= image.rfind('/') { format!("{image}:latest") } else { image.to_owned() }
 }
 
@@ -42,7 +42,7 @@ impl Plugin for ImageLocality {
         let names = containers.clone().filter_map(|one| one.image.as_deref());
         let volumes = spec.volumes.iter().flatten().filter_map(|one| one.image.as_ref());
         let names = names.chain(volumes.filter_map(|image| image.reference.as_deref()));
-        let known = names.filter_map(|name| cluster.table.image(&full_name(name)));
+        let known = names.filter_map(|name| cluster.table.image(&normalized_image_name(name)));
         let nodes = cluster.table.len() as f64;
         let scaled_size =
             |size: i64, with_image: usize| (size as f64 * (with_image as f64 / nodes)) as i64;
@@ -63,12 +63,12 @@ impl Plugin for ImageLocality {
 
 #[cfg(test)]
 mod tests {
-    use super::full_name;
+    use super::normalized_image_name;
 
     #[test]
     fn names_without_a_tag_mean_latest() {
-        assert_eq!(full_name("registry:5000/a"), "registry:5000/a:latest");
-        assert_eq!(full_name("a/b:1"), "a/b:1");
-        assert_eq!(full_name("a"), "a:latest");
+        assert_eq!(normalized_image_name("registry:5000/a"), "registry:5000/a:latest");
+        assert_eq!(normalized_image_name("a/b:1"), "a/b:1");
+        assert_eq!(normalized_image_name("a"), "a:latest");
     }
 }

@@ -35,21 +35,21 @@ impl DomainCounts {
         self.total += amount;
     }
 
-    fn at(&self, cluster: &Cluster, key: usize, row: usize) -> i64 {
+    fn count_in_node_domain(&self, cluster: &Cluster, key: usize, row: usize) -> i64 {
         let domain = cluster.table.topology().domain(key, row);
         let counts = self.keys.iter().find(|(known, _)| *known == key);
         counts.zip(domain).map_or(0, |((_, counts), domain)| counts[domain])
     }
 
     /// Sums the counts of the node's topology domains over all topology keys.
-    fn sum(&self, cluster: &Cluster, row: usize) -> i64 {
+    fn sum_over_node_domains(&self, cluster: &Cluster, row: usize) -> i64 {
         let topology = cluster.table.topology();
         let at = |(key, counts): &(usize, Vec<i64>)| Some(counts[topology.domain(*key, row)?]);
         self.keys.iter().filter_map(at).sum()
     }
 
-    fn any(&self, cluster: &Cluster, row: usize) -> bool {
-        self.keys.iter().any(|(key, _)| self.at(cluster, *key, row) > 0)
+    fn any_in_node_domains(&self, cluster: &Cluster, row: usize) -> bool {
+        self.keys.iter().any(|(key, _)| self.count_in_node_domain(cluster, *key, row) > 0)
     }
 
     fn is_empty(&self) -> bool {
@@ -71,7 +71,7 @@ struct AffinityState {
     existing_anti_affinity: DomainCounts,
 }
 
-fn matches_all(terms: &[Term], other: &PodInfo, cluster: &Cluster) -> bool {
+fn matches_all_terms(terms: &[Term], other: &PodInfo, cluster: &Cluster) -> bool {
     !terms.is_empty() && terms.iter().all(|term| term.pods.matches(other, &cluster.namespaces))
 }
 
@@ -82,11 +82,16 @@ impl AffinityState {
         if !self.required.iter().all(labelled) {
             return false;
         }
-        if self.required.iter().all(|key| self.affinity_counts.at(cluster, *key, row) > 0) {
+        if self
+            .required
+            .iter()
+            .all(|key| self.affinity_counts.count_in_node_domain(cluster, *key, row) > 0)
+        {
             return true;
         }
         // The first pod of a group with affinity to itself may be scheduled anywhere.
-        self.affinity_counts.total == 0 && matches_all(&self.affinity.required, &self.pod, cluster)
+        self.affinity_counts.total == 0
+            && matches_all_terms(&self.affinity.required, &self.pod, cluster)
     }
 }
 
@@ -95,10 +100,14 @@ impl PreFilterState for AffinityState {
         if !self.satisfies_affinity(cluster, row) {
             return Err(FilterFailure::unresolvable("node(s) didn't match pod affinity rules"));
         }
-        if self.forbidden.iter().any(|key| self.anti_affinity_counts.at(cluster, *key, row) > 0) {
+        if self
+            .forbidden
+            .iter()
+            .any(|key| self.anti_affinity_counts.count_in_node_domain(cluster, *key, row) > 0)
+        {
             return Err(FilterFailure::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
-        if self.existing_anti_affinity.any(cluster, row) {
+        if self.existing_anti_affinity.any_in_node_domains(cluster, row) {
             let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
             return Err(FilterFailure::resolvable(reason));
         }
@@ -106,7 +115,7 @@ impl PreFilterState for AffinityState {
     }
 
     fn shift(&mut self, cluster: &Cluster, row: usize, other: &PodInfo, sign: i64) {
-        if matches_all(&self.affinity.required, other, cluster) {
+        if matches_all_terms(&self.affinity.required, other, cluster) {
             for key in &self.required {
                 self.affinity_counts.add(cluster, *key, row, sign);
             }
@@ -127,19 +136,19 @@ impl PreFilterState for AffinityState {
 
 /// For each affinity term of existing pods that selects `pod`, returns its topology key and its weight
 /// per node.
-fn existing_terms(
+fn existing_pod_affinity_terms(
     pod: &PodInfo,
     cluster: &Cluster,
     effect: Effect,
 ) -> Vec<(String, Vec<(usize, i64)>)> {
-    let terms = cluster.terms.matching(pod, effect, &cluster.namespaces).into_iter();
+    let terms = cluster.terms.terms_selecting_pod(pod, effect, &cluster.namespaces).into_iter();
     let weights = |rows: &std::collections::HashMap<usize, i64>| {
         rows.iter().map(|(row, weight)| (*row, *weight)).collect()
     };
     terms.map(|entry| (entry.term.topology_key.clone(), weights(&entry.rows))).collect()
 }
 
-fn keys(terms: &[Term], cluster: &mut Cluster) -> Vec<usize> {
+fn topology_key_ids(terms: &[Term], cluster: &mut Cluster) -> Vec<usize> {
     terms.iter().map(|term| cluster.table.topology_key(&term.topology_key)).collect()
 }
 
@@ -156,7 +165,7 @@ impl Plugin for InterPodAffinity {
     ) -> Option<Box<dyn PreFilterState>> {
         let affinity = pod.affinity.as_deref().cloned().unwrap_or_default();
         let mut existing_anti_affinity = DomainCounts::default();
-        for (key, rows) in existing_terms(pod, cluster, Effect::Forbids) {
+        for (key, rows) in existing_pod_affinity_terms(pod, cluster, Effect::Forbids) {
             let key = cluster.table.topology_key(&key);
             rows.iter()
                 .for_each(|(row, count)| existing_anti_affinity.add(cluster, key, *row, *count));
@@ -165,11 +174,16 @@ impl Plugin for InterPodAffinity {
         if no_required_terms && existing_anti_affinity.is_empty() {
             return None;
         }
-        let (required, forbidden) =
-            (keys(&affinity.required, cluster), keys(&affinity.forbidden, cluster));
+        let (required, forbidden) = (
+            topology_key_ids(&affinity.required, cluster),
+            topology_key_ids(&affinity.forbidden, cluster),
+        );
         // Nominated pods may be added during the cycle, so their topology keys need indexes too.
         for other in cluster.nominated.pods() {
-            other.affinity.iter().for_each(|theirs| drop(keys(&theirs.forbidden, cluster)));
+            other
+                .affinity
+                .iter()
+                .for_each(|theirs| drop(topology_key_ids(&theirs.forbidden, cluster)));
         }
         let (mut affinity_counts, mut anti_affinity_counts) =
             (DomainCounts::default(), DomainCounts::default());
@@ -211,7 +225,7 @@ impl Plugin for InterPodAffinity {
         rows: &[usize],
     ) -> Option<Vec<i64>> {
         let mut sums = DomainCounts::default();
-        for (key, weights) in existing_terms(pod, cluster, Effect::Weighs) {
+        for (key, weights) in existing_pod_affinity_terms(pod, cluster, Effect::Weighs) {
             let key = cluster.table.topology_key(&key);
             weights.iter().for_each(|(row, weight)| sums.add(cluster, key, *row, *weight));
         }
@@ -226,7 +240,8 @@ impl Plugin for InterPodAffinity {
         if sums.is_empty() {
             return None;
         }
-        let sums: Vec<i64> = rows.iter().map(|row| sums.sum(cluster, *row)).collect();
+        let sums: Vec<i64> =
+            rows.iter().map(|row| sums.sum_over_node_domains(cluster, *row)).collect();
         let (min, max) = (sums.iter().min()?, sums.iter().max()?);
         let range = (max - min).max(1);
         Some(sums.iter().map(|sum| SCORE_MAX * (sum - min) / range).collect())
@@ -253,7 +268,7 @@ fn pod_event_may_help(
     let own = pod.affinity.as_deref();
     let attracts = |other: Option<&PodInfo>| {
         let required = own.map(|own| own.required.as_slice()).unwrap_or_default();
-        other.is_some_and(|other| matches_all(required, other, cluster))
+        other.is_some_and(|other| matches_all_terms(required, other, cluster))
     };
     let repels = |other: Option<&PodInfo>| {
         let selects = |term: &Term, pod: &PodInfo| term.pods.matches(pod, &cluster.namespaces);

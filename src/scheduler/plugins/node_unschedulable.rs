@@ -10,7 +10,7 @@ use crate::scheduler::pod::PodInfo;
 
 pub struct NodeUnschedulable;
 
-fn accepts(pod: &PodInfo, node: &Node) -> bool {
+fn schedulable_or_tolerated(pod: &PodInfo, node: &Node) -> bool {
     if !node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false) {
         return true;
     }
@@ -28,13 +28,13 @@ impl Plugin for NodeUnschedulable {
     }
 
     fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
-        if node.node().is_none_or(|node| accepts(pod, node)) {
+        if node.node().is_none_or(|node| schedulable_or_tolerated(pod, node)) {
             return Ok(());
         }
         Err(FilterFailure::unresolvable("node(s) were unschedulable"))
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        node_became_feasible(event, |node| accepts(pod, node))
+        node_became_feasible(event, |node| schedulable_or_tolerated(pod, node))
     }
 }

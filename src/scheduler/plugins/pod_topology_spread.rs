@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, TopologySpreadConstraint};
 
-use super::taint_toleration::tolerated;
+use super::taint_toleration::tolerates_node_taints;
 use crate::object::selector::Selector;
 use crate::reconcile::predicates::node_affinity_matches;
 use crate::scheduler::class::EquivalenceClass;
@@ -41,7 +41,7 @@ struct Constraint {
 }
 
 /// The constraint's selector combined with the pod's values for `matchLabelKeys`.
-fn selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Selector {
+fn constraint_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Selector {
     let mut selector = selector_of(constraint.label_selector.as_ref());
     let value = |key: &String| Some((key.clone(), pod.labels()?.get(key)?.clone()));
     let keys = constraint.match_label_keys.iter().flatten();
@@ -55,14 +55,14 @@ fn selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Selector {
     selector
 }
 
-fn own_constraints(pod: &PodInfo) -> &[TopologySpreadConstraint] {
+fn pod_spread_constraints(pod: &PodInfo) -> &[TopologySpreadConstraint] {
     let spec = pod.pod.spec.as_ref();
     spec.and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default()
 }
 
 /// The pod's `DoNotSchedule` constraints.
-fn hard(pod: &PodInfo) -> impl Iterator<Item = &TopologySpreadConstraint> {
-    own_constraints(pod).iter().filter(|one| one.when_unsatisfiable == "DoNotSchedule")
+fn hard_constraints(pod: &PodInfo) -> impl Iterator<Item = &TopologySpreadConstraint> {
+    pod_spread_constraints(pod).iter().filter(|one| one.when_unsatisfiable == "DoNotSchedule")
 }
 
 impl Constraint {
@@ -86,7 +86,7 @@ impl Constraint {
         cluster: &mut Cluster,
     ) -> Self {
         let (key, skew) = (constraint.topology_key.as_str(), i64::from(constraint.max_skew));
-        let base = Self::new(key, skew, selector(constraint, pod), pod, cluster);
+        let base = Self::new(key, skew, constraint_selector(constraint, pod), pod, cluster);
         Self {
             min_domains: constraint.min_domains.unwrap_or(1).max(1) as usize,
             honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
@@ -97,7 +97,7 @@ impl Constraint {
 
     /// The pod's `ScheduleAnyway` constraints, or the defaults if it has no constraints at all.
     fn soft_constraints(pod: &PodInfo, cluster: &mut Cluster) -> Vec<Self> {
-        let own = own_constraints(pod);
+        let own = pod_spread_constraints(pod);
         if !own.is_empty() {
             let soft = own.iter().filter(|one| one.when_unsatisfiable == "ScheduleAnyway");
             return soft.map(|one| Self::from_spec(one, pod, cluster)).collect();
@@ -121,7 +121,7 @@ impl Constraint {
         let Some(node) = cluster.table.row(row).node() else { return false };
         class.fits(row)
             || ((!self.honors_affinity || node_affinity_matches(&pod.pod, node))
-                && (!self.honors_taints || tolerated(pod, node)))
+                && (!self.honors_taints || tolerates_node_taints(pod, node)))
     }
 }
 
@@ -143,7 +143,7 @@ struct ConstraintState {
 }
 
 impl ConstraintState {
-    fn update_min(&mut self) {
+    fn update_min_match_count(&mut self) {
         let known = self.pods.iter().flatten();
         let enough = known.clone().count() >= self.constraint.min_domains;
         self.global_min = if enough { known.min().copied().unwrap_or(0) } else { 0 };
@@ -180,7 +180,7 @@ impl PreFilterState for SpreadState {
             let topology = cluster.table.topology();
             if counted && let Some(domain) = topology.domain(domains.constraint.key, row) {
                 *domains.pods[domain].get_or_insert(0) += sign;
-                domains.update_min();
+                domains.update_min_match_count();
             }
         }
     }
@@ -197,7 +197,8 @@ impl Plugin for PodTopologySpread {
         cluster: &mut Cluster,
         class: &EquivalenceClass,
     ) -> Option<Box<dyn PreFilterState>> {
-        let all: Vec<_> = hard(pod).map(|one| Constraint::from_spec(one, pod, cluster)).collect();
+        let all: Vec<_> =
+            hard_constraints(pod).map(|one| Constraint::from_spec(one, pod, cluster)).collect();
         if all.is_empty() {
             return None;
         }
@@ -224,7 +225,7 @@ impl Plugin for PodTopologySpread {
             let self_match = i64::from(constraint.pods.labels.matches_labels(pod.labels()));
             let mut domains =
                 ConstraintState { constraint, self_match, rows: counted, pods, global_min: 0 };
-            domains.update_min();
+            domains.update_min_match_count();
             domains
         });
         Some(Box::new(SpreadState(domains.collect())))
@@ -248,7 +249,7 @@ impl Plugin for PodTopologySpread {
         // With explicit constraints, nodes that lack a topology label are ignored; with the defaults they
         // are not.
         let topology = cluster.table.topology();
-        let strict = !own_constraints(pod).is_empty();
+        let strict = !pod_spread_constraints(pod).is_empty();
         let is_eligible = |row: usize| !strict || has_all_keys(topology, &constraints, row);
         let scored: Vec<bool> = rows.iter().map(|row| is_eligible(*row)).collect();
         let mut sums = vec![0.0; rows.len()];
@@ -272,7 +273,10 @@ impl Plugin for PodTopologySpread {
                         counts[domain] += matching.staying;
                     }
                 }
-                count_distinct(ranked.map(|row| topology.domain(constraint.key, row)), counts.len())
+                count_distinct_domains(
+                    ranked.map(|row| topology.domain(constraint.key, row)),
+                    counts.len(),
+                )
             };
             let weight = ((domains + 2) as f64).ln();
             for (sum, row) in sums.iter_mut().zip(rows) {
@@ -281,7 +285,7 @@ impl Plugin for PodTopologySpread {
                 }
             }
         }
-        Some(normalize(&sums, &scored))
+        Some(normalize_scores(&sums, &scored))
     }
 
     fn wakes_on(&self) -> &'static [EventKind] {
@@ -291,8 +295,8 @@ impl Plugin for PodTopologySpread {
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
         match event {
             ClusterEvent::Node { old, new } => node_event_may_help(pod, *old, *new),
-            ClusterEvent::Pod { old, new } => hard(pod).any(|constraint| {
-                let selector = selector(constraint, pod);
+            ClusterEvent::Pod { old, new } => hard_constraints(pod).any(|constraint| {
+                let selector = constraint_selector(constraint, pod);
                 let counts = |other: &Option<&PodInfo>| {
                     other.is_some_and(|other| {
                         other.key.0 == pod.key.0
@@ -307,7 +311,7 @@ impl Plugin for PodTopologySpread {
 }
 
 /// Counts distinct domains; a missing label counts as one domain.
-fn count_distinct(domains: impl Iterator<Item = Option<usize>>, all: usize) -> usize {
+fn count_distinct_domains(domains: impl Iterator<Item = Option<usize>>, all: usize) -> usize {
     let mut seen = vec![false; all + 1];
     domains.for_each(|domain| seen[domain.unwrap_or(all)] = true);
     seen.iter().filter(|seen| **seen).count()
@@ -315,7 +319,7 @@ fn count_distinct(domains: impl Iterator<Item = Option<usize>>, all: usize) -> u
 
 /// Normalizes raw scores, where lower is better, to the range from 0 to [`SCORE_MAX`]. Ignored nodes
 /// score 0.
-fn normalize(sums: &[f64], scored: &[bool]) -> Vec<i64> {
+fn normalize_scores(sums: &[f64], scored: &[bool]) -> Vec<i64> {
     let sums: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();
     let known = sums.iter().zip(scored).filter_map(|(sum, scored)| scored.then_some(*sum));
     let (min, max) = (known.clone().min().unwrap_or(0), known.max().unwrap_or(0));
@@ -332,7 +336,8 @@ fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) ->
     let value = |node: Option<&Node>, key: &str| -> Option<String> {
         node?.metadata.labels.as_ref()?.get(key).cloned()
     };
-    let has_all_keys = |node| hard(pod).all(|one| value(node, &one.topology_key).is_some());
+    let has_all_keys =
+        |node| hard_constraints(pod).all(|one| value(node, &one.topology_key).is_some());
     let taints = |node: Option<&Node>| node?.spec.as_ref()?.taints.clone();
     match (has_all_keys(old), has_all_keys(new)) {
         (false, false) => false,
@@ -340,7 +345,7 @@ fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) ->
             let moved = |one: &TopologySpreadConstraint| {
                 value(old, &one.topology_key) != value(new, &one.topology_key)
             };
-            hard(pod).any(moved) || taints(old) != taints(new)
+            hard_constraints(pod).any(moved) || taints(old) != taints(new)
         }
         _ => true,
     }

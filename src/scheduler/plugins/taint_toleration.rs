@@ -13,13 +13,13 @@ use crate::scheduler::pod::PodInfo;
 
 pub struct TaintToleration;
 
-fn taints(node: &Node) -> &[Taint] {
+fn node_taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
 /// Whether the pod tolerates all `NoSchedule` and `NoExecute` taints of a node.
-pub(super) fn tolerated(pod: &PodInfo, node: &Node) -> bool {
-    untolerated(taints(node), pod.tolerations(), &["NoSchedule", "NoExecute"]).is_none()
+pub(super) fn tolerates_node_taints(pod: &PodInfo, node: &Node) -> bool {
+    untolerated(node_taints(node), pod.tolerations(), &["NoSchedule", "NoExecute"]).is_none()
 }
 
 impl Plugin for TaintToleration {
@@ -28,7 +28,7 @@ impl Plugin for TaintToleration {
     }
 
     fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
-        if node.node().is_none_or(|node| tolerated(pod, node)) {
+        if node.node().is_none_or(|node| tolerates_node_taints(pod, node)) {
             return Ok(());
         }
         Err(FilterFailure::unresolvable("node(s) had untolerated taint(s)"))
@@ -39,7 +39,7 @@ impl Plugin for TaintToleration {
     }
 
     fn score(&self, pod: &PodInfo, node: &NodeRow<'_>) -> i64 {
-        let taints = node.node().map(|node| taints(node)).unwrap_or_default();
+        let taints = node.node().map(|node| node_taints(node)).unwrap_or_default();
         let soft = taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
         soft.filter(|taint| !pod.tolerations().iter().any(|one| tolerates(one, taint))).count()
             as i64
@@ -50,6 +50,6 @@ impl Plugin for TaintToleration {
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        node_became_feasible(event, |node| tolerated(pod, node))
+        node_became_feasible(event, |node| tolerates_node_taints(pod, node))
     }
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::needs::{Choice, check_reachable};
-use super::{BINDING, Volumes};
+use super::needs::{Choice, check_volume_reachable};
+use super::{BINDING, VolumePluginState};
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::meta;
 use crate::object::status::Result as ApiResult;
 use crate::reconcile::change::reference_to;
-use crate::reconcile::storage::{SELECTED_NODE, bound_to, claim_uid, claims_of};
+use crate::reconcile::storage::{SELECTED_NODE, claim_uid, pod_claim_keys, with_claim_ref};
 use crate::reconcile::{EventType, Object};
 use crate::scheduler::pod::PodInfo;
 use crate::scheduler::run::Scheduler;
@@ -33,22 +33,21 @@ pub(in crate::scheduler) struct Reservation {
     changed: Notify,
 }
 
-impl Volumes {
+impl VolumePluginState {
     /// Chooses the volumes of a pod on its node; `None` if it has no claims.
     pub(in crate::scheduler) fn reserve(
         &self,
         pod: &PodInfo,
         node: &str,
     ) -> Option<Arc<Reservation>> {
-        if claims_of(&pod.pod).is_empty() {
+        if pod_claim_keys(&pod.pod).is_empty() {
             return None;
         }
         // If the caches have changed since the filters ran, `unbound_claim` reports the error.
-        let choices = self
-            .caches
-            .nodes
-            .get("", node)
-            .and_then(|node| self.needs(&pod.pod).ok()?.choose(&node).ok());
+        let choices =
+            self.caches.nodes.get("", node).and_then(|node| {
+                self.volume_requirements(&pod.pod).ok()?.choose_volumes(&node).ok()
+            });
         let choices = choices.unwrap_or_default();
         let reservation =
             Arc::new(Reservation { node: node.to_owned(), choices, changed: Notify::new() });
@@ -57,7 +56,7 @@ impl Volumes {
     }
 
     /// Wakes a pod that waits for volumes, so that it checks its claims again.
-    pub(in crate::scheduler) fn notify(&self, pod: &str) {
+    pub(in crate::scheduler) fn wake_waiting_pod(&self, pod: &str) {
         if let Some(reservation) = self.reservations.lock().get(pod) {
             reservation.changed.notify_one();
         }
@@ -65,15 +64,15 @@ impl Volumes {
 
     /// Returns the name of a PVC that is still unbound, or an error if binding can no longer succeed.
     /// `written` holds the revision of the API write for each entry of `reservation.choices`.
-    fn unbound_claim(
+    fn find_unbound_claim(
         &self,
         pod: &PodInfo,
         reservation: &Reservation,
         written: &[u64],
     ) -> Result<Option<String>, String> {
         let node = self.caches.nodes.get("", &reservation.node).ok_or("the node was deleted")?;
-        let claims = self.claims(&pod.pod)?;
-        claims.bound.iter().try_for_each(|volume| check_reachable(&node, volume))?;
+        let claims = self.get_pod_claims(&pod.pod)?;
+        claims.bound.iter().try_for_each(|volume| check_volume_reachable(&node, volume))?;
         for (claim, _) in &claims.unbound {
             let mut choices = reservation.choices.iter().zip(written);
             let in_progress = match choices.find(|((chosen, _), _)| chosen.uid() == claim.uid()) {
@@ -128,11 +127,13 @@ impl Scheduler {
     async fn bind_claims(&self, pod: &PodInfo, reservation: &Reservation) -> Result<(), String> {
         let (node, mut written) = (&reservation.node, Vec::new());
         for choice in &reservation.choices {
-            written.push(self.write_choice(choice, node).await.map_err(|status| status.message)?);
+            written.push(
+                self.write_volume_binding(choice, node).await.map_err(|status| status.message)?,
+            );
         }
         let (start, mut reported) = (self.context.clock.monotonic(), false);
         while self.is_assumed(pod) {
-            let Some(claim) = self.volumes.unbound_claim(pod, reservation, &written)? else {
+            let Some(claim) = self.volumes.find_unbound_claim(pod, reservation, &written)? else {
                 return Ok(());
             };
             let waited = self.context.clock.monotonic().saturating_sub(start);
@@ -158,14 +159,14 @@ impl Scheduler {
 
     /// Pre-binds the chosen PersistentVolume to the PVC, or sets the PVC's selected-node annotation for
     /// the provisioner. Returns the revision of the write.
-    async fn write_choice(&self, (claim, volume): &Choice, node: &str) -> ApiResult<u64> {
+    async fn write_volume_binding(&self, (claim, volume): &Choice, node: &str) -> ApiResult<u64> {
         let _permit = self.volumes.writes.acquire().await;
         let (client, options) = (&self.context.client, WriteOptions::default());
         let written = match volume {
             Some(volume) if claim_uid(volume) == claim.uid() => return Ok(0),
             Some(volume) => {
                 client
-                    .update(&volume.target(), bound_to(volume, claim).to_value(), &options)
+                    .update(&volume.target(), with_claim_ref(volume, claim).to_value(), &options)
                     .await?
             }
             None => {

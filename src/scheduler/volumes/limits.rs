@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use super::Volumes;
-use crate::reconcile::storage::{Bindable, claims_of, csi};
+use super::VolumePluginState;
+use crate::reconcile::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
 use crate::reconcile::{Object, ObjectKey, local_path};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};
@@ -19,13 +19,13 @@ struct ReadWriteOncePod {
 }
 
 pub(super) fn read_write_once_pod(
-    volumes: &Arc<Volumes>,
+    volumes: &Arc<VolumePluginState>,
     pod: &PodInfo,
     cluster: &Cluster,
 ) -> Option<Box<dyn PreFilterState>> {
     let caches = &volumes.caches;
     let claims =
-        claims_of(&pod.pod).into_iter().filter_map(|(key, _)| caches.claims.get_by_key(&key));
+        pod_claim_keys(&pod.pod).into_iter().filter_map(|(key, _)| caches.claims.get_by_key(&key));
     let claims: BTreeSet<_> = claims
         .filter(|claim| claim.modes().iter().any(|mode| mode == "ReadWriteOncePod"))
         .map(|claim| claim.key())
@@ -33,7 +33,7 @@ pub(super) fn read_write_once_pod(
     if claims.is_empty() {
         return None;
     }
-    let users = claims.iter().flat_map(|claim| caches.pods_naming(claim));
+    let users = claims.iter().flat_map(|claim| caches.pods_referencing_claim(claim));
     let uses = users.map(|user| i64::from(cluster.table.pod(user.uid()).is_some())).sum();
     Some(Box::new(ReadWriteOncePod { claims, uses }))
 }
@@ -50,7 +50,7 @@ impl PreFilterState for ReadWriteOncePod {
     }
 
     fn shift(&mut self, _: &Cluster, _: usize, other: &PodInfo, sign: i64) {
-        for (claim, _) in claims_of(&other.pod) {
+        for (claim, _) in pod_claim_keys(&other.pod) {
             self.uses += sign * i64::from(self.claims.contains(&claim));
         }
     }
@@ -61,14 +61,14 @@ impl PreFilterState for ReadWriteOncePod {
 type VolumeId = (String, String);
 
 fn csi_volume_id(volume: &PersistentVolume) -> Option<VolumeId> {
-    csi(volume).map(|source| (source.driver.clone(), source.volume_handle.clone()))
+    csi_source(volume).map(|source| (source.driver.clone(), source.volume_handle.clone()))
 }
 
-impl Volumes {
+impl VolumePluginState {
     fn csi_volumes(&self, pod: &PodInfo) -> BTreeSet<VolumeId> {
-        let ids = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| {
+        let ids = pod_claim_keys(&pod.pod).into_iter().filter_map(|(key, _)| {
             let claim = self.caches.claims.get_by_key(&key)?;
-            if let Some(volume) = self.caches.volume_of(&claim) {
+            if let Some(volume) = self.caches.bound_volume(&claim) {
                 return csi_volume_id(&volume);
             }
             let class = self.caches.classes.get("", claim.class())?;
@@ -80,15 +80,15 @@ impl Volumes {
 
 /// The PreFilter state of NodeVolumeLimits: the pod's CSI volumes.
 struct VolumeLimits {
-    volumes: Arc<Volumes>,
+    volumes: Arc<VolumePluginState>,
     own: BTreeSet<VolumeId>,
     /// Per node index: the change in the number of pods that use each volume, from preemption dry runs
     /// and nominated pods.
     deltas: HashMap<usize, HashMap<VolumeId, i64>>,
 }
 
-pub(super) fn volume_limits(
-    volumes: &Arc<Volumes>,
+pub(super) fn pre_filter_volume_limits(
+    volumes: &Arc<VolumePluginState>,
     pod: &PodInfo,
     _: &Cluster,
 ) -> Option<Box<dyn PreFilterState>> {
@@ -101,13 +101,13 @@ pub(super) fn volume_limits(
 
 impl VolumeLimits {
     /// The volumes that count against a node's attach limit.
-    fn in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
+    fn volumes_in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
         let (node, caches) = (cluster.table.row(row), &self.volumes.caches);
         let mut users: HashMap<VolumeId, i64> = HashMap::new();
         for id in node.pods().flat_map(|pod| self.volumes.csi_volumes(pod)) {
             *users.entry(id).or_default() += 1;
         }
-        let attachments = caches.attachments_on(node.name());
+        let attachments = caches.attachments_on_node(node.name());
         for id in attachments.iter().filter_map(|it| csi_volume_id(&*caches.attached_volume(it)?)) {
             users.entry(id).or_insert(1);
         }
@@ -129,7 +129,7 @@ impl PreFilterState for VolumeLimits {
             let Some(limit) = limit.filter(|_| self.own.iter().any(|id| of_driver(&id))) else {
                 continue;
             };
-            let in_use = self.in_use(cluster, row);
+            let in_use = self.volumes_in_use(cluster, row);
             let new = self.own.difference(&in_use).filter(of_driver).count();
             if new > 0 && new + in_use.iter().filter(of_driver).count() > limit {
                 return Err(FilterFailure::resolvable("node(s) exceed max volume count"));

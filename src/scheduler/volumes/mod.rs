@@ -25,7 +25,7 @@ use super::event_handlers::EventHandlers;
 use super::framework::{ClusterEvent, EventKind, Plugin, PreFilterState};
 use super::pod::PodInfo;
 use super::run::{Scheduler, WRITES_MAX};
-use crate::reconcile::storage::{Caches, claim_key, claims_of};
+use crate::reconcile::storage::{StorageInformers, claim_key, pod_claim_keys};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use bind::Reservation;
 
@@ -33,8 +33,8 @@ const BINDING: &str = "VolumeBinding";
 const LIMITS: &str = "NodeVolumeLimits";
 
 /// State shared by the volume plugins.
-pub(super) struct Volumes {
-    caches: Caches,
+pub(super) struct VolumePluginState {
+    caches: StorageInformers,
     csi_nodes: Informer<CSINode>,
     capacities: Informer<CSIStorageCapacity>,
     /// By pod uid: assumed volume bindings that the caches may not contain yet.
@@ -43,10 +43,10 @@ pub(super) struct Volumes {
     writes: Semaphore,
 }
 
-impl Volumes {
+impl VolumePluginState {
     pub(super) fn new(informers: &Informers) -> Arc<Self> {
         Arc::new(Self {
-            caches: Caches::new(informers),
+            caches: StorageInformers::new(informers),
             csi_nodes: informers.of(),
             capacities: informers.of(),
             reservations: Mutex::default(),
@@ -61,13 +61,13 @@ impl Volumes {
         [
             plugin(BINDING, needs::pre_filter),
             plugin("VolumeRestrictions", limits::read_write_once_pod),
-            plugin(LIMITS, limits::volume_limits),
+            plugin(LIMITS, limits::pre_filter_volume_limits),
         ]
     }
 
     /// Rejects a pod whose claims make it unschedulable on every node.
     pub(super) fn pre_filter(&self, pod: &PodInfo, cluster: &Cluster) -> Option<Decision> {
-        let error = self.claims(&pod.pod).err()?;
+        let error = self.get_pod_claims(&pod.pod).err()?;
         Some(Decision::Unschedulable(Unschedulable {
             message: format!("0/{} nodes are available: {error}.", cluster.table.len()),
             refused_by: vec![BINDING],
@@ -77,12 +77,12 @@ impl Volumes {
     }
 }
 
-type Prepare = fn(&Arc<Volumes>, &PodInfo, &Cluster) -> Option<Box<dyn PreFilterState>>;
+type Prepare = fn(&Arc<VolumePluginState>, &PodInfo, &Cluster) -> Option<Box<dyn PreFilterState>>;
 
 struct VolumePlugin {
     name: &'static str,
     prepare: Prepare,
-    volumes: Arc<Volumes>,
+    volumes: Arc<VolumePluginState>,
 }
 
 impl Plugin for VolumePlugin {
@@ -113,7 +113,7 @@ impl Plugin for VolumePlugin {
                 old.map(|it| &it.metadata.labels) != new.map(|it| &it.metadata.labels)
             }
             ClusterEvent::Pod { old: Some(deleted), new: None } => {
-                !claims_of(&deleted.pod).is_empty()
+                !pod_claim_keys(&deleted.pod).is_empty()
             }
             ClusterEvent::Pod { .. } => false,
         }
@@ -123,22 +123,26 @@ impl Plugin for VolumePlugin {
 impl Scheduler {
     /// Registers the event handlers for storage objects.
     pub(super) fn add_storage_handlers(self: &Arc<Self>, handlers: &mut EventHandlers) {
-        self.on::<PersistentVolumeClaim>(handlers, |this, event| {
+        self.register_handler::<PersistentVolumeClaim>(handlers, |this, event| {
             if let Some(claim) = event.newest() {
                 this.claim_changed(&claim.key());
             }
         });
-        self.on::<PersistentVolume>(handlers, |this, event| {
+        self.register_handler::<PersistentVolume>(handlers, |this, event| {
             match event.newest().and_then(|it| claim_key(it)) {
                 Some(claim) => this.claim_changed(&claim),
                 None => this.requeue_rejected_by(BINDING),
             }
         });
-        self.on::<StorageClass>(handlers, |this, _| this.requeue_rejected_by(BINDING));
-        self.on::<CSIDriver>(handlers, |this, _| this.requeue_rejected_by(BINDING));
-        self.on::<CSIStorageCapacity>(handlers, |this, _| this.requeue_rejected_by(BINDING));
-        self.on::<CSINode>(handlers, |this, _| this.requeue_rejected_by(LIMITS));
-        self.on::<VolumeAttachment>(handlers, |this, event| {
+        self.register_handler::<StorageClass>(handlers, |this, _| {
+            this.requeue_rejected_by(BINDING)
+        });
+        self.register_handler::<CSIDriver>(handlers, |this, _| this.requeue_rejected_by(BINDING));
+        self.register_handler::<CSIStorageCapacity>(handlers, |this, _| {
+            this.requeue_rejected_by(BINDING)
+        });
+        self.register_handler::<CSINode>(handlers, |this, _| this.requeue_rejected_by(LIMITS));
+        self.register_handler::<VolumeAttachment>(handlers, |this, event| {
             if event.new.is_none() {
                 this.requeue_rejected_by(LIMITS);
             }
@@ -147,9 +151,9 @@ impl Scheduler {
 
     fn claim_changed(&self, claim: &ObjectKey) {
         let now = self.context.clock.monotonic();
-        for pod in self.volumes.caches.pods_naming(claim) {
+        for pod in self.volumes.caches.pods_referencing_claim(claim) {
             self.state.lock().queue.wake(pod.uid(), now);
-            self.volumes.notify(pod.uid());
+            self.volumes.wake_waiting_pod(pod.uid());
             self.wake.notify_one();
         }
     }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::Volumes;
+use super::VolumePluginState;
 use crate::object::selector::Selector;
 use crate::reconcile::Object;
 use crate::reconcile::predicates::term_matches;
 use crate::reconcile::storage::{
-    Bindable, NO_PROVISIONER, SELECTED_NODE, check_owner, claims_of, request, size, volume_name,
-    waits_for_consumer,
+    ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, check_ephemeral_claim_owner,
+    parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
 };
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::selector_of;
@@ -35,7 +35,7 @@ pub(super) type Choice = (Arc<PersistentVolumeClaim>, Option<Arc<PersistentVolum
 
 /// The claims of a pod.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct PodClaims {
     pub(super) bound: Vec<Arc<PersistentVolume>>,
     pub(super) unbound: Vec<(Arc<PersistentVolumeClaim>, Arc<StorageClass>)>,
 }
@@ -59,11 +59,11 @@ pub(super) struct VolumeRequirements {
     unbound: Vec<BindingOptions>,
 }
 
-impl Volumes {
+impl VolumePluginState {
     /// Looks up a pod's PVCs. An error explains why the pod is unschedulable on every node.
-    pub(super) fn claims(&self, pod: &Pod) -> Result<Claims, String> {
-        let mut claims = Claims::default();
-        for (key, ephemeral) in claims_of(pod) {
+    pub(super) fn get_pod_claims(&self, pod: &Pod) -> Result<PodClaims, String> {
+        let mut claims = PodClaims::default();
+        for (key, ephemeral) in pod_claim_keys(pod) {
             let named = format!("persistentvolumeclaim {:?}", key.name);
             let claim = self.caches.claims.get_by_key(&key).ok_or_else(|| match ephemeral {
                 true => format!("waiting for ephemeral volume controller to create the {named}"),
@@ -73,9 +73,9 @@ impl Volumes {
                 return Err(format!("{named} is being deleted"));
             }
             if ephemeral {
-                check_owner(&claim, pod)?;
+                check_ephemeral_claim_owner(&claim, pod)?;
             }
-            let (name, volume) = (volume_name(&claim), self.caches.volume_of(&claim));
+            let (name, volume) = (volume_name(&claim), self.caches.bound_volume(&claim));
             if claim.phase() != "Pending" {
                 let lost = || format!("{named} bound to non-existent persistentvolume {name:?}");
                 claims.bound.push(volume.ok_or_else(lost)?);
@@ -91,21 +91,21 @@ impl Volumes {
         Ok(claims)
     }
 
-    pub(super) fn needs(&self, pod: &Pod) -> Result<VolumeRequirements, String> {
-        let Claims { bound, mut unbound } = self.claims(pod)?;
-        unbound.sort_by_cached_key(|(claim, _)| request(claim));
+    pub(super) fn volume_requirements(&self, pod: &Pod) -> Result<VolumeRequirements, String> {
+        let PodClaims { bound, mut unbound } = self.get_pod_claims(pod)?;
+        unbound.sort_by_cached_key(|(claim, _)| requested_storage(claim));
         let unbound =
-            unbound.into_iter().map(|(claim, class)| self.options(claim, class)).collect();
+            unbound.into_iter().map(|(claim, class)| self.binding_options(claim, class)).collect();
         Ok(VolumeRequirements { bound, unbound })
     }
 
-    fn options(
+    fn binding_options(
         &self,
         claim: Arc<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
     ) -> BindingOptions {
         let mut reserved =
-            self.caches.volume_of(&claim).or_else(|| self.caches.reserved_for(&claim));
+            self.caches.bound_volume(&claim).or_else(|| self.caches.find_prebound_volume(&claim));
         let selected = claim.annotation(SELECTED_NODE);
         // Ignore a deleted node, or the claim would be stuck forever.
         let mut selected = selected.filter(|node| self.caches.nodes.get("", node).is_some());
@@ -123,9 +123,9 @@ impl Volumes {
         let mut volumes = Vec::from_iter(reserved);
         let mut with_capacity = None;
         if volumes.is_empty() && selected.is_none() {
-            volumes = self.caches.available_for(&claim);
+            volumes = self.caches.matching_available_volumes(&claim);
             volumes.retain(|volume| !taken.contains(volume.name()));
-            with_capacity = self.with_capacity(&claim, &class);
+            with_capacity = self.topologies_with_capacity(&claim, &class);
         }
         let selected = selected.map(str::to_owned);
         BindingOptions {
@@ -137,7 +137,7 @@ impl Volumes {
         }
     }
 
-    fn with_capacity(
+    fn topologies_with_capacity(
         &self,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
@@ -146,10 +146,11 @@ impl Volumes {
         if driver.spec.storage_capacity != Some(true) {
             return None;
         }
-        let (wanted, mut capacities) = (request(claim), self.capacities.list(""));
+        let (wanted, mut capacities) = (requested_storage(claim), self.capacities.list(""));
         capacities.retain(|it| {
             it.storage_class_name == class.name()
-                && size(it.maximum_volume_size.as_ref().or(it.capacity.as_ref())) >= wanted
+                && parse_storage_quantity(it.maximum_volume_size.as_ref().or(it.capacity.as_ref()))
+                    >= wanted
         });
         let topologies = capacities.iter().filter_map(|it| it.node_topology.as_ref());
         Some(topologies.map(|topology| selector_of(Some(topology))).collect())
@@ -157,7 +158,10 @@ impl Volumes {
 }
 
 /// Whether a node can reach a volume.
-pub(super) fn check_reachable(node: &Node, volume: &PersistentVolume) -> Result<(), &'static str> {
+pub(super) fn check_volume_reachable(
+    node: &Node,
+    volume: &PersistentVolume,
+) -> Result<(), &'static str> {
     let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
     if required
         .is_some_and(|it| !it.node_selector_terms.iter().any(|term| term_matches(term, node)))
@@ -203,14 +207,14 @@ impl BindingOptions {
 
 impl VolumeRequirements {
     /// Chooses volumes for the unbound claims on a node, or returns why the pod cannot run there.
-    pub(super) fn choose(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
-        self.bound.iter().try_for_each(|volume| check_reachable(node, volume))?;
+    pub(super) fn choose_volumes(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
+        self.bound.iter().try_for_each(|volume| check_volume_reachable(node, volume))?;
         let (mut choices, mut taken) = (Vec::new(), HashSet::new());
         for options in &self.unbound {
             let volume = options
                 .volumes
                 .iter()
-                .find(|it| check_reachable(node, it).is_ok() && !taken.contains(it.name()));
+                .find(|it| check_volume_reachable(node, it).is_ok() && !taken.contains(it.name()));
             if let Some(volume) = volume {
                 taken.insert(volume.name());
             } else {
@@ -223,11 +227,11 @@ impl VolumeRequirements {
 }
 
 pub(super) fn pre_filter(
-    volumes: &Arc<Volumes>,
+    volumes: &Arc<VolumePluginState>,
     pod: &PodInfo,
     _: &Cluster,
 ) -> Option<Box<dyn PreFilterState>> {
-    let needs = volumes.needs(&pod.pod).ok()?;
+    let needs = volumes.volume_requirements(&pod.pod).ok()?;
     if needs.bound.is_empty() && needs.unbound.is_empty() {
         return None;
     }
@@ -237,7 +241,9 @@ pub(super) fn pre_filter(
 impl PreFilterState for VolumeRequirements {
     fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
         let node = cluster.table.row(row).node().ok_or(NO_VOLUME);
-        node.and_then(|node| self.choose(node)).map(drop).map_err(FilterFailure::unresolvable)
+        node.and_then(|node| self.choose_volumes(node))
+            .map(drop)
+            .map_err(FilterFailure::unresolvable)
     }
 
     fn shift(&mut self, _: &Cluster, _: usize, _: &PodInfo, _: i64) {}

@@ -60,7 +60,7 @@ pub enum Frame {
     Data { id: u32, fin: bool, bytes: Bytes },
 }
 
-fn invalid(text: &str) -> io::Error {
+fn invalid_data_error(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
@@ -81,7 +81,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some((id, remaining, fin)) = self.data.take() {
-                return self.chunk(id, remaining, fin).await.map(Some);
+                return self.read_data_chunk(id, remaining, fin).await.map(Some);
             }
             let first = match self.reader.read_u32().await {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -95,19 +95,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 continue;
             }
             if length > CONTROL_BYTES_MAX {
-                return Err(invalid("control frame too large"));
+                return Err(invalid_data_error("control frame too large"));
             }
             let mut body = vec![0; length];
             self.reader.read_exact(&mut body).await?;
             let kind = u16::try_from(first & 0xffff).unwrap_or_default();
-            if let Some(frame) = self.control(kind, flags, &body)? {
+            if let Some(frame) = self.decode_control_frame(kind, flags, &body)? {
                 return Ok(Some(frame));
             }
         }
     }
 
     /// Reads the available part of a data frame.
-    async fn chunk(&mut self, id: u32, remaining: usize, fin: bool) -> io::Result<Frame> {
+    async fn read_data_chunk(&mut self, id: u32, remaining: usize, fin: bool) -> io::Result<Frame> {
         let mut bytes = BytesMut::with_capacity(remaining.min(CHUNK_BYTES_MAX));
         if remaining > 0 {
             let limit = bytes.capacity().min(remaining) as u64;
@@ -125,15 +125,23 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Decodes a control frame. Unused header blocks are decompressed too, because all blocks share one
     /// zlib stream.
-    fn control(&mut self, kind: u16, flags: u8, body: &[u8]) -> io::Result<Option<Frame>> {
+    fn decode_control_frame(
+        &mut self,
+        kind: u16,
+        flags: u8,
+        body: &[u8],
+    ) -> io::Result<Option<Frame>> {
         let number = |offset: usize| {
             let bytes = body.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok());
-            bytes.map(u32::from_be_bytes).ok_or_else(|| invalid("control frame too short"))
+            bytes
+                .map(u32::from_be_bytes)
+                .ok_or_else(|| invalid_data_error("control frame too short"))
         };
         let fin = flags & FIN != 0;
         Ok(match kind {
             SYN_STREAM => {
-                let block = body.get(10..).ok_or_else(|| invalid("control frame too short"))?;
+                let block =
+                    body.get(10..).ok_or_else(|| invalid_data_error("control frame too short"))?;
                 let headers = self.headers.decode(block)?;
                 Some(Frame::SynStream { id: number(0)? & ID, fin, headers })
             }
@@ -175,36 +183,40 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
                 let mut body = id.to_be_bytes().to_vec();
                 body.extend_from_slice(&[0; 6]);
                 body.extend_from_slice(&self.headers.encode(headers));
-                self.control(SYN_STREAM, *fin, &body).await
+                self.write_control_frame(SYN_STREAM, *fin, &body).await
             }
             Frame::SynReply { id, fin } => {
                 let mut body = id.to_be_bytes().to_vec();
                 body.extend_from_slice(&self.headers.encode(&Headers::new()));
-                self.control(SYN_REPLY, *fin, &body).await
+                self.write_control_frame(SYN_REPLY, *fin, &body).await
             }
             Frame::RstStream { id, status } => {
-                self.control(RST_STREAM, false, &[id.to_be_bytes(), status.to_be_bytes()].concat())
-                    .await
+                self.write_control_frame(
+                    RST_STREAM,
+                    false,
+                    &[id.to_be_bytes(), status.to_be_bytes()].concat(),
+                )
+                .await
             }
-            Frame::Ping { id } => self.control(PING, false, &id.to_be_bytes()).await,
+            Frame::Ping { id } => self.write_control_frame(PING, false, &id.to_be_bytes()).await,
             // The last good stream ID and the status are 0.
-            Frame::GoAway => self.control(GOAWAY, false, &[0; 8]).await,
+            Frame::GoAway => self.write_control_frame(GOAWAY, false, &[0; 8]).await,
             Frame::Data { id, fin, bytes } => {
                 self.writer.write_u32(*id).await?;
-                self.length(*fin, bytes.len()).await?;
+                self.write_flags_and_length(*fin, bytes.len()).await?;
                 self.writer.write_all(bytes).await
             }
         }
     }
 
-    async fn control(&mut self, kind: u16, fin: bool, body: &[u8]) -> io::Result<()> {
+    async fn write_control_frame(&mut self, kind: u16, fin: bool, body: &[u8]) -> io::Result<()> {
         self.writer.write_u32(CONTROL | VERSION | u32::from(kind)).await?;
-        self.length(fin, body.len()).await?;
+        self.write_flags_and_length(fin, body.len()).await?;
         self.writer.write_all(body).await
     }
 
-    async fn length(&mut self, fin: bool, length: usize) -> io::Result<()> {
-        let length = u32::try_from(length).map_err(|_| invalid("frame too large"))?;
+    async fn write_flags_and_length(&mut self, fin: bool, length: usize) -> io::Result<()> {
+        let length = u32::try_from(length).map_err(|_| invalid_data_error("frame too large"))?;
         self.writer.write_u32(u32::from(fin) << 24 | length).await
     }
 
@@ -222,7 +234,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
 mod tests {
     use super::*;
 
-    async fn read(bytes: &[u8]) -> io::Result<Vec<Frame>> {
+    async fn decode_frames(bytes: &[u8]) -> io::Result<Vec<Frame>> {
         let mut reader = FrameReader::new(bytes);
         let mut frames = Vec::new();
         while let Some(frame) = reader.next().await? {
@@ -248,14 +260,14 @@ mod tests {
             writer.write(frame).await.unwrap();
         }
         writer.flush().await.unwrap();
-        assert_eq!(read(writer.writer.get_ref()).await.unwrap(), frames);
+        assert_eq!(decode_frames(writer.writer.get_ref()).await.unwrap(), frames);
     }
 
     #[tokio::test]
     async fn long_data_frame_is_chunked_with_a_single_fin() {
         let mut bytes = vec![0, 0, 0, 5, 1, 1, 0x86, 0xa0];
         bytes.resize(8 + 100_000, b'x');
-        let frames = read(&bytes).await.unwrap();
+        let frames = decode_frames(&bytes).await.unwrap();
         let chunk = |frame: &Frame| match frame {
             Frame::Data { id: 5, fin, bytes } => (*fin, bytes.len()),
             other => panic!("{other:?}"),
@@ -268,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_oversized_control_frame_ends_the_connection() {
-        let error = read(&[0x80, 3, 0, 1, 0, 2, 0, 0]).await.unwrap_err();
+        let error = decode_frames(&[0x80, 3, 0, 1, 0, 2, 0, 0]).await.unwrap_err();
         assert_eq!(error.to_string(), "SPDY: control frame too large");
     }
 }

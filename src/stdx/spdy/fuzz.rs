@@ -8,7 +8,7 @@ use crate::stdx::fuzz::run;
 
 /// Decodes `input`. Returns the frames, normalized to one data frame per byte and lower-case header
 /// names, and whether all were valid.
-fn read(input: impl AsyncRead + Unpin) -> (Vec<Frame>, bool) {
+fn decode_normalized_frames(input: impl AsyncRead + Unpin) -> (Vec<Frame>, bool) {
     let (mut reader, mut frames) = (FrameReader::new(input), Vec::new());
     loop {
         match block_on(reader.next()) {
@@ -27,7 +27,7 @@ fn read(input: impl AsyncRead + Unpin) -> (Vec<Frame>, bool) {
     }
 }
 
-fn write(frames: &[Frame]) -> Vec<u8> {
+fn encode_frames(frames: &[Frame]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut writer = FrameWriter::new(&mut bytes);
     frames.iter().for_each(|frame| block_on(writer.write(frame)).unwrap());
@@ -37,7 +37,7 @@ fn write(frames: &[Frame]) -> Vec<u8> {
 
 #[test]
 fn frames_do_not_depend_on_packet_boundaries_and_survive_a_round_trip() {
-    let session = write(&[
+    let session = encode_frames(&[
         Frame::SynStream { id: 1, fin: false, headers: vec![("port".into(), "80".into())] },
         Frame::SynReply { id: 1, fin: false },
         Frame::Data { id: 1, fin: true, bytes: "hello".into() },
@@ -46,10 +46,10 @@ fn frames_do_not_depend_on_packet_boundaries_and_survive_a_round_trip() {
         Frame::GoAway,
     ]);
     run(&[session], &[], |input| {
-        let whole = read(input);
+        let whole = decode_normalized_frames(input);
         let (first, second) = input.split_at(crc32fast::hash(input) as usize % (input.len() + 1));
-        assert_eq!(read(first.chain(second)), whole);
-        assert_eq!(read(&write(&whole.0)[..]), (whole.0, true));
+        assert_eq!(decode_normalized_frames(first.chain(second)), whole);
+        assert_eq!(decode_normalized_frames(&encode_frames(&whole.0)[..]), (whole.0, true));
         whole.1
     });
 }

@@ -38,7 +38,7 @@ const ZLIB_DICTIONARY: u8 = 0x20;
 /// Maximum size of a stored deflate block.
 const STORED_BYTES_MAX: usize = 0xffff;
 
-fn invalid(text: &str) -> io::Error {
+fn invalid_data_error(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
@@ -47,7 +47,7 @@ fn put_string(text: &str, into: &mut Vec<u8>) {
     into.extend_from_slice(text.as_bytes());
 }
 
-fn dictionary() -> Vec<u8> {
+fn zlib_dictionary() -> Vec<u8> {
     let mut bytes = Vec::new();
     WORDS.split(',').for_each(|word| put_string(word, &mut bytes));
     bytes.extend_from_slice(TEXT.as_bytes());
@@ -105,14 +105,15 @@ impl Default for HeaderDecoder {
 impl HeaderDecoder {
     pub fn decode(&mut self, mut compressed: &[u8]) -> io::Result<Headers> {
         if !std::mem::replace(&mut self.started, true) {
-            let flags = *compressed.get(1).ok_or_else(|| invalid("no zlib header"))?;
+            let flags = *compressed.get(1).ok_or_else(|| invalid_data_error("no zlib header"))?;
             let length = if flags & ZLIB_DICTIONARY == 0 { 2 } else { 6 };
-            compressed = compressed.get(length..).ok_or_else(|| invalid("no zlib header"))?;
-            let set = self.inflate.set_dictionary(&dictionary());
-            set.map_err(|error| invalid(&error.to_string()))?;
+            compressed =
+                compressed.get(length..).ok_or_else(|| invalid_data_error("no zlib header"))?;
+            let set = self.inflate.set_dictionary(&zlib_dictionary());
+            set.map_err(|error| invalid_data_error(&error.to_string()))?;
         }
         let plain = self.inflate(compressed)?;
-        parse(&plain).ok_or_else(|| invalid("malformed header block"))
+        parse(&plain).ok_or_else(|| invalid_data_error("malformed header block"))
     }
 
     fn inflate(&mut self, compressed: &[u8]) -> io::Result<Vec<u8>> {
@@ -129,35 +130,35 @@ impl HeaderDecoder {
             let status = self
                 .inflate
                 .decompress_vec(rest, &mut plain, FlushDecompress::Sync)
-                .map_err(|error| invalid(&error.to_string()))?;
+                .map_err(|error| invalid_data_error(&error.to_string()))?;
             let read = usize::try_from(self.inflate.total_in() - begin).unwrap_or(0) - used;
             let stuck = read == 0 && plain.len() == before && !rest.is_empty();
             if status == Status::StreamEnd || stuck {
-                return Err(invalid("the header stream ended"));
+                return Err(invalid_data_error("the header stream ended"));
             }
             if plain.len() > HEADER_BYTES_MAX {
-                return Err(invalid("header block too large"));
+                return Err(invalid_data_error("header block too large"));
             }
         }
     }
 }
 
 fn parse(mut plain: &[u8]) -> Option<Headers> {
-    fn number(plain: &mut &[u8]) -> Option<usize> {
+    fn read_length(plain: &mut &[u8]) -> Option<usize> {
         let (first, rest) = plain.split_first_chunk::<4>()?;
         *plain = rest;
         usize::try_from(u32::from_be_bytes(*first)).ok()
     }
-    fn text(plain: &mut &[u8]) -> Option<String> {
-        let length = number(plain)?;
+    fn read_string(plain: &mut &[u8]) -> Option<String> {
+        let length = read_length(plain)?;
         let (text, rest) = plain.split_at_checked(length)?;
         *plain = rest;
         String::from_utf8(text.to_vec()).ok()
     }
-    let count = number(&mut plain)?;
+    let count = read_length(&mut plain)?;
     let mut headers = Headers::new();
     for _ in 0..count {
-        headers.push((text(&mut plain)?, text(&mut plain)?));
+        headers.push((read_string(&mut plain)?, read_string(&mut plain)?));
     }
     Some(headers)
 }
@@ -167,13 +168,13 @@ mod tests {
     use super::*;
     use sha2::{Digest, Sha256};
 
-    fn headers(pairs: &[(&str, &str)]) -> Headers {
+    fn headers_from_pairs(pairs: &[(&str, &str)]) -> Headers {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
     fn dictionary_matches_the_specification() {
-        let dictionary = dictionary();
+        let dictionary = zlib_dictionary();
         assert_eq!(dictionary.len(), 1423);
         let sum: String =
             Sha256::digest(&dictionary).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -192,7 +193,7 @@ mod tests {
         let second = "c2aa19540e2512d60b000000ffff";
         let mut decoder = HeaderDecoder::default();
         let common = [("port", "8080"), ("requestid", "0")];
-        let expected = |kind| headers(&[("streamtype", kind), common[0], common[1]]);
+        let expected = |kind| headers_from_pairs(&[("streamtype", kind), common[0], common[1]]);
         assert_eq!(decoder.decode(&bytes(first)).unwrap(), expected("error"));
         assert_eq!(decoder.decode(&bytes(second)).unwrap(), expected("data"));
     }
@@ -202,7 +203,7 @@ mod tests {
         let (mut encoder, mut decoder) = (HeaderEncoder::default(), HeaderDecoder::default());
         let large = "x".repeat(9_000);
         for pairs in [&[("streamType", "error"), ("port", "80")][..], &[], &[("a", &large)]] {
-            let compressed = encoder.encode(&headers(pairs));
+            let compressed = encoder.encode(&headers_from_pairs(pairs));
             let lower: Vec<_> =
                 pairs.iter().map(|(name, value)| (name.to_lowercase(), *value)).collect();
             let found = decoder.decode(&compressed).unwrap();

@@ -48,7 +48,7 @@ pub enum Side {
 }
 
 impl Side {
-    const fn first_id(self) -> u32 {
+    const fn first_stream_id(self) -> u32 {
         match self {
             Self::Client => 1,
             Self::Server => 2,
@@ -68,16 +68,16 @@ struct StreamState {
 }
 
 /// State shared by a connection and its streams.
-struct Shared {
+struct SharedConnectionState {
     streams: Mutex<HashMap<u32, StreamState>>,
     /// One permit per chunk that may be queued for sending.
     send_permits: Arc<Semaphore>,
     ended: CancellationToken,
 }
 
-impl Shared {
+impl SharedConnectionState {
     /// Records a FIN from one side, and removes the stream once both sides have sent one.
-    fn finish(&self, id: u32, by_peer: bool) {
+    fn record_fin(&self, id: u32, by_peer: bool) {
         let mut streams = self.streams.lock();
         let Some(entry) = streams.get_mut(&id) else { return };
         if by_peer {
@@ -90,7 +90,7 @@ impl Shared {
         }
     }
 
-    fn reset(&self, id: u32) {
+    fn reset_stream(&self, id: u32) {
         if let Some(entry) = self.streams.lock().remove(&id) {
             entry.closed.cancel();
         }
@@ -98,11 +98,11 @@ impl Shared {
 }
 
 /// Resets all streams when the connection ends or its future is dropped.
-struct ResetStreamsOnDrop(Arc<Shared>);
+struct ResetStreamsOnDrop(Arc<SharedConnectionState>);
 
 impl ResetStreamsOnDrop {
     /// Resets all streams. Data that was already received can still be read.
-    fn end(&self) {
+    fn reset_all_streams(&self) {
         self.0.ended.cancel();
         self.0.send_permits.close();
         self.0.streams.lock().drain().for_each(|(_, entry)| entry.closed.cancel());
@@ -111,7 +111,7 @@ impl ResetStreamsOnDrop {
 
 impl Drop for ResetStreamsOnDrop {
     fn drop(&mut self) {
-        self.end();
+        self.reset_all_streams();
     }
 }
 
@@ -123,7 +123,7 @@ fn closed_error() -> io::Error {
 pub struct Sender {
     id: u32,
     queue: mpsc::UnboundedSender<Outgoing>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnectionState>,
     closed: CancellationToken,
     finished: bool,
 }
@@ -155,7 +155,7 @@ impl Sender {
             self.queue
                 .send((Frame::Data { id: self.id, fin: true, bytes: Bytes::new() }, None))
                 .ok();
-            self.shared.finish(self.id, false);
+            self.shared.record_fin(self.id, false);
         }
     }
 
@@ -182,7 +182,7 @@ impl Sender {
     fn send_reset(&mut self, status: Reset) {
         self.finished = true;
         self.queue.send((Frame::RstStream { id: self.id, status: status as u32 }, None)).ok();
-        self.shared.reset(self.id);
+        self.shared.reset_stream(self.id);
     }
 }
 
@@ -237,7 +237,7 @@ impl Stream {
 pub struct Connection {
     queue: mpsc::UnboundedSender<Outgoing>,
     incoming: mpsc::Receiver<Stream>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnectionState>,
     next: u32,
 }
 
@@ -257,15 +257,15 @@ impl Connection {
             self.shared.send_permits.clone().acquire_owned().await.map_err(|_| closed_error())?;
         let id = self.next;
         self.next += 2;
-        let stream = stream(&self.shared, &self.queue, id, headers);
+        let stream = new_stream(&self.shared, &self.queue, id, headers);
         let frame = Frame::SynStream { id, fin: false, headers: stream.headers.clone() };
         self.queue.send((frame, Some(permit))).map_err(|_| closed_error())?;
         Ok(stream)
     }
 }
 
-fn stream(
-    shared: &Arc<Shared>,
+fn new_stream(
+    shared: &Arc<SharedConnectionState>,
     queue: &mpsc::UnboundedSender<Outgoing>,
     id: u32,
     headers: Headers,
@@ -301,19 +301,20 @@ where
     let (incoming_sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
     let send_permits = Arc::new(Semaphore::new(UNSENT_CHUNKS_MAX));
     let ended = CancellationToken::new();
-    let shared = Arc::new(Shared { streams: Mutex::default(), send_permits, ended });
+    let shared = Arc::new(SharedConnectionState { streams: Mutex::default(), send_permits, ended });
     let weak = queue.downgrade();
-    let connection = Connection { queue, incoming, shared: shared.clone(), next: side.first_id() };
+    let connection =
+        Connection { queue, incoming, shared: shared.clone(), next: side.first_stream_id() };
     let guard = ResetStreamsOnDrop(shared.clone());
-    let mut read = pin!(read(FrameReader::new(reader), weak, incoming_sender, &shared, side));
-    let mut write = pin!(write(FrameWriter::new(writer), outgoing, side));
+    let mut read = pin!(read_loop(FrameReader::new(reader), weak, incoming_sender, &shared, side));
+    let mut write = pin!(write_loop(FrameWriter::new(writer), outgoing, side));
     let result = {
         let mut work = pin!(work(connection));
         tokio::select! {
             result = &mut work => result,
             end = async { tokio::select! { end = &mut read => end, end = &mut write => end } } => {
                 tracing::debug!(result = ?end, "SPDY connection closed by peer");
-                guard.end();
+                guard.reset_all_streams();
                 return match side {
                     Side::Client => Some(work.await),
                     Side::Server => None,
@@ -334,18 +335,18 @@ where
 }
 
 /// Dispatches incoming frames until the peer closes the connection.
-async fn read<R: AsyncRead + Unpin>(
+async fn read_loop<R: AsyncRead + Unpin>(
     mut frames: FrameReader<R>,
     queue: mpsc::WeakUnboundedSender<Outgoing>,
     incoming_sender: mpsc::Sender<Stream>,
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedConnectionState>,
     side: Side,
 ) -> io::Result<()> {
     let mut last_id = 0;
     while let Some(frame) = frames.next().await? {
         match frame {
             Frame::SynStream { id, fin, headers } => {
-                let from_peer = id % 2 != side.first_id() % 2;
+                let from_peer = id % 2 != side.first_stream_id() % 2;
                 let full = shared.streams.lock().len() >= STREAMS_MAX;
                 // Ignore new streams once our side has closed.
                 let Some(queue) = queue.upgrade() else { continue };
@@ -358,16 +359,16 @@ async fn read<R: AsyncRead + Unpin>(
                     continue;
                 }
                 last_id = id;
-                let stream = stream(shared, &queue, id, headers);
+                let stream = new_stream(shared, &queue, id, headers);
                 drop(queue);
                 if fin {
-                    shared.finish(id, true);
+                    shared.record_fin(id, true);
                 }
                 incoming_sender.send(stream).await.ok();
             }
             Frame::SynReply { id, fin } => {
                 if fin {
-                    shared.finish(id, true);
+                    shared.record_fin(id, true);
                 }
             }
             Frame::Data { id, fin, bytes } => {
@@ -379,11 +380,11 @@ async fn read<R: AsyncRead + Unpin>(
                     unread.send(bytes).await.ok();
                 }
                 if fin {
-                    shared.finish(id, true);
+                    shared.record_fin(id, true);
                 }
             }
-            Frame::RstStream { id, .. } => shared.reset(id),
-            Frame::Ping { id } if id % 2 != side.first_id() % 2 => {
+            Frame::RstStream { id, .. } => shared.reset_stream(id),
+            Frame::Ping { id } if id % 2 != side.first_stream_id() % 2 => {
                 let Ok(permit) = shared.send_permits.clone().acquire_owned().await else {
                     continue;
                 };
@@ -399,12 +400,12 @@ async fn read<R: AsyncRead + Unpin>(
 }
 
 /// Writes queued frames and pings until all senders are dropped.
-async fn write<W: AsyncWrite + Unpin>(
+async fn write_loop<W: AsyncWrite + Unpin>(
     mut frames: FrameWriter<W>,
     mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
     side: Side,
 ) -> io::Result<()> {
-    let mut ping = side.first_id();
+    let mut ping = side.first_stream_id();
     let start = tokio::time::Instant::now() + PING_INTERVAL;
     let mut interval = tokio::time::interval_at(start, PING_INTERVAL);
     loop {

@@ -3,7 +3,7 @@
 use super::*;
 use tokio::io::{duplex, split};
 
-fn named(name: &str) -> Headers {
+fn headers_with_name(name: &str) -> Headers {
     vec![("name".to_owned(), name.to_owned())]
 }
 
@@ -15,7 +15,7 @@ async fn read_to_end(receiver: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
     bytes
 }
 
-async fn run_pair<C, S, T, U>(
+async fn run_client_and_server<C, S, T, U>(
     client: impl FnOnce(Connection) -> C,
     server: impl FnOnce(Connection) -> S,
 ) -> (Option<T>, Option<U>)
@@ -35,8 +35,8 @@ where
 async fn streams_are_bidirectional_and_close_independently() {
     let client = |mut connection: Connection| async move {
         let (mut a, mut b) = (
-            connection.open(named("a")).await.unwrap(),
-            connection.open(named("b")).await.unwrap(),
+            connection.open(headers_with_name("a")).await.unwrap(),
+            connection.open(headers_with_name("b")).await.unwrap(),
         );
         let send = async {
             a.sender.send(vec![7; 300_000].into()).await.unwrap();
@@ -61,7 +61,7 @@ async fn streams_are_bidirectional_and_close_independently() {
         assert!(connection.shared.streams.lock().is_empty());
         names
     };
-    let (client, server) = run_pair(client, server).await;
+    let (client, server) = run_client_and_server(client, server).await;
     assert_eq!(client.unwrap(), (300_000, b"small".to_vec()));
     assert_eq!(server.unwrap(), ["a", "b"]);
 }
@@ -69,8 +69,8 @@ async fn streams_are_bidirectional_and_close_independently() {
 #[tokio::test]
 async fn dropping_a_stream_resets_it() {
     let client = |mut connection: Connection| async move {
-        let first = connection.open(named("dropped")).await.unwrap();
-        let second = connection.open(named("refused")).await.unwrap();
+        let first = connection.open(headers_with_name("dropped")).await.unwrap();
+        let second = connection.open(headers_with_name("refused")).await.unwrap();
         drop(first);
         second.sender.closed().await;
         second.sender.send(Bytes::from_static(b"x")).await.is_err()
@@ -83,13 +83,13 @@ async fn dropping_a_stream_resets_it() {
         connection.next().await.is_none()
     };
     // The server's work is dropped when the client closes the connection.
-    assert_eq!(run_pair(client, server).await, (Some(true), None));
+    assert_eq!(run_client_and_server(client, server).await, (Some(true), None));
 }
 
 #[tokio::test]
 async fn stream_can_be_reset_after_fin() {
     let client = |mut connection: Connection| async move {
-        let mut stream = connection.open(named("unwanted")).await.unwrap();
+        let mut stream = connection.open(headers_with_name("unwanted")).await.unwrap();
         stream.sender.finish();
         stream.sender.reset();
         connection.next().await.is_none()
@@ -100,7 +100,7 @@ async fn stream_can_be_reset_after_fin() {
         stream.sender.closed().await;
         stream.sender.send(Bytes::from_static(b"x")).await.is_err()
     };
-    assert_eq!(run_pair(client, server).await, (Some(true), Some(true)));
+    assert_eq!(run_client_and_server(client, server).await, (Some(true), Some(true)));
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::store::state::machine::{Applied, State};
+use crate::store::state::machine::{AppliedEffects, State};
 use crate::store::txn::Keyspace;
 
 /// The size up to which consecutive changes are merged into one chunk. Small in tests, which write
@@ -21,22 +21,22 @@ const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The changes of consecutive log entries.
-struct Chunk {
+struct ChangeBatch {
     /// The state after these entries, without its keys and history.
     after: State,
-    applied: Applied,
+    applied: AppliedEffects,
     bytes: usize,
 }
 
 /// Applied changes that have not been written to RocksDB yet, oldest first.
 #[derive(Default)]
-pub(crate) struct DeferredWrites(VecDeque<Chunk>);
+pub(crate) struct DeferredWrites(VecDeque<ChangeBatch>);
 
 impl DeferredWrites {
     /// Buffers the changes that led to `state`.
-    pub(crate) fn add(&mut self, state: &State, applied: Applied) {
+    pub(crate) fn buffer_changes(&mut self, state: &State, applied: AppliedEffects) {
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
-        let next = Chunk { after: state.without_data(), applied, bytes };
+        let next = ChangeBatch { after: state.without_data(), applied, bytes };
         match self.0.back_mut().filter(|last| last.bytes < CHUNK_BYTES) {
             Some(last) => last.merge(next),
             None => self.0.push_back(next),
@@ -46,9 +46,13 @@ impl DeferredWrites {
     /// Removes about [`WRITE_BYTES_MAX`] of the oldest changes at most, and returns them with the
     /// resulting state. Unless `all` is set, changes are taken only if their history is compacted or the
     /// buffer is over its limit.
-    pub(crate) fn take(&mut self, now: &State, all: bool) -> Option<(State, Applied)> {
+    pub(crate) fn take_oldest_changes(
+        &mut self,
+        now: &State,
+        all: bool,
+    ) -> Option<(State, AppliedEffects)> {
         let mut buffered = self.0.iter().map(|chunk| chunk.bytes).sum::<usize>();
-        let mut taken: Option<Chunk> = None;
+        let mut taken: Option<ChangeBatch> = None;
         while let Some(next) = self.0.pop_front() {
             let fits = taken.as_ref().is_none_or(|taken| taken.bytes < WRITE_BYTES_MAX);
             let is_due = all || buffered > BUFFER_BYTES_MAX || next.is_compacted(now);
@@ -71,8 +75,8 @@ impl DeferredWrites {
     }
 }
 
-impl Chunk {
-    fn merge(&mut self, next: Chunk) {
+impl ChangeBatch {
+    fn merge(&mut self, next: ChangeBatch) {
         self.after = next.after;
         self.applied.append(next.applied);
         self.bytes += next.bytes;
@@ -82,17 +86,18 @@ impl Chunk {
     /// which may be retained forever.
     fn is_compacted(&self, now: &State) -> bool {
         Keyspace::ALL.into_iter().all(|keyspace| {
-            self.after.space(keyspace).revision <= now.space(keyspace).compacted + 1
+            self.after.keyspace_state(keyspace).revision
+                <= now.keyspace_state(keyspace).compacted + 1
         })
     }
 
     /// Omits the history that has been compacted since. A member that restarts from these rows has less
     /// history than the others had at that index, until it replays the compaction. In the meantime,
     /// transactions are validated against `logical_compacted`, so their outcomes are the same.
-    fn without_compacted(mut self, now: &State) -> (State, Applied) {
+    fn without_compacted(mut self, now: &State) -> (State, AppliedEffects) {
         for keyspace in Keyspace::ALL {
-            let space = self.after.space_mut(keyspace);
-            let compacted_to = now.space(keyspace).compacted.min(space.revision);
+            let space = self.after.keyspace_state_mut(keyspace);
+            let compacted_to = now.keyspace_state(keyspace).compacted.min(space.revision);
             if compacted_to > space.compacted {
                 space.compacted = compacted_to;
                 self.applied.compacted.push((keyspace, compacted_to));
@@ -110,26 +115,26 @@ mod tests {
 
     use super::*;
     use crate::store::encoding::command::Command;
-    use crate::store::encoding::rows::{self, Loader, Row, Table};
+    use crate::store::encoding::rows::{self, RowChange, StateLoader, Table};
     use crate::store::state::machine::apply;
     use crate::store::txn::{Op, Txn};
 
     type Rows = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 
-    fn write(disk: &mut Rows, after: &State, applied: &Applied) {
-        rows::changed(after, applied, |row| match row {
-            Row::Put(table, key, value) => drop(disk.insert((table, key), value)),
-            Row::Delete(table, key) => drop(disk.remove(&(table, key))),
-            Row::DeleteRange(table, from, to) => {
+    fn write_to_disk(disk: &mut Rows, after: &State, applied: &AppliedEffects) {
+        rows::emit_changed_rows(after, applied, |row| match row {
+            RowChange::Put(table, key, value) => drop(disk.insert((table, key), value)),
+            RowChange::Delete(table, key) => drop(disk.remove(&(table, key))),
+            RowChange::DeleteRange(table, from, to) => {
                 disk.retain(|(t, key), _| *t != table || *key < from || *key >= to);
             }
         });
     }
 
-    fn load(disk: &Rows) -> State {
-        let mut loader = Loader::default();
+    fn load_state(disk: &Rows) -> State {
+        let mut loader = StateLoader::default();
         for ((table, key), value) in disk {
-            loader.row(*table, key, value).unwrap();
+            loader.load_row(*table, key, value).unwrap();
         }
         loader.finish().unwrap().unwrap()
     }
@@ -143,31 +148,38 @@ mod tests {
         let mut without_history = 0;
         for index in 1..=16_u64 {
             // This only succeeds if the revision is not compacted.
-            let read = Op::Look { at: Some(state.space(Keyspace::Etcd).compacted) };
+            let read = Op::Look { at: Some(state.keyspace_state(Keyspace::Etcd).compacted) };
             let read_txn = Txn::new(Keyspace::Etcd).then(read).then(Op::put("l", "v"));
             let txns = Keyspace::ALL.into_iter().map(put).chain([read_txn]).collect();
-            let due = |keyspace| (keyspace, state.space(keyspace).revision.saturating_sub(4));
+            let due =
+                |keyspace| (keyspace, state.keyspace_state(keyspace).revision.saturating_sub(4));
             let is_due = index.is_multiple_of(4);
             let compact = if is_due { Keyspace::ALL.map(due).to_vec() } else { Vec::new() };
             let command = Command { compact, txns };
             log.push(command.clone());
-            let mut applied = Applied::default();
+            let mut applied = AppliedEffects::default();
             apply(&mut state, (index, 1), Some(command), &mut applied);
-            deferred_writes.add(&state, applied);
-            while let Some((after, applied)) = deferred_writes.take(&state, index.is_multiple_of(7))
+            deferred_writes.buffer_changes(&state, applied);
+            while let Some((after, applied)) =
+                deferred_writes.take_oldest_changes(&state, index.is_multiple_of(7))
             {
-                let space = after.space(Keyspace::Etcd);
+                let space = after.keyspace_state(Keyspace::Etcd);
                 without_history += usize::from(space.compacted > space.logical_compacted);
-                write(&mut disk, &after, &applied);
+                write_to_disk(&mut disk, &after, &applied);
                 disk_states.push(disk.clone());
             }
         }
         assert!(disk_states.len() > 3 && without_history > 0);
         for disk in disk_states {
-            let mut replayed = load(&disk);
+            let mut replayed = load_state(&disk);
             for command in &log[replayed.index as usize..] {
                 let position = (replayed.index + 1, 1);
-                apply(&mut replayed, position, Some(command.clone()), &mut Applied::default());
+                apply(
+                    &mut replayed,
+                    position,
+                    Some(command.clone()),
+                    &mut AppliedEffects::default(),
+                );
             }
             assert!(replayed == state);
         }

@@ -49,7 +49,7 @@ const DELETE_RANGE: u8 = 3;
 
 /// The header of a record. All numbers are little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Header {
+struct RecordHeader {
     /// The payload length in bytes.
     length: u32,
     /// The segment's generation. Later segments have higher generations.
@@ -62,7 +62,7 @@ struct Header {
     synced: u32,
 }
 
-impl Header {
+impl RecordHeader {
     /// The encoded size: a CRC-32, then the fields.
     const BYTES: usize = 40;
 
@@ -99,29 +99,29 @@ impl Header {
     }
 
     /// Returns the distance in bytes from this record to the next.
-    fn stride(&self) -> usize {
+    fn offset_to_next_record(&self) -> usize {
         (Self::BYTES + self.length as usize).next_multiple_of(ALIGNMENT)
     }
 }
 
 /// Changes that are written as one record.
 #[derive(Default)]
-pub(super) struct Changes(Writer);
+pub(super) struct ChangeBatch(Writer);
 
-impl Changes {
+impl ChangeBatch {
     pub(super) fn add(&mut self, change: &Change) {
         let writer = &mut self.0;
         if writer.0.is_empty() {
-            writer.0.resize(Header::BYTES, 0);
+            writer.0.resize(RecordHeader::BYTES, 0);
         }
         let (tag, key, more) = match change {
             Change::Put(key, value) => (PUT, key, Some(value)),
             Change::Delete(key) => (DELETE, key, None),
             Change::DeleteRange(from, to) => (DELETE_RANGE, from, Some(to)),
         };
-        writer.byte(tag);
-        writer.bytes(key);
-        more.into_iter().for_each(|more| writer.bytes(more));
+        writer.write_byte(tag);
+        writer.write_byte_string(key);
+        more.into_iter().for_each(|more| writer.write_byte_string(more));
     }
 }
 
@@ -154,7 +154,7 @@ impl Segment {
 }
 
 /// A record's offset and header.
-type Record = (usize, Header);
+type Record = (usize, RecordHeader);
 
 /// The result of scanning the segment files on open.
 #[derive(Default)]
@@ -166,9 +166,9 @@ struct ScanResult {
 }
 
 /// A directory of segments.
-pub(super) struct Journal(Mutex<Inner>);
+pub(super) struct Journal(Mutex<JournalState>);
 
-struct Inner {
+struct JournalState {
     dir: PathBuf,
     /// The segments in use, by generation.
     segments: BTreeMap<u64, Segment>,
@@ -195,12 +195,12 @@ struct Inner {
 }
 
 /// Returns all valid records in a file, including stale ones of older generations.
-fn records(bytes: &[u8]) -> Vec<Record> {
+fn parse_valid_records(bytes: &[u8]) -> Vec<Record> {
     let (mut found, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
-        let header = Header::read(&bytes[at..]);
+        let header = RecordHeader::read(&bytes[at..]);
         found.extend(header.map(|header| (at, header)));
-        at += header.map_or(ALIGNMENT, |header| header.stride());
+        at += header.map_or(ALIGNMENT, |header| header.offset_to_next_record());
     }
     found
 }
@@ -210,7 +210,7 @@ impl Journal {
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
         fs::create_dir_all(dir).io_context("create", dir)?;
         let files = fs::read_dir(dir).io_context("list", dir)?;
-        let mut inner = Inner {
+        let mut inner = JournalState {
             dir: dir.to_owned(),
             segments: BTreeMap::new(),
             spare: Vec::new(),
@@ -243,29 +243,29 @@ impl Journal {
         let is_fragmented = inner.segments.len() as u64 > SPARSE_SEGMENTS_MAX + well_filled;
         let journal = Self(Mutex::new(inner));
         if is_fragmented {
-            journal.rewrite()?;
+            journal.rewrite_live_rows()?;
         }
         Ok(journal)
     }
 
     /// Appends one record. With `sync`, it is durable when this returns.
-    pub(super) fn write(&self, changes: Changes, sync: bool) -> Result<(), Error> {
-        self.0.lock().guarded(|inner| inner.write(changes, sync))
+    pub(super) fn write(&self, changes: ChangeBatch, sync: bool) -> Result<(), Error> {
+        self.0.lock().write_unless_failed(|inner| inner.write(changes, sync))
     }
 
     /// Persists the synced offset by appending an empty record, so that recovery treats damage before
     /// that offset as corruption. Does nothing if a record header already holds the current offset.
     pub(super) fn mark_synced(&self) -> Result<(), Error> {
-        self.0.lock().guarded(|inner| match inner.marked_synced < inner.synced {
-            true => inner.append(Changes::default(), false),
+        self.0.lock().write_unless_failed(|inner| match inner.marked_synced < inner.synced {
+            true => inner.append(ChangeBatch::default(), false),
             false => Ok(()),
         })
     }
 
     /// Returns the value of a row.
-    pub(super) fn row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    pub(super) fn get_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let inner = self.0.lock();
-        let value = inner.rows.get(key).map(|position| inner.value(position)).transpose();
+        let value = inner.rows.get(key).map(|position| inner.read_row_value(position)).transpose();
         value.map_err(|error| inner.read_error(&error))
     }
 
@@ -278,7 +278,7 @@ impl Journal {
             inner.rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
         {
             if of != position.generation {
-                bytes = inner.read(position.generation)?;
+                bytes = inner.read_segment(position.generation)?;
                 of = position.generation;
             }
             let at = position.at as usize;
@@ -290,22 +290,22 @@ impl Journal {
     }
 
     /// Rewrites all live rows and deletes the old files, along with the stale data in them.
-    pub(super) fn rewrite(&self) -> Result<(), Error> {
-        let last = self.0.lock().guarded(|inner| {
+    pub(super) fn rewrite_live_rows(&self) -> Result<(), Error> {
+        let last = self.0.lock().write_unless_failed(|inner| {
             inner.rewriting = true;
             let last = inner.newest;
             inner.rotate().map(|()| last)
         })?;
         // Release the lock between steps, so that writers do not wait for the whole rewrite.
-        let step = |inner: &mut Inner| match inner.next_rewrite_batch(last)? {
+        let step = |inner: &mut JournalState| match inner.next_rewrite_batch(last)? {
             Some(rows) => inner.write(rows, false).map(|()| true),
             None => Ok(false),
         };
-        while self.0.lock().guarded(step)? {}
-        self.0.lock().guarded(|inner| {
+        while self.0.lock().write_unless_failed(step)? {}
+        self.0.lock().write_unless_failed(|inner| {
             // This record marks the old segments as obsolete.
-            inner.append(Changes::default(), true)?;
-            inner.release()?;
+            inner.append(ChangeBatch::default(), true)?;
+            inner.recycle_obsolete_segments()?;
             inner.rewriting = false;
             File::open(&inner.dir)?.sync_all()
         })
@@ -318,7 +318,7 @@ impl Journal {
     }
 }
 
-impl Inner {
+impl JournalState {
     fn write_error(&self, error: &io::Error) -> Error {
         Error::disk("write the log in", &self.dir, error)
     }
@@ -332,7 +332,10 @@ impl Inner {
     }
 
     /// Runs a write operation. After the first failure, all further writes fail.
-    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Result<T, Error> {
+    fn write_unless_failed<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> io::Result<T>,
+    ) -> Result<T, Error> {
         if self.failed {
             return Err(self.write_error(&io::Error::other("an earlier write failed")));
         }
@@ -344,13 +347,13 @@ impl Inner {
     /// Finds the records of a file's newest generation.
     fn scan_segment(&mut self, mut segment: Segment, files: &mut ScanResult) -> Result<(), Error> {
         let bytes = fs::read(&segment.path).map_err(|error| self.read_error(&error))?;
-        let mut found = records(&bytes);
+        let mut found = parse_valid_records(&bytes);
         let generation = found.iter().map(|(_, header)| header.generation).max().unwrap_or(0);
         found.retain(|(_, header)| header.generation == generation);
         let mut end = 0;
         let contiguous = found.iter().take_while(|(at, header)| {
             let follows = *at == end;
-            end += if follows { header.stride() } else { 0 };
+            end += if follows { header.offset_to_next_record() } else { 0 };
             follows
         });
         let contiguous = contiguous.count();
@@ -393,37 +396,46 @@ impl Inner {
             generation = previous;
         }
         for generation in chain.into_iter().rev() {
-            let bytes = self.read(generation)?;
+            let bytes = self.read_segment(generation)?;
             for (at, header) in &records[&generation] {
-                let from = at + Header::BYTES;
-                self.apply(generation, from, &bytes[from..from + header.length as usize])?;
+                let from = at + RecordHeader::BYTES;
+                self.index_record_changes(
+                    generation,
+                    from,
+                    &bytes[from..from + header.length as usize],
+                )?;
             }
         }
         Ok(())
     }
 
     /// Reads all records of a segment.
-    fn read(&self, generation: u64) -> Result<Vec<u8>, Error> {
+    fn read_segment(&self, generation: u64) -> Result<Vec<u8>, Error> {
         let segment = &self.segments[&generation];
         let mut bytes = vec![0; segment.end as usize];
         let read = segment.file.read_exact_at(&mut bytes, 0);
         read.map(|()| bytes).map_err(|error| self.read_error(&error))
     }
 
-    fn value(&self, position: &RowPosition) -> io::Result<Vec<u8>> {
+    fn read_row_value(&self, position: &RowPosition) -> io::Result<Vec<u8>> {
         let mut value = vec![0; position.length as usize];
         self.segments[&position.generation].file.read_exact_at(&mut value, position.at)?;
         Ok(value)
     }
 
     /// Updates the row index for a record whose payload starts at offset `from` in the segment.
-    fn apply(&mut self, generation: u64, from: usize, changes: &[u8]) -> Result<(), Error> {
+    fn index_record_changes(
+        &mut self,
+        generation: u64,
+        from: usize,
+        changes: &[u8],
+    ) -> Result<(), Error> {
         let mut reader = Reader(changes);
         while !reader.0.is_empty() {
-            let (tag, key) = (reader.byte()?, reader.slice()?);
+            let (tag, key) = (reader.read_byte()?, reader.read_byte_slice()?);
             match tag {
                 PUT => {
-                    let length = reader.slice()?.len();
+                    let length = reader.read_byte_slice()?.len();
                     let at = (from + changes.len() - reader.0.len() - length) as u64;
                     self.update_index(
                         key,
@@ -432,7 +444,7 @@ impl Inner {
                 }
                 DELETE => self.update_index(key, None),
                 DELETE_RANGE => {
-                    let to = reader.slice()?;
+                    let to = reader.read_byte_slice()?;
                     // `BTreeMap::range` panics if start > end.
                     let range = (Bound::Included(key), Bound::Excluded(to.max(key)));
                     let deleted = self.rows.range::<[u8], _>(range).map(|(key, _)| key.clone());
@@ -463,7 +475,7 @@ impl Inner {
         }
     }
 
-    fn write(&mut self, changes: Changes, sync: bool) -> io::Result<()> {
+    fn write(&mut self, changes: ChangeBatch, sync: bool) -> io::Result<()> {
         let end = self.segments.last_key_value().map_or(0, |(_, segment)| segment.end);
         // Never rotate away from an empty segment: recovery would report it as missing.
         if !self.created_here || (end > 0 && end + changes.0.0.len() as u64 > SEGMENT_BYTES) {
@@ -488,7 +500,7 @@ impl Inner {
             self.previous = (*generation, last.end as u32);
             self.needed = self.oldest;
         }
-        self.release()?;
+        self.recycle_obsolete_segments()?;
         self.newest += 1;
         let mut segment = match self.spare.pop() {
             Some(spare) => Segment { end: 0, live: 0, ..spare },
@@ -520,11 +532,11 @@ impl Inner {
     }
 
     /// Returns the next batch of live rows in generations up to `last`, for rewriting.
-    fn next_rewrite_batch(&self, last: u64) -> io::Result<Option<Changes>> {
-        let mut changes = Changes::default();
+    fn next_rewrite_batch(&self, last: u64) -> io::Result<Option<ChangeBatch>> {
+        let mut changes = ChangeBatch::default();
         for (key, position) in self.rows.iter().filter(|(_, position)| position.generation <= last)
         {
-            changes.add(&Change::Put(key, &self.value(position)?));
+            changes.add(&Change::Put(key, &self.read_row_value(position)?));
             if changes.0.0.len() > REWRITE_RECORD_BYTES {
                 break;
             }
@@ -533,7 +545,7 @@ impl Inner {
     }
 
     /// Moves obsolete segments to the spare list and deletes the files that exceed its limit.
-    fn release(&mut self) -> io::Result<()> {
+    fn recycle_obsolete_segments(&mut self) -> io::Result<()> {
         let spare_max = if self.rewriting { 0 } else { SPARE_FILES_MAX };
         let needed = self.segments.split_off(&self.needed);
         self.spare.extend(std::mem::replace(&mut self.segments, needed).into_values());
@@ -542,7 +554,7 @@ impl Inner {
     }
 
     /// Appends one record to the last segment.
-    fn append(&mut self, changes: Changes, sync: bool) -> io::Result<()> {
+    fn append(&mut self, changes: ChangeBatch, sync: bool) -> io::Result<()> {
         let in_use = self.segments.iter().find(|(_, segment)| segment.live > 0);
         self.oldest = in_use.map_or(self.newest, |(generation, _)| *generation);
         let Some(mut segment) = self.segments.last_entry() else {
@@ -550,9 +562,9 @@ impl Inner {
         };
         let segment = segment.get_mut();
         let mut record = changes.0.0;
-        record.resize(record.len().max(Header::BYTES), 0);
-        let changes = Header::BYTES..record.len();
-        let header = Header {
+        record.resize(record.len().max(RecordHeader::BYTES), 0);
+        let changes = RecordHeader::BYTES..record.len();
+        let header = RecordHeader {
             length: changes.len() as u32,
             generation: self.newest,
             oldest: self.oldest,
@@ -560,7 +572,7 @@ impl Inner {
             synced: self.synced as u32,
         };
         header.write_to(&mut record);
-        record.resize(header.stride(), 0);
+        record.resize(header.offset_to_next_record(), 0);
         let (at, end) = (segment.end, segment.end + record.len() as u64);
         if end > segment.length {
             segment.length = end.next_multiple_of(GROWTH_BYTES);
@@ -573,7 +585,7 @@ impl Inner {
             (self.synced, self.needed) = (end, self.oldest);
         }
         let from = at as usize + changes.start;
-        self.apply(self.newest, from, &record[changes]).map_err(io::Error::other)
+        self.index_record_changes(self.newest, from, &record[changes]).map_err(io::Error::other)
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use parking_lot::Mutex;
 
-use super::{Batch, Change, Disk, Engine, Location, ScanVisitor};
+use super::{Batch, Change, Disk, Engine, RowLocation, ScanVisitor};
 use crate::store::encoding::rows::Table;
 use crate::store::error::Error;
 
@@ -21,17 +21,17 @@ type State = [Rows; 3];
 
 /// A batch of changes.
 #[derive(Default)]
-pub(super) struct Changes(Vec<OwnedChange>);
+pub(super) struct ChangeBatch(Vec<OwnedChange>);
 
 enum OwnedChange {
-    Put(Location, Bytes, Bytes),
-    Delete(Location, Bytes),
-    DeleteRange(Location, Bytes, Bytes),
+    Put(RowLocation, Bytes, Bytes),
+    Delete(RowLocation, Bytes),
+    DeleteRange(RowLocation, Bytes, Bytes),
 }
 
 /// How an fsync of the log fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::store) enum Fault {
+pub(in crate::store) enum FsyncFault {
     /// It fails, and the data may be lost.
     Lost,
     /// It fails although the data is durable.
@@ -40,10 +40,10 @@ pub(in crate::store) enum Fault {
 
 /// A simulated disk. It outlives the member's process.
 #[derive(Default)]
-pub(in crate::store) struct SimDisk(Mutex<Contents>);
+pub(in crate::store) struct SimDisk(Mutex<DiskContents>);
 
 #[derive(Default)]
-struct Contents {
+struct DiskContents {
     log: Rows,
     /// The versions of the log that may survive a power loss: after the last sync and each later write.
     crash_versions: Vec<Rows>,
@@ -52,7 +52,7 @@ struct Contents {
     flushing: Option<State>,
     free: u64,
     /// How many more syncs succeed, and how the next one fails.
-    fault: Option<(u32, Fault)>,
+    fault: Option<(u32, FsyncFault)>,
     /// A write has failed, so the process must not write again.
     failed: bool,
     /// Counts the processes that have opened the disk.
@@ -60,7 +60,7 @@ struct Contents {
 }
 
 /// One process's handle to a simulated disk.
-struct Memory {
+struct SimDiskHandle {
     sim_disk: Arc<SimDisk>,
     run: u64,
 }
@@ -68,21 +68,21 @@ struct Memory {
 impl SimDisk {
     /// Creates an empty disk with `free` bytes of free space.
     pub(in crate::store) fn new(free: u64) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(Contents {
+        Arc::new(Self(Mutex::new(DiskContents {
             free,
             crash_versions: vec![Rows::new()],
-            ..Contents::default()
+            ..DiskContents::default()
         })))
     }
 
     /// Opens the disk for a starting process.
     pub(in crate::store) fn open(self: &Arc<Self>) -> Disk {
         let run = self.0.lock().run;
-        Disk::with_engine(Box::new(Memory { sim_disk: self.clone(), run }), None)
+        Disk::with_engine(Box::new(SimDiskHandle { sim_disk: self.clone(), run }), None)
     }
 
     /// Simulates a process crash. Unsynced log writes survive; unflushed state rows are lost.
-    pub(in crate::store) fn kill(&self) {
+    pub(in crate::store) fn simulate_process_crash(&self) {
         let mut contents = self.0.lock();
         contents.run += 1;
         (contents.fault, contents.failed) = (None, false);
@@ -91,8 +91,8 @@ impl SimDisk {
     }
 
     /// Simulates a power loss. `choose` picks which of the possible versions of the log survives.
-    pub(in crate::store) fn cut_power(&self, choose: impl FnOnce(usize) -> usize) {
-        self.kill();
+    pub(in crate::store) fn simulate_power_loss(&self, choose: impl FnOnce(usize) -> usize) {
+        self.simulate_process_crash();
         let mut contents = self.0.lock();
         let survivor = choose(contents.crash_versions.len());
         contents.log = contents.crash_versions[survivor].clone();
@@ -122,18 +122,18 @@ impl SimDisk {
     }
 
     /// Makes a sync fail after `after` more have succeeded.
-    pub(in crate::store) fn fail_sync(&self, after: u32, fault: Fault) {
+    pub(in crate::store) fn inject_sync_failure(&self, after: u32, fault: FsyncFault) {
         self.0.lock().fault = Some((after, fault));
     }
 
     /// Clears all injected faults and sets the free space.
-    pub(in crate::store) fn repair(&self, free: u64) {
+    pub(in crate::store) fn clear_faults(&self, free: u64) {
         let mut contents = self.0.lock();
         (contents.fault, contents.free) = (None, free);
     }
 
     /// Sets the free space. At 0, log writes fail.
-    pub(in crate::store) fn set_free(&self, bytes: u64) {
+    pub(in crate::store) fn set_free_space(&self, bytes: u64) {
         self.0.lock().free = bytes;
     }
 
@@ -141,14 +141,14 @@ impl SimDisk {
     /// Returns false if there are no rows.
     pub(in crate::store) fn flip_bit(
         &self,
-        location: Location,
+        location: RowLocation,
         mut choose: impl FnMut(usize) -> usize,
     ) -> bool {
         let mut contents = self.0.lock();
-        let Contents { log, state, flushed, crash_versions, .. } = &mut *contents;
+        let DiskContents { log, state, flushed, crash_versions, .. } = &mut *contents;
         let rows = match location {
-            Location::Log => &mut *log,
-            Location::State(table) => &mut flushed[table_index(table)],
+            RowLocation::Log => &mut *log,
+            RowLocation::State(table) => &mut flushed[table_index(table)],
         };
         if rows.is_empty() {
             return false;
@@ -162,8 +162,8 @@ impl SimDisk {
         value[bit / 8] ^= 1 << (bit % 8);
         rows.insert(key, value.into());
         match location {
-            Location::Log => *crash_versions = vec![log.clone()],
-            Location::State(_) => *state = flushed.clone(),
+            RowLocation::Log => *crash_versions = vec![log.clone()],
+            RowLocation::State(_) => *state = flushed.clone(),
         }
         true
     }
@@ -173,9 +173,9 @@ fn table_index(table: Table) -> usize {
     table as usize - 1
 }
 
-impl Contents {
+impl DiskContents {
     /// Returns the fault to inject into this sync, if any.
-    fn next_fault(&mut self) -> Option<Fault> {
+    fn next_fault(&mut self) -> Option<FsyncFault> {
         match &mut self.fault {
             Some((after @ 1.., _)) => {
                 *after -= 1;
@@ -185,24 +185,24 @@ impl Contents {
         }
     }
 
-    fn rows(&mut self, location: Location) -> &mut Rows {
+    fn rows_at_location(&mut self, location: RowLocation) -> &mut Rows {
         match location {
-            Location::Log => &mut self.log,
-            Location::State(table) => &mut self.state[table_index(table)],
+            RowLocation::Log => &mut self.log,
+            RowLocation::State(table) => &mut self.state[table_index(table)],
         }
     }
 
-    fn apply(&mut self, changes: Changes) {
+    fn apply(&mut self, changes: ChangeBatch) {
         for change in changes.0 {
             match change {
                 OwnedChange::Put(location, key, value) => {
-                    self.rows(location).insert(key, value);
+                    self.rows_at_location(location).insert(key, value);
                 }
                 OwnedChange::Delete(location, key) => {
-                    self.rows(location).remove(&key);
+                    self.rows_at_location(location).remove(&key);
                 }
                 OwnedChange::DeleteRange(location, from, to) if from < to => {
-                    let rows = self.rows(location);
+                    let rows = self.rows_at_location(location);
                     let deleted: Vec<_> =
                         rows.range(from..to).map(|(key, _)| key.clone()).collect();
                     deleted.iter().for_each(|key| {
@@ -215,9 +215,9 @@ impl Contents {
     }
 }
 
-impl Memory {
+impl SimDiskHandle {
     /// Locks the contents. Fails if this process has been killed.
-    fn contents(&self) -> Result<parking_lot::MutexGuard<'_, Contents>, Error> {
+    fn lock_contents(&self) -> Result<parking_lot::MutexGuard<'_, DiskContents>, Error> {
         let contents = self.sim_disk.0.lock();
         match contents.run == self.run {
             true => Ok(contents),
@@ -226,8 +226,8 @@ impl Memory {
     }
 }
 
-impl Engine for Memory {
-    fn add(&self, batch: &mut Batch, location: Location, change: Change) {
+impl Engine for SimDiskHandle {
+    fn add(&self, batch: &mut Batch, location: RowLocation, change: Change) {
         let copy = Bytes::copy_from_slice;
         batch.memory.0.push(match change {
             Change::Put(key, value) => OwnedChange::Put(location, copy(key), copy(value)),
@@ -239,7 +239,7 @@ impl Engine for Memory {
     }
 
     fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error> {
-        let mut contents = self.contents()?;
+        let mut contents = self.lock_contents()?;
         assert!(!contents.failed, "the log is written after a write that failed");
         if contents.free == 0 {
             contents.failed = true;
@@ -248,7 +248,7 @@ impl Engine for Memory {
         contents.apply(batch.memory);
         let log = contents.log.clone();
         let fault = if sync { contents.next_fault() } else { None };
-        if sync && fault != Some(Fault::Lost) {
+        if sync && fault != Some(FsyncFault::Lost) {
             contents.crash_versions.clear();
         }
         contents.crash_versions.push(log);
@@ -260,7 +260,7 @@ impl Engine for Memory {
     }
 
     fn write_state(&self, batch: Batch) -> Result<(), Error> {
-        self.contents()?.apply(batch.memory);
+        self.lock_contents()?.apply(batch.memory);
         Ok(())
     }
 
@@ -269,16 +269,16 @@ impl Engine for Memory {
     }
 
     fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.contents()?.log.get(key).map(|value| value.to_vec()))
+        Ok(self.lock_contents()?.log.get(key).map(|value| value.to_vec()))
     }
 
     fn flushed_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let contents = self.contents()?;
+        let contents = self.lock_contents()?;
         Ok(contents.flushed[table_index(Table::Meta)].get(key).map(|value| value.to_vec()))
     }
 
     fn flush_state(&self, wait: bool) -> Result<bool, Error> {
-        let mut contents = self.contents()?;
+        let mut contents = self.lock_contents()?;
         if wait {
             contents.flushing = None;
             contents.flushed = contents.state.clone();
@@ -288,8 +288,8 @@ impl Engine for Memory {
         Ok(self.sim_disk.begin_flush())
     }
 
-    fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
-        let rows = self.contents()?.rows(location).clone();
+    fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
+        let rows = self.lock_contents()?.rows_at_location(location).clone();
         for (key, value) in rows.range::<_, [u8]>((Bound::Included(from), Bound::Unbounded)) {
             if !row(key, value)? {
                 break;
@@ -298,8 +298,8 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn compact(&self, _: Location) -> Result<(), Error> {
-        self.contents().map(drop)
+    fn compact(&self, _: RowLocation) -> Result<(), Error> {
+        self.lock_contents().map(drop)
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -307,6 +307,6 @@ impl Engine for Memory {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        Ok(self.contents()?.free)
+        Ok(self.lock_contents()?.free)
     }
 }

@@ -23,10 +23,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use rocks::Rocks;
+use rocks::RocksDbEngine;
 pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 
-use super::encoding::rows::{Loader, POSITION_KEY, Row, Table, position_index};
+use super::encoding::rows::{POSITION_KEY, RowChange, StateLoader, Table, decode_applied_index};
 use super::encryption::keyring::{self, Keyring, RowCipher};
 use super::error::{Error, IoContext};
 use crate::stdx::format;
@@ -35,26 +35,26 @@ const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
 
 /// Where a row is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Location {
+pub(super) enum RowLocation {
     /// The Raft log: entries, hard state and the member's identity.
     Log,
     /// A table of the state machine's data in RocksDB.
     State(Table),
 }
 
-impl Location {
-    const ALL: [Location; 4] = [
-        Location::Log,
-        Location::State(Table::State),
-        Location::State(Table::History),
-        Location::State(Table::Meta),
+impl RowLocation {
+    const ALL: [RowLocation; 4] = [
+        RowLocation::Log,
+        RowLocation::State(Table::State),
+        RowLocation::State(Table::History),
+        RowLocation::State(Table::Meta),
     ];
 
     /// Returns the byte that identifies this location in a row's associated data for encryption.
-    fn byte(self) -> u8 {
+    fn associated_data_tag(self) -> u8 {
         match self {
-            Location::Log => 0,
-            Location::State(table) => table as u8,
+            RowLocation::Log => 0,
+            RowLocation::State(table) => table as u8,
         }
     }
 }
@@ -70,10 +70,10 @@ enum Change<'a> {
 /// Changes to the log or the state that are written atomically.
 #[derive(Default)]
 pub(super) struct Batch {
-    journal: journal::Changes,
-    rocks: rocks::Changes,
+    journal: journal::ChangeBatch,
+    rocks: rocks::RocksWriteBatch,
     #[cfg(test)]
-    memory: memory::Changes,
+    memory: memory::ChangeBatch,
     /// The cipher that encrypts this batch's values.
     cipher: Option<Arc<RowCipher>>,
 }
@@ -81,7 +81,7 @@ pub(super) struct Batch {
 impl Batch {
     /// Creates a batch for about `bytes` bytes of state rows.
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self { rocks: rocks::Changes::with_capacity(bytes), ..Self::default() }
+        Self { rocks: rocks::RocksWriteBatch::with_capacity(bytes), ..Self::default() }
     }
 }
 
@@ -91,7 +91,7 @@ type ScanVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, Error>;
 
 /// A storage backend for rows.
 trait Engine: Send + Sync {
-    fn add(&self, batch: &mut Batch, location: Location, change: Change);
+    fn add(&self, batch: &mut Batch, location: RowLocation, change: Change);
     /// Writes log changes. With `sync`, they are durable when this returns.
     fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error>;
     /// Writes state changes. They become durable with a later flush.
@@ -105,9 +105,9 @@ trait Engine: Send + Sync {
     /// Flushes the state. Without `wait`, returns false if another flush has to finish first.
     fn flush_state(&self, wait: bool) -> Result<bool, Error>;
     /// Visits the rows from `from` on, in key order.
-    fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error>;
+    fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error>;
     /// Rewrites the files, so that no overwritten or deleted data remains in them.
-    fn compact(&self, location: Location) -> Result<(), Error>;
+    fn compact(&self, location: RowLocation) -> Result<(), Error>;
     /// Returns the memory used by memtables, caches and indexes.
     fn memory_bytes(&self) -> u64;
     /// Returns the free disk space in bytes.
@@ -128,20 +128,20 @@ pub(super) struct Disk {
 impl Disk {
     /// Opens or creates the log and the state in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        Self::with_encryption(dir, Rocks::open(dir)?)
+        Self::with_encryption(dir, RocksDbEngine::open(dir)?)
     }
 
     /// Opens a corrupt directory to read what is intact. Only reads of the corrupt parts fail.
     pub(super) fn open_corrupt(dir: &Path) -> Result<Self, Error> {
-        Self::with_encryption(dir, Rocks::open_corrupt(dir)?)
+        Self::with_encryption(dir, RocksDbEngine::open_corrupt(dir)?)
     }
 
     /// Deletes the history table and its files, even if they are corrupt. The directory must be closed.
     pub(super) fn drop_history(dir: &Path) -> Result<(), Error> {
-        Rocks::open_corrupt(dir)?.drop_table(Table::History)
+        RocksDbEngine::open_corrupt(dir)?.drop_table(Table::History)
     }
 
-    fn with_encryption(dir: &Path, engine: Rocks) -> Result<Self, Error> {
+    fn with_encryption(dir: &Path, engine: RocksDbEngine) -> Result<Self, Error> {
         let keyring = match Keyring::read(dir)? {
             Some(keyring) => keyring,
             None => Keyring::create(dir, has_plaintext_rows(dir, &engine)?)?,
@@ -154,35 +154,41 @@ impl Disk {
     }
 
     /// Prevents releases that do not support `version` from opening the directory.
-    pub(super) fn mark_version(&self, version: u32) -> Result<(), Error> {
+    pub(super) fn set_min_required_version(&self, version: u32) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        format::mark(dir, version).io_context("write the format marker in", dir)
+        format::raise_format_version(dir, version).io_context("write the format marker in", dir)
     }
 
     /// Encrypts a value and adds its row to the batch.
-    fn put(&self, batch: &mut Batch, location: Location, key: &[u8], value: &[u8]) {
+    fn add_encrypted_row(
+        &self,
+        batch: &mut Batch,
+        location: RowLocation,
+        key: &[u8],
+        value: &[u8],
+    ) {
         let Some(keyring) = &self.keyring else {
             return self.engine.add(batch, location, Change::Put(key, value));
         };
-        let cipher = batch.cipher.get_or_insert_with(|| keyring.current());
-        let stored = cipher.encrypt(location.byte(), key, value);
+        let cipher = batch.cipher.get_or_insert_with(|| keyring.current_cipher());
+        let stored = cipher.encrypt(location.associated_data_tag(), key, value);
         self.engine.add(batch, location, Change::Put(key, &stored));
     }
 
-    /// Decrypts a value written by [`Self::put`].
+    /// Decrypts a value written by [`Self::add_encrypted_row`].
     fn decrypt_row<'a>(
         &self,
-        location: Location,
+        location: RowLocation,
         key: &[u8],
         stored: &'a [u8],
     ) -> Result<Cow<'a, [u8]>, Error> {
         match &self.keyring {
-            Some(keyring) => keyring.decrypt(location.byte(), key, stored),
+            Some(keyring) => keyring.decrypt(location.associated_data_tag(), key, stored),
             None => Ok(Cow::Borrowed(stored)),
         }
     }
 
-    fn scan(&self, location: Location, row: RowVisitor) -> Result<(), Error> {
+    fn scan(&self, location: RowLocation, row: RowVisitor) -> Result<(), Error> {
         self.engine.scan(location, &[], &mut |key, stored| {
             row(key, &self.decrypt_row(location, key, stored)?)?;
             Ok(true)
@@ -190,21 +196,24 @@ impl Disk {
     }
 
     /// Adds a state row to the batch.
-    pub(super) fn add(&self, batch: &mut Batch, row: Row) {
+    pub(super) fn add_state_row(&self, batch: &mut Batch, row: RowChange) {
         let (table, change) = match &row {
-            Row::Put(table, key, value) => {
-                return self.put(batch, Location::State(*table), key, value);
+            RowChange::Put(table, key, value) => {
+                return self.add_encrypted_row(batch, RowLocation::State(*table), key, value);
             }
-            Row::Delete(table, key) => (*table, Change::Delete(key)),
-            Row::DeleteRange(table, from, to) => (*table, Change::DeleteRange(from, to)),
+            RowChange::Delete(table, key) => (*table, Change::Delete(key)),
+            RowChange::DeleteRange(table, from, to) => (*table, Change::DeleteRange(from, to)),
         };
-        self.engine.add(batch, Location::State(table), change);
+        self.engine.add(batch, RowLocation::State(table), change);
     }
 
     /// Adds the deletion of all state rows to the batch.
-    pub(super) fn add_clear(&self, batch: &mut Batch) {
+    pub(super) fn add_delete_all_state(&self, batch: &mut Batch) {
         for table in TABLES {
-            self.add(batch, Row::DeleteRange(table, Vec::new(), [u8::MAX; 4].to_vec()));
+            self.add_state_row(
+                batch,
+                RowChange::DeleteRange(table, Vec::new(), [u8::MAX; 4].to_vec()),
+            );
         }
     }
 
@@ -215,13 +224,13 @@ impl Disk {
     }
 
     /// Adds a log row to the batch.
-    pub(super) fn add_log(&self, batch: &mut Batch, key: &[u8], value: &[u8]) {
-        self.put(batch, Location::Log, key, value);
+    pub(super) fn add_log_row(&self, batch: &mut Batch, key: &[u8], value: &[u8]) {
+        self.add_encrypted_row(batch, RowLocation::Log, key, value);
     }
 
     /// Adds the deletion of the log rows in `from..to` to the batch.
     pub(super) fn delete_log_range(&self, batch: &mut Batch, from: &[u8], to: &[u8]) {
-        self.engine.add(batch, Location::Log, Change::DeleteRange(from, to));
+        self.engine.add(batch, RowLocation::Log, Change::DeleteRange(from, to));
     }
 
     /// Writes log rows. With `sync`, they are durable when this returns. An error must terminate the
@@ -240,7 +249,11 @@ impl Disk {
     /// Returns the last log index whose effects have been flushed.
     pub(super) fn flushed_index(&self) -> Result<u64, Error> {
         let Some(stored) = self.engine.flushed_meta(POSITION_KEY)? else { return Ok(0) };
-        position_index(&self.decrypt_row(Location::State(Table::Meta), POSITION_KEY, &stored)?)
+        decode_applied_index(&self.decrypt_row(
+            RowLocation::State(Table::Meta),
+            POSITION_KEY,
+            &stored,
+        )?)
     }
 
     /// Flushes the state and waits for the flush to finish.
@@ -254,10 +267,16 @@ impl Disk {
     }
 
     /// Feeds all state rows to `loader`, optionally including history.
-    pub(super) fn load(&self, history: bool, loader: &mut Loader) -> Result<(), Error> {
+    pub(super) fn load_state_rows(
+        &self,
+        history: bool,
+        loader: &mut StateLoader,
+    ) -> Result<(), Error> {
         let mut tables = TABLES.into_iter().filter(|table| history || *table != Table::History);
         tables.try_for_each(|table| {
-            self.scan(Location::State(table), &mut |key, value| loader.row(table, key, value))
+            self.scan(RowLocation::State(table), &mut |key, value| {
+                loader.load_row(table, key, value)
+            })
         })
     }
 
@@ -266,13 +285,13 @@ impl Disk {
         &self,
         mut row: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.scan(Location::Log, &mut row)
+        self.scan(RowLocation::Log, &mut row)
     }
 
     /// Reads one row of the log.
-    pub(super) fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    pub(super) fn read_log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let Some(stored) = self.engine.log_row(key)? else { return Ok(None) };
-        Ok(Some(self.decrypt_row(Location::Log, key, &stored)?.into_owned()))
+        Ok(Some(self.decrypt_row(RowLocation::Log, key, &stored)?.into_owned()))
     }
 
     /// Returns the memory used by memtables, caches and indexes.
@@ -290,7 +309,7 @@ impl Disk {
 /// ones: the keys were lost then, and must not be replaced by new ones.
 fn has_plaintext_rows(dir: &Path, engine: &dyn Engine) -> Result<bool, Error> {
     let mut has_rows = false;
-    for location in Location::ALL {
+    for location in RowLocation::ALL {
         engine.scan(location, &[], &mut |_, stored| {
             has_rows = true;
             match keyring::is_encrypted(stored) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use super::{Batch, Disk, Location};
+use super::{Batch, Disk, RowLocation};
 use crate::store::encryption::keyring::{Encryption, RowCipher};
 use crate::store::error::Error;
 
@@ -20,7 +20,7 @@ const STEP_BYTES_MAX: usize = 256 * 1024;
 impl Disk {
     /// Returns the encryption status, or `None` if encryption is disabled.
     pub(in crate::store) fn encryption(&self) -> Option<Encryption> {
-        self.keyring.as_ref().map(|keyring| keyring.describe())
+        self.keyring.as_ref().map(|keyring| keyring.encryption_status())
     }
 
     /// Generates a new key, which encrypts all later writes.
@@ -35,15 +35,15 @@ impl Disk {
         should_stop: &dyn Fn() -> bool,
     ) -> Result<bool, Error> {
         let Some(keyring) = &self.keyring else { return Ok(true) };
-        while !keyring.describe().is_rotation_complete() {
-            let cipher = keyring.current();
+        while !keyring.encryption_status().is_rotation_complete() {
+            let cipher = keyring.current_cipher();
             // A write batch that was started before the key rotation may still write rows with an old key
             // into a range that this pass has already scanned. In that case the rows are scanned again.
             let old_key_in_use = keyring.old_key_in_use();
-            for location in Location::ALL {
+            for location in RowLocation::ALL {
                 let mut next = Some(Vec::new());
                 while let Some(from) = next {
-                    next = self.reencrypt_step(location, &from, &cipher)?;
+                    next = self.reencrypt_next_range(location, &from, &cipher)?;
                     if should_stop() {
                         return Ok(false);
                     }
@@ -52,7 +52,7 @@ impl Disk {
             if old_key_in_use {
                 continue;
             }
-            for location in Location::ALL {
+            for location in RowLocation::ALL {
                 self.engine.compact(location)?;
                 if should_stop() {
                     return Ok(false);
@@ -64,13 +64,13 @@ impl Disk {
     }
 
     /// Re-encrypts one bounded range of rows. Returns the row key at which the next step continues.
-    fn reencrypt_step(
+    fn reencrypt_next_range(
         &self,
-        location: Location,
+        location: RowLocation,
         from: &[u8],
         cipher: &Arc<RowCipher>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let log = location == Location::Log;
+        let log = location == RowLocation::Log;
         let lock = self.write_locks[usize::from(!log)].lock();
         let mut batch = Batch { cipher: Some(cipher.clone()), ..Batch::default() };
         let (mut rows, mut bytes, mut any, mut next) = (0, 0, false, None);
@@ -80,8 +80,13 @@ impl Disk {
                 return Ok(false);
             }
             (rows, bytes) = (rows + 1, bytes + stored.len());
-            if !cipher.has_encrypted(stored) {
-                self.put(&mut batch, location, key, &self.decrypt_row(location, key, stored)?);
+            if !cipher.matches_key_id(stored) {
+                self.add_encrypted_row(
+                    &mut batch,
+                    location,
+                    key,
+                    &self.decrypt_row(location, key, stored)?,
+                );
                 any = true;
             }
             Ok(true)
@@ -105,19 +110,19 @@ mod tests {
     use super::*;
     use crate::stdx::tasks::Tasks;
     use crate::store::disk::TABLES;
-    use crate::store::disk::rocks::Rocks;
+    use crate::store::disk::rocks::RocksDbEngine;
     use crate::store::{Config, Encryption, Keyspace, Op, Store, Txn};
 
     const SPACE: Keyspace = Keyspace::Kubernetes;
     const SECRET: &str = "open-sesame";
 
-    async fn open(dir: &Path) -> (Store, Tasks) {
+    async fn open_test_store(dir: &Path) -> (Store, Tasks) {
         let tasks = Tasks::new();
         let config = Config { ballast_bytes: 0, ..Config::new(dir) };
         (Store::open(config, &tasks).await.unwrap(), tasks)
     }
 
-    async fn fill(store: &Store, keys: std::ops::Range<usize>) {
+    async fn write_test_secrets(store: &Store, keys: std::ops::Range<usize>) {
         for number in keys {
             let op = Op::put(format!("secrets/{number:04}"), format!("{SECRET}-{number}"));
             store.txn(Txn::new(SPACE).then(op)).await.unwrap();
@@ -132,7 +137,7 @@ mod tests {
         }
     }
 
-    async fn rotation_complete(store: &Store) -> Encryption {
+    async fn wait_for_key_rotation(store: &Store) -> Encryption {
         let mut state = store.encryption();
         let rotation_complete =
             |now: &Option<Encryption>| now.as_ref().is_some_and(Encryption::is_rotation_complete);
@@ -154,7 +159,7 @@ mod tests {
     /// Copies a store into the legacy layout: unencrypted, with the log in RocksDB.
     fn copy_to_legacy_layout(from: &Path, to: &Path) {
         std::fs::create_dir(to).unwrap();
-        let new = Disk::with_engine(Box::new(Rocks::open(to).unwrap()), None);
+        let new = Disk::with_engine(Box::new(RocksDbEngine::open(to).unwrap()), None);
         let log = rocksdb::DB::open_default(to.join("log")).unwrap();
         let old = Disk::open(from).unwrap();
         old.load_log(|key, value| {
@@ -165,10 +170,10 @@ mod tests {
         for table in TABLES {
             let mut batch = Batch::default();
             let mut copy = |key: &[u8], value: &[u8]| {
-                new.put(&mut batch, Location::State(table), key, value);
+                new.add_encrypted_row(&mut batch, RowLocation::State(table), key, value);
                 Ok(())
             };
-            old.scan(Location::State(table), &mut copy).unwrap();
+            old.scan(RowLocation::State(table), &mut copy).unwrap();
             new.write_state(batch).unwrap();
         }
         new.flush_state().unwrap();
@@ -178,19 +183,19 @@ mod tests {
     async fn unencrypted_directory_is_encrypted_on_next_start() {
         let dir = tempfile::tempdir().unwrap();
         let (new, old) = (dir.path().join("new"), dir.path().join("old"));
-        let (store, tasks) = open(&new).await;
-        fill(&store, 0..600).await;
-        assert!(rotation_complete(&store).await.old_keys.is_empty());
+        let (store, tasks) = open_test_store(&new).await;
+        write_test_secrets(&store, 0..600).await;
+        assert!(wait_for_key_rotation(&store).await.old_keys.is_empty());
         tasks.shutdown().await;
         assert!(!contains_secret(&new));
         copy_to_legacy_layout(&new, &old);
         assert!(contains_secret(&old));
-        let (store, tasks) = open(&old).await;
+        let (store, tasks) = open_test_store(&old).await;
         assert_keys_readable(&store, 600);
-        rotation_complete(&store).await;
+        wait_for_key_rotation(&store).await;
         tasks.shutdown().await;
         assert!(!contains_secret(&old));
-        let (store, tasks) = open(&old).await;
+        let (store, tasks) = open_test_store(&old).await;
         assert_keys_readable(&store, 600);
         tasks.shutdown().await;
     }
@@ -198,27 +203,28 @@ mod tests {
     #[tokio::test]
     async fn key_rotation_under_load_loses_no_data() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, tasks) = open(dir.path()).await;
-        let first = rotation_complete(&store).await;
-        fill(&store, 0..300).await;
+        let (store, tasks) = open_test_store(dir.path()).await;
+        let first = wait_for_key_rotation(&store).await;
+        write_test_secrets(&store, 0..300).await;
         for _ in 0..3 {
-            let (rotated, ()) = tokio::join!(store.rotate_key(), fill(&store, 300..600));
+            let (rotated, ()) =
+                tokio::join!(store.rotate_key(), write_test_secrets(&store, 300..600));
             rotated.unwrap();
         }
-        let last = rotation_complete(&store).await;
+        let last = wait_for_key_rotation(&store).await;
         assert_ne!(first.key, last.key);
         tasks.shutdown().await;
-        let (store, tasks) = open(dir.path()).await;
+        let (store, tasks) = open_test_store(dir.path()).await;
         assert_keys_readable(&store, 600);
-        assert_eq!(rotation_complete(&store).await, last);
+        assert_eq!(wait_for_key_rotation(&store).await, last);
         tasks.shutdown().await;
     }
 
     #[tokio::test]
     async fn missing_key_file_is_reported_and_can_be_restored() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, tasks) = open(dir.path()).await;
-        fill(&store, 0..3).await;
+        let (store, tasks) = open_test_store(dir.path()).await;
+        write_test_secrets(&store, 0..3).await;
         tasks.shutdown().await;
         let (keys, aside) = (dir.path().join("keys"), dir.path().join("aside"));
         std::fs::rename(&keys, &aside).unwrap();
@@ -229,11 +235,11 @@ mod tests {
             tasks.shutdown().await;
             // The second attempt uses the keys of another store.
             let other = tempfile::tempdir().unwrap();
-            open(other.path()).await.1.shutdown().await;
+            open_test_store(other.path()).await.1.shutdown().await;
             std::fs::copy(other.path().join("keys"), &keys).unwrap();
         }
         std::fs::rename(&aside, &keys).unwrap();
-        let (store, tasks) = open(dir.path()).await;
+        let (store, tasks) = open_test_store(dir.path()).await;
         assert_keys_readable(&store, 3);
         tasks.shutdown().await;
     }

@@ -12,7 +12,7 @@ use rocksdb::{
 };
 
 use super::journal::{self, Journal};
-use super::{Batch, Change, Engine, Location, ScanVisitor, TABLES};
+use super::{Batch, Change, Engine, RowLocation, ScanVisitor, TABLES};
 use crate::store::encoding::rows::Table;
 use crate::store::error::{Error, IoContext};
 
@@ -42,7 +42,7 @@ const MISSING_DATA_ERRORS: [&str; 3] =
 const READ_MARKER: &str = "read";
 
 /// The log segments and the state database of one directory.
-pub(super) struct Rocks {
+pub(super) struct RocksDbEngine {
     dir: PathBuf,
     /// The log, or the error from opening it.
     log: Result<Journal, Error>,
@@ -51,9 +51,9 @@ pub(super) struct Rocks {
 }
 
 #[derive(Default)]
-pub(super) struct Changes(WriteBatch);
+pub(super) struct RocksWriteBatch(WriteBatch);
 
-impl Changes {
+impl RocksWriteBatch {
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self(WriteBatch::with_capacity_bytes(bytes))
     }
@@ -89,7 +89,7 @@ fn table_name(table: Table) -> &'static str {
     }
 }
 
-fn options() -> Options {
+fn db_options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -108,7 +108,7 @@ fn options() -> Options {
     options
 }
 
-fn family_options(cache: &Cache) -> Options {
+fn column_family_options(cache: &Cache) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
@@ -154,8 +154,8 @@ fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
     // Without RocksDB's CURRENT file, the directory is only the remainder of an interrupted deletion.
     let current = old.join("CURRENT");
     if current.exists() {
-        let database = open(old, &options(), Vec::new())?;
-        let mut changes = journal::Changes::default();
+        let database = open(old, &db_options(), Vec::new())?;
+        let mut changes = journal::ChangeBatch::default();
         for row in database.iterator(IteratorMode::Start) {
             let (key, value) = row.map_err(|error| read_error("read", old, &error))?;
             changes.add(&Change::Put(&key, &value));
@@ -169,28 +169,28 @@ fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
     if old.exists() { fs::remove_dir_all(old).io_context("remove", old) } else { Ok(()) }
 }
 
-impl Rocks {
+impl RocksDbEngine {
     /// Opens or creates the store in `dir`. RocksDB is opened first, because its lock excludes other
     /// processes.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        let rocks = Self::open_with(dir, true)?;
+        let rocks = Self::open_intact_or_corrupt(dir, true)?;
         rocks.log()?;
         Ok(rocks)
     }
 
     /// Opens a corrupt store. Reads of corrupt files fail, and automatic compaction is disabled.
     pub(super) fn open_corrupt(dir: &Path) -> Result<Self, Error> {
-        Self::open_with(dir, false)
+        Self::open_intact_or_corrupt(dir, false)
     }
 
-    fn open_with(dir: &Path, intact: bool) -> Result<Self, Error> {
+    fn open_intact_or_corrupt(dir: &Path, intact: bool) -> Result<Self, Error> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
-        let mut state = options();
+        let mut state = db_options();
         state.set_atomic_flush(true);
         state.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
         state.set_paranoid_checks(intact);
         let families = TABLES.map(|table| {
-            let mut options = family_options(&cache);
+            let mut options = column_family_options(&cache);
             options.set_disable_auto_compactions(!intact);
             ColumnFamilyDescriptor::new(table_name(table), options)
         });
@@ -208,16 +208,16 @@ impl Rocks {
         self.log.as_ref().map_err(Clone::clone)
     }
 
-    fn family(&self, table: Table) -> &ColumnFamily {
+    fn column_family(&self, table: Table) -> &ColumnFamily {
         // `open` creates all column families, so a missing one is a bug and not a disk failure.
         self.state.cf_handle(table_name(table)).expect("column family")
     }
 }
 
-impl Engine for Rocks {
-    fn add(&self, batch: &mut Batch, location: Location, change: Change) {
-        let Location::State(table) = location else { return batch.journal.add(&change) };
-        let (rows, family) = (&mut batch.rocks.0, self.family(table));
+impl Engine for RocksDbEngine {
+    fn add(&self, batch: &mut Batch, location: RowLocation, change: Change) {
+        let RowLocation::State(table) = location else { return batch.journal.add(&change) };
+        let (rows, family) = (&mut batch.rocks.0, self.column_family(table));
         match change {
             Change::Put(key, value) => rows.put_cf(family, key, value),
             Change::Delete(key) => rows.delete_cf(family, key),
@@ -241,20 +241,20 @@ impl Engine for Rocks {
     }
 
     fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.log()?.row(key)
+        self.log()?.get_row(key)
     }
 
     fn flushed_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        let result = self.state.get_cf_opt(self.family(Table::Meta), key, &options);
+        let result = self.state.get_cf_opt(self.column_family(Table::Meta), key, &options);
         result.map_err(|error| read_error("read", self.state.path(), &error))
     }
 
     fn flush_state(&self, wait: bool) -> Result<bool, Error> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
-        let [state, history, meta] = TABLES.map(|table| self.family(table));
+        let [state, history, meta] = TABLES.map(|table| self.column_family(table));
         match self.state.flush_cfs_opt(&[&state, &history, &meta], &options) {
             Ok(()) => Ok(true),
             // Writes are stalled behind earlier flushes.
@@ -263,10 +263,10 @@ impl Engine for Rocks {
         }
     }
 
-    fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
-        let Location::State(table) = location else { return self.log()?.scan(from, row) };
+    fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
+        let RowLocation::State(table) = location else { return self.log()?.scan(from, row) };
         let from = IteratorMode::From(from, Direction::Forward);
-        for found in self.state.iterator_cf_opt(self.family(table), scan_options(), from) {
+        for found in self.state.iterator_cf_opt(self.column_family(table), scan_options(), from) {
             let (key, value) =
                 found.map_err(|error| read_error("read", self.state.path(), &error))?;
             if !row(&key, &value)? {
@@ -276,21 +276,21 @@ impl Engine for Rocks {
         Ok(())
     }
 
-    fn compact(&self, location: Location) -> Result<(), Error> {
-        let Location::State(table) = location else { return self.log()?.rewrite() };
+    fn compact(&self, location: RowLocation) -> Result<(), Error> {
+        let RowLocation::State(table) = location else { return self.log()?.rewrite_live_rows() };
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.flush_state(true)?;
         let all = (None::<&[u8]>, None::<&[u8]>);
-        self.state.compact_range_cf_opt(self.family(table), all.0, all.1, &options);
+        self.state.compact_range_cf_opt(self.column_family(table), all.0, all.1, &options);
         Ok(())
     }
 
     fn memory_bytes(&self) -> u64 {
         const MEMTABLES: &str = "rocksdb.cur-size-all-mem-tables";
-        let state =
-            TABLES.map(|table| self.state.property_int_value_cf(self.family(table), MEMTABLES));
+        let state = TABLES
+            .map(|table| self.state.property_int_value_cf(self.column_family(table), MEMTABLES));
         let state = state.into_iter().filter_map(|size| size.ok().flatten()).sum::<u64>();
         let log = self.log.as_ref().map_or(0, Journal::memory_bytes);
         state + self.cache.get_usage() as u64 + log

@@ -35,21 +35,21 @@ pub(crate) struct SpaceMonitor {
 
 /// Whether to reject writes and whether the ballast should exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct SpacePlan {
+struct FreeSpaceDecision {
     reject: bool,
     ballast: bool,
 }
 
 /// Applies hysteresis to the free space. Writes are rejected below `min` and accepted again at 125 % of
 /// `min`. The ballast file is deleted below 25 % of `min`, and recreated once 125 % would remain free.
-fn plan(free: u64, min: u64, ballast_bytes: u64, now: SpacePlan) -> SpacePlan {
+fn plan(free: u64, min: u64, ballast_bytes: u64, now: FreeSpaceDecision) -> FreeSpaceDecision {
     let resume = min.saturating_add(min / 4);
     let reject = free < if now.reject { resume } else { min };
     let ballast = match now.ballast {
         true => free >= min / 4,
         false => free >= resume.saturating_add(ballast_bytes),
     };
-    SpacePlan { reject, ballast: ballast && ballast_bytes > 0 }
+    FreeSpaceDecision { reject, ballast: ballast && ballast_bytes > 0 }
 }
 
 impl SpaceMonitor {
@@ -66,21 +66,21 @@ impl SpaceMonitor {
     }
 
     /// Returns the required free space in bytes.
-    pub(crate) fn needed(&self) -> u64 {
+    pub(crate) fn required_free_bytes(&self) -> u64 {
         self.min
     }
 
     /// Returns the free bytes if writes must be rejected, and `None` otherwise.
-    pub(crate) fn low_space(&mut self) -> Option<u64> {
+    pub(crate) fn free_bytes_if_low(&mut self) -> Option<u64> {
         let now = self.clock.monotonic();
         if self.last_check.is_none_or(|at| now.saturating_sub(at) >= CHECK_INTERVAL) {
             self.last_check = Some(now);
-            self.check();
+            self.check_free_space();
         }
         self.low
     }
 
-    fn check(&mut self) {
+    fn check_free_space(&mut self) {
         let free = match self.disk.free_bytes() {
             Ok(free) => free,
             Err(error) => {
@@ -88,7 +88,7 @@ impl SpaceMonitor {
                 return;
             }
         };
-        let now = SpacePlan { reject: self.low.is_some(), ballast: self.ballast };
+        let now = FreeSpaceDecision { reject: self.low.is_some(), ballast: self.ballast };
         let next = plan(free, self.min, self.ballast_bytes, now);
         if next.reject != now.reject {
             let needed = self.min;
@@ -133,17 +133,17 @@ mod tests {
 
     #[test]
     fn watermark_and_ballast_have_hysteresis() {
-        let healthy = SpacePlan { reject: false, ballast: true };
+        let healthy = FreeSpaceDecision { reject: false, ballast: true };
         let plan = |free, now| plan(free, 1_000, 500, now);
         assert_eq!(plan(1_000, healthy), healthy);
-        let rejecting = SpacePlan { reject: true, ballast: true };
+        let rejecting = FreeSpaceDecision { reject: true, ballast: true };
         assert_eq!(plan(999, healthy), rejecting);
         assert_eq!(plan(1_249, rejecting), rejecting);
         assert_eq!(plan(1_250, rejecting), healthy);
-        let no_ballast = SpacePlan { reject: true, ballast: false };
+        let no_ballast = FreeSpaceDecision { reject: true, ballast: false };
         assert_eq!(plan(249, rejecting), no_ballast);
         assert_eq!(plan(1_249, no_ballast), no_ballast);
-        assert_eq!(plan(1_749, no_ballast), SpacePlan { reject: false, ballast: false });
+        assert_eq!(plan(1_749, no_ballast), FreeSpaceDecision { reject: false, ballast: false });
         assert_eq!(plan(1_750, no_ballast), healthy);
     }
 }

@@ -23,7 +23,7 @@ const SPARE_BYTES: usize = 192;
 const ENVELOPE_BYTES: usize = 6;
 
 /// Wraps a payload in a checksummed envelope: `format, key id, payload, crc32`.
-pub(crate) fn envelope(payload: impl FnOnce(&mut Writer)) -> Vec<u8> {
+pub(crate) fn encode_with_checksum(payload: impl FnOnce(&mut Writer)) -> Vec<u8> {
     let mut writer = Writer(Vec::with_capacity(ROW_BYTES));
     writer.0.extend_from_slice(&[FORMAT_PLAIN, KEY_NONE]);
     payload(&mut writer);
@@ -55,11 +55,11 @@ pub(crate) fn verify_envelope(bytes: &[u8]) -> Result<&[u8], Error> {
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
 impl Writer {
-    pub(crate) fn byte(&mut self, byte: u8) {
+    pub(crate) fn write_byte(&mut self, byte: u8) {
         self.0.push(byte);
     }
 
-    pub(crate) fn number(&mut self, mut number: u64) {
+    pub(crate) fn write_varint(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push(number as u8 | 0x80);
             number >>= 7;
@@ -67,13 +67,13 @@ impl Writer {
         self.0.push(number as u8);
     }
 
-    pub(crate) fn numbers(&mut self, numbers: &[u64]) {
-        numbers.iter().for_each(|number| self.number(*number));
+    pub(crate) fn write_varints(&mut self, numbers: &[u64]) {
+        numbers.iter().for_each(|number| self.write_varint(*number));
     }
 
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn write_byte_string(&mut self, bytes: &[u8]) {
         self.reserve(bytes.len());
-        self.number(bytes.len() as u64);
+        self.write_varint(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
     }
 
@@ -86,8 +86,8 @@ impl Writer {
     }
 
     /// Writes an optional number: 0 for `None`, otherwise the number plus one.
-    pub(crate) fn optional(&mut self, number: Option<u64>) {
-        self.number(number.map_or(0, |number| number.saturating_add(1)));
+    pub(crate) fn write_optional_varint(&mut self, number: Option<u64>) {
+        self.write_varint(number.map_or(0, |number| number.saturating_add(1)));
     }
 }
 
@@ -104,14 +104,14 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    pub(crate) fn byte(&mut self) -> Result<u8, Error> {
+    pub(crate) fn read_byte(&mut self) -> Result<u8, Error> {
         Ok(self.take(1)?[0])
     }
 
-    pub(crate) fn number(&mut self) -> Result<u64, Error> {
+    pub(crate) fn read_varint(&mut self) -> Result<u64, Error> {
         let mut number = 0_u64;
         for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
+            let byte = self.read_byte()?;
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok(number);
@@ -120,31 +120,31 @@ impl<'a> Reader<'a> {
         Err(Error::Corrupt("a varint is too long".to_owned()))
     }
 
-    pub(crate) fn slice(&mut self) -> Result<&'a [u8], Error> {
-        let length = self.number()?;
+    pub(crate) fn read_byte_slice(&mut self) -> Result<&'a [u8], Error> {
+        let length = self.read_varint()?;
         self.take(usize::try_from(length).unwrap_or(usize::MAX))
     }
 
     /// Copies a byte string into a new buffer. A shared slice would keep the whole input buffer in
     /// memory.
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, Error> {
-        Ok(Bytes::copy_from_slice(self.slice()?))
+    pub(crate) fn read_owned_bytes(&mut self) -> Result<Bytes, Error> {
+        Ok(Bytes::copy_from_slice(self.read_byte_slice()?))
     }
 
-    pub(crate) fn optional(&mut self) -> Result<Option<u64>, Error> {
-        Ok(self.number()?.checked_sub(1))
+    pub(crate) fn read_optional_varint(&mut self) -> Result<Option<u64>, Error> {
+        Ok(self.read_varint()?.checked_sub(1))
     }
 
     /// Reads an item count. Each item takes at least one byte, which bounds a valid count.
-    pub(crate) fn count(&mut self) -> Result<usize, Error> {
-        let count = self.number()?;
+    pub(crate) fn read_item_count(&mut self) -> Result<usize, Error> {
+        let count = self.read_varint()?;
         if count > self.0.len() as u64 {
             return Err(Error::Corrupt("a record's item count exceeds its size".to_owned()));
         }
         Ok(count as usize)
     }
 
-    pub(crate) fn end(&self) -> Result<(), Error> {
+    pub(crate) fn expect_end_of_input(&self) -> Result<(), Error> {
         match self.0.len() {
             0 => Ok(()),
             more => Err(Error::Corrupt(format!("{more} trailing bytes after a record"))),
@@ -160,24 +160,24 @@ mod tests {
     fn numbers_and_bytes_round_trip() {
         let numbers = [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX];
         let mut writer = Writer::default();
-        numbers.iter().for_each(|number| writer.number(*number));
-        writer.bytes(b"key");
-        writer.optional(None);
-        writer.optional(Some(7));
+        numbers.iter().for_each(|number| writer.write_varint(*number));
+        writer.write_byte_string(b"key");
+        writer.write_optional_varint(None);
+        writer.write_optional_varint(Some(7));
         let mut reader = Reader(&writer.0);
         for number in numbers {
-            assert_eq!(reader.number().unwrap(), number);
+            assert_eq!(reader.read_varint().unwrap(), number);
         }
-        assert_eq!(reader.bytes().unwrap(), "key");
-        assert_eq!(reader.optional().unwrap(), None);
-        assert_eq!(reader.optional().unwrap(), Some(7));
-        reader.end().unwrap();
-        assert!(reader.byte().is_err());
+        assert_eq!(reader.read_owned_bytes().unwrap(), "key");
+        assert_eq!(reader.read_optional_varint().unwrap(), None);
+        assert_eq!(reader.read_optional_varint().unwrap(), Some(7));
+        reader.expect_end_of_input().unwrap();
+        assert!(reader.read_byte().is_err());
     }
 
     #[test]
     fn envelope_detects_every_bit_flip() {
-        let encoded = envelope(|writer| writer.bytes(b"payload"));
+        let encoded = encode_with_checksum(|writer| writer.write_byte_string(b"payload"));
         assert_eq!(verify_envelope(&encoded).unwrap(), b"\x07payload");
         for bit in 0..encoded.len() * 8 {
             let mut bad = encoded.clone();

@@ -33,7 +33,7 @@ impl Command {
 /// Identifies the batch ("group") of transactions in a log entry, so that resent duplicates can be
 /// detected. Stored in the Raft entry's `context` field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Origin {
+pub(crate) struct TxnBatchId {
     /// The member that received the transactions and responds to their callers.
     pub(crate) member: u64,
     /// The session number of `member`, which increases each time its process starts.
@@ -45,7 +45,7 @@ pub(crate) struct Origin {
     pub(crate) oldest: u64,
 }
 
-impl Origin {
+impl TxnBatchId {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
         self.write(&mut writer);
@@ -53,19 +53,19 @@ impl Origin {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
-        writer.numbers(&[self.member, self.session, self.group, self.oldest]);
+        writer.write_varints(&[self.member, self.session, self.group, self.oldest]);
     }
 
     pub(crate) fn read(reader: &mut Reader) -> Result<Self, Error> {
-        let (member, session) = (reader.number()?, reader.number()?);
-        Ok(Self { member, session, group: reader.number()?, oldest: reader.number()? })
+        let (member, session) = (reader.read_varint()?, reader.read_varint()?);
+        Ok(Self { member, session, group: reader.read_varint()?, oldest: reader.read_varint()? })
     }
 
     /// Decodes an entry's context. Returns `None` for an entry without transactions.
     pub(crate) fn decode(context: &[u8]) -> Option<Self> {
         let mut reader = Reader(context);
         let origin = Self::read(&mut reader).ok()?;
-        reader.end().ok().map(|()| origin)
+        reader.expect_end_of_input().ok().map(|()| origin)
     }
 }
 
@@ -76,39 +76,41 @@ pub(crate) fn encode<'a>(
 ) -> Vec<u8> {
     let size = txns.clone().map(<[u8]>::len).sum::<usize>();
     let mut writer = Writer(Vec::with_capacity(size + 16 + compact.len() * 10));
-    writer.byte(VERSION);
-    writer.number(compact.len() as u64);
+    writer.write_byte(VERSION);
+    writer.write_varint(compact.len() as u64);
     for (keyspace, revision) in compact {
-        writer.byte(keyspace.byte());
-        writer.number(*revision);
+        writer.write_byte(keyspace.byte());
+        writer.write_varint(*revision);
     }
-    writer.number(txns.len() as u64);
+    writer.write_varint(txns.len() as u64);
     txns.for_each(|txn| writer.0.extend_from_slice(txn));
     writer.0
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     let mut reader = Reader(bytes);
-    let version = reader.byte()?;
+    let version = reader.read_byte()?;
     if version != VERSION {
         return Err(Error::unknown_tag("a log entry of version", version));
     }
-    let compact = (0..reader.count()?)
-        .map(|_| Ok((keyspace(&mut reader)?, reader.number()?)))
+    let compact = (0..reader.read_item_count()?)
+        .map(|_| Ok((read_keyspace(&mut reader)?, reader.read_varint()?)))
         .collect::<Result<_, Error>>()?;
-    let txns = (0..reader.count()?).map(|_| txn(&mut reader)).collect::<Result<_, Error>>()?;
-    reader.end()?;
+    let txns = (0..reader.read_item_count()?)
+        .map(|_| read_txn(&mut reader))
+        .collect::<Result<_, Error>>()?;
+    reader.expect_end_of_input()?;
     Ok(Command { compact, txns })
 }
 
 pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
     let mut writer = Writer::default();
-    writer.byte(txn.keyspace.byte());
-    writer.optional(txn.term);
+    writer.write_byte(txn.keyspace.byte());
+    writer.write_optional_varint(txn.term);
     match txn.request_id {
-        None => writer.byte(0),
+        None => writer.write_byte(0),
         Some(id) => {
-            writer.byte(1);
+            writer.write_byte(1);
             writer.0.extend_from_slice(&id.to_be_bytes());
         }
     }
@@ -117,10 +119,10 @@ pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
 }
 
 fn write_branches(writer: &mut Writer, compares: &[Compare], success: &[Op], failure: &[Op]) {
-    writer.number(compares.len() as u64);
+    writer.write_varint(compares.len() as u64);
     compares.iter().for_each(|compare| write_compare(writer, compare));
     for branch in [success, failure] {
-        writer.number(branch.len() as u64);
+        writer.write_varint(branch.len() as u64);
         branch.iter().for_each(|op| write_op(writer, op));
     }
 }
@@ -130,21 +132,24 @@ fn read_branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
     if depth > NESTING_MAX {
         return Err(Error::Corrupt("a transaction is nested too deep".to_owned()));
     }
-    let compares = (0..reader.count()?).map(|_| compare(reader)).collect::<Result<_, _>>()?;
-    let success = (0..reader.count()?).map(|_| op(reader, depth)).collect::<Result<_, _>>()?;
-    let failure = (0..reader.count()?).map(|_| op(reader, depth)).collect::<Result<_, _>>()?;
+    let compares =
+        (0..reader.read_item_count()?).map(|_| read_compare(reader)).collect::<Result<_, _>>()?;
+    let success =
+        (0..reader.read_item_count()?).map(|_| read_op(reader, depth)).collect::<Result<_, _>>()?;
+    let failure =
+        (0..reader.read_item_count()?).map(|_| read_op(reader, depth)).collect::<Result<_, _>>()?;
     Ok(Nested { compares, success, failure })
 }
 
-fn keyspace(reader: &mut Reader) -> Result<Keyspace, Error> {
-    let byte = reader.byte()?;
+fn read_keyspace(reader: &mut Reader) -> Result<Keyspace, Error> {
+    let byte = reader.read_byte()?;
     Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a log entry for keyspace", byte))
 }
 
-fn txn(reader: &mut Reader) -> Result<Txn, Error> {
-    let keyspace = keyspace(reader)?;
-    let term = reader.optional()?;
-    let request_id = match reader.byte()? {
+fn read_txn(reader: &mut Reader) -> Result<Txn, Error> {
+    let keyspace = read_keyspace(reader)?;
+    let term = reader.read_optional_varint()?;
+    let request_id = match reader.read_byte()? {
         0 => None,
         _ => Some(u128::from_be_bytes(reader.take(16)?.try_into().unwrap_or_default())),
     };
@@ -153,16 +158,16 @@ fn txn(reader: &mut Reader) -> Result<Txn, Error> {
 }
 
 fn write_range(writer: &mut Writer, range: &KeyRange) {
-    writer.bytes(&range.start);
-    writer.byte(u8::from(range.end.is_some()));
+    writer.write_byte_string(&range.start);
+    writer.write_byte(u8::from(range.end.is_some()));
     if let Some(end) = &range.end {
-        writer.bytes(end);
+        writer.write_byte_string(end);
     }
 }
 
-fn range(reader: &mut Reader) -> Result<KeyRange, Error> {
-    let start = reader.bytes()?;
-    let end = if reader.byte()? == 0 { None } else { Some(reader.bytes()?) };
+fn read_range(reader: &mut Reader) -> Result<KeyRange, Error> {
+    let start = reader.read_owned_bytes()?;
+    let end = if reader.read_byte()? == 0 { None } else { Some(reader.read_owned_bytes()?) };
     Ok(KeyRange { start, end })
 }
 
@@ -172,24 +177,24 @@ fn write_compare(writer: &mut Writer, compare: &Compare) {
         Compare::CreateRevision { key, equals } => (2, key, *equals),
         Compare::Version { key, equals } => (3, key, *equals),
         Compare::Value { key, equals } => {
-            writer.byte(4);
-            writer.bytes(key);
-            return writer.bytes(equals);
+            writer.write_byte(4);
+            writer.write_byte_string(key);
+            return writer.write_byte_string(equals);
         }
         Compare::RangeEmpty { range } => {
-            writer.byte(5);
+            writer.write_byte(5);
             return write_range(writer, range);
         }
         Compare::Each { range, field, relation } => {
-            writer.byte(6);
+            writer.write_byte(6);
             write_range(writer, range);
-            writer.byte(*relation as u8);
+            writer.write_byte(*relation as u8);
             return write_field(writer, field);
         }
     };
-    writer.byte(tag);
-    writer.bytes(key);
-    writer.number(equals);
+    writer.write_byte(tag);
+    writer.write_byte_string(key);
+    writer.write_varint(equals);
 }
 
 fn write_field(writer: &mut Writer, field: &Field) {
@@ -199,20 +204,20 @@ fn write_field(writer: &mut Writer, field: &Field) {
         Field::Version(number) => (3, number),
         Field::Lease(number) => (4, number),
         Field::Value(value) => {
-            writer.byte(5);
-            return writer.bytes(value);
+            writer.write_byte(5);
+            return writer.write_byte_string(value);
         }
     };
-    writer.byte(tag);
-    writer.number(number.cast_unsigned());
+    writer.write_byte(tag);
+    writer.write_varint(number.cast_unsigned());
 }
 
-fn field(reader: &mut Reader) -> Result<Field, Error> {
-    let tag = reader.byte()?;
+fn read_field(reader: &mut Reader) -> Result<Field, Error> {
+    let tag = reader.read_byte()?;
     if tag == 5 {
-        return Ok(Field::Value(reader.bytes()?));
+        return Ok(Field::Value(reader.read_owned_bytes()?));
     }
-    let number = reader.number()?.cast_signed();
+    let number = reader.read_varint()?.cast_signed();
     match tag {
         1 => Ok(Field::CreateRevision(number)),
         2 => Ok(Field::ModRevision(number)),
@@ -222,23 +227,34 @@ fn field(reader: &mut Reader) -> Result<Field, Error> {
     }
 }
 
-fn compare(reader: &mut Reader) -> Result<Compare, Error> {
-    let tag = reader.byte()?;
+fn read_compare(reader: &mut Reader) -> Result<Compare, Error> {
+    let tag = reader.read_byte()?;
     if tag == 5 {
-        return Ok(Compare::RangeEmpty { range: range(reader)? });
+        return Ok(Compare::RangeEmpty { range: read_range(reader)? });
     }
     if tag == 6 {
-        let range = range(reader)?;
-        let byte = reader.byte()?;
+        let range = read_range(reader)?;
+        let byte = reader.read_byte()?;
         let relation = Relation::from_byte(byte)
             .ok_or_else(|| Error::unknown_tag("a log entry with relation", byte))?;
-        return Ok(Compare::Each { range, field: field(reader)?, relation });
+        return Ok(Compare::Each { range, field: read_field(reader)?, relation });
     }
     match tag {
-        1 => Ok(Compare::ModRevision { key: reader.bytes()?, equals: reader.number()? }),
-        2 => Ok(Compare::CreateRevision { key: reader.bytes()?, equals: reader.number()? }),
-        3 => Ok(Compare::Version { key: reader.bytes()?, equals: reader.number()? }),
-        4 => Ok(Compare::Value { key: reader.bytes()?, equals: reader.bytes()? }),
+        1 => Ok(Compare::ModRevision {
+            key: reader.read_owned_bytes()?,
+            equals: reader.read_varint()?,
+        }),
+        2 => Ok(Compare::CreateRevision {
+            key: reader.read_owned_bytes()?,
+            equals: reader.read_varint()?,
+        }),
+        3 => {
+            Ok(Compare::Version { key: reader.read_owned_bytes()?, equals: reader.read_varint()? })
+        }
+        4 => Ok(Compare::Value {
+            key: reader.read_owned_bytes()?,
+            equals: reader.read_owned_bytes()?,
+        }),
         _ => Err(Error::unknown_tag("a log entry with comparison", tag)),
     }
 }
@@ -246,42 +262,42 @@ fn compare(reader: &mut Reader) -> Result<Compare, Error> {
 fn write_op(writer: &mut Writer, op: &Op) {
     match op {
         Op::Put { key, value, slot, expires_at_ms } => {
-            writer.byte(1);
-            writer.bytes(key);
-            writer.bytes(value);
-            writer.optional(slot.map(u64::from));
-            writer.optional(*expires_at_ms);
+            writer.write_byte(1);
+            writer.write_byte_string(key);
+            writer.write_byte_string(value);
+            writer.write_optional_varint(slot.map(u64::from));
+            writer.write_optional_varint(*expires_at_ms);
         }
         Op::Delete { key } => {
-            writer.byte(2);
-            writer.bytes(key);
+            writer.write_byte(2);
+            writer.write_byte_string(key);
         }
         Op::DeleteRange { range } => {
-            writer.byte(3);
+            writer.write_byte(3);
             write_range(writer, range);
         }
         Op::Get { key } => {
-            writer.byte(4);
-            writer.bytes(key);
+            writer.write_byte(4);
+            writer.write_byte_string(key);
         }
         Op::PutLeased { key, value, lease } => {
-            writer.byte(5);
-            writer.bytes(key);
-            writer.byte(u8::from(value.is_some()) | u8::from(lease.is_some()) << 1);
-            value.iter().for_each(|value| writer.bytes(value));
-            lease.iter().for_each(|lease| writer.number(lease.cast_unsigned()));
+            writer.write_byte(5);
+            writer.write_byte_string(key);
+            writer.write_byte(u8::from(value.is_some()) | u8::from(lease.is_some()) << 1);
+            value.iter().for_each(|value| writer.write_byte_string(value));
+            lease.iter().for_each(|lease| writer.write_varint(lease.cast_unsigned()));
         }
         Op::Look { at } => {
-            writer.byte(6);
-            writer.optional(*at);
+            writer.write_byte(6);
+            writer.write_optional_varint(*at);
         }
         Op::Nested(nested) => {
-            writer.byte(7);
+            writer.write_byte(7);
             write_branches(writer, &nested.compares, &nested.success, &nested.failure);
         }
         Op::Compact { revision } => {
-            writer.byte(8);
-            writer.number(*revision);
+            writer.write_byte(8);
+            writer.write_varint(*revision);
         }
         Op::Lease(op) => write_lease(writer, op),
     }
@@ -293,46 +309,47 @@ fn write_lease(writer: &mut Writer, op: &LeaseOp) {
         LeaseOp::Renew { id } => (10, id),
         LeaseOp::Revoke { id, .. } => (11, id),
     };
-    writer.byte(tag);
-    writer.number(id.cast_unsigned());
+    writer.write_byte(tag);
+    writer.write_varint(id.cast_unsigned());
     match op {
-        LeaseOp::Grant { ttl, .. } => writer.number(*ttl),
+        LeaseOp::Grant { ttl, .. } => writer.write_varint(*ttl),
         LeaseOp::Renew { .. } => {}
-        LeaseOp::Revoke { renewed, .. } => writer.optional(*renewed),
+        LeaseOp::Revoke { renewed, .. } => writer.write_optional_varint(*renewed),
     }
 }
 
 /// Reads the lease operation that follows `tag`.
-fn lease(tag: u8, reader: &mut Reader) -> Result<Op, Error> {
-    let id = reader.number()?.cast_signed();
+fn read_lease_op(tag: u8, reader: &mut Reader) -> Result<Op, Error> {
+    let id = reader.read_varint()?.cast_signed();
     Ok(Op::Lease(match tag {
-        9 => LeaseOp::Grant { id, ttl: reader.number()? },
+        9 => LeaseOp::Grant { id, ttl: reader.read_varint()? },
         10 => LeaseOp::Renew { id },
-        _ => LeaseOp::Revoke { id, renewed: reader.optional()? },
+        _ => LeaseOp::Revoke { id, renewed: reader.read_optional_varint()? },
     }))
 }
 
-fn op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
-    match reader.byte()? {
+fn read_op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
+    match reader.read_byte()? {
         1 => {
-            let (key, value) = (reader.bytes()?, reader.bytes()?);
-            let slot = reader.optional()?.map(u32::try_from).transpose();
+            let (key, value) = (reader.read_owned_bytes()?, reader.read_owned_bytes()?);
+            let slot = reader.read_optional_varint()?.map(u32::try_from).transpose();
             let slot = slot.map_err(|_| Error::Corrupt("a slot is too large".to_owned()))?;
-            Ok(Op::Put { key, value, slot, expires_at_ms: reader.optional()? })
+            Ok(Op::Put { key, value, slot, expires_at_ms: reader.read_optional_varint()? })
         }
-        2 => Ok(Op::Delete { key: reader.bytes()? }),
-        3 => Ok(Op::DeleteRange { range: range(reader)? }),
-        4 => Ok(Op::Get { key: reader.bytes()? }),
+        2 => Ok(Op::Delete { key: reader.read_owned_bytes()? }),
+        3 => Ok(Op::DeleteRange { range: read_range(reader)? }),
+        4 => Ok(Op::Get { key: reader.read_owned_bytes()? }),
         5 => {
-            let (key, parts) = (reader.bytes()?, reader.byte()?);
-            let value = if parts & 1 == 0 { None } else { Some(reader.bytes()?) };
-            let lease = if parts & 2 == 0 { None } else { Some(reader.number()?.cast_signed()) };
+            let (key, parts) = (reader.read_owned_bytes()?, reader.read_byte()?);
+            let value = if parts & 1 == 0 { None } else { Some(reader.read_owned_bytes()?) };
+            let lease =
+                if parts & 2 == 0 { None } else { Some(reader.read_varint()?.cast_signed()) };
             Ok(Op::PutLeased { key, value, lease })
         }
-        6 => Ok(Op::Look { at: reader.optional()? }),
+        6 => Ok(Op::Look { at: reader.read_optional_varint()? }),
         7 => Ok(Op::Nested(Box::new(read_branches(reader, depth + 1)?))),
-        8 => Ok(Op::Compact { revision: reader.number()? }),
-        tag @ 9..=11 => lease(tag, reader),
+        8 => Ok(Op::Compact { revision: reader.read_varint()? }),
+        tag @ 9..=11 => read_lease_op(tag, reader),
         tag => Err(Error::unknown_tag("a log entry with operation", tag)),
     }
 }

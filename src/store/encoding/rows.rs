@@ -11,11 +11,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::codec::{Reader, Writer, envelope, verify_envelope};
+use super::codec::{Reader, Writer, encode_with_checksum, verify_envelope};
 use crate::stdx::format;
 use crate::store::error::Error;
 use crate::store::state::lease::Lease;
-use crate::store::state::machine::{Applied, AppliedGroups, EventId, RequestOutcome, State};
+use crate::store::state::machine::{
+    AppliedEffects, AppliedTxnBatches, EventId, RequestOutcome, State,
+};
 use crate::store::txn::{Entry, Event, EventKind, Keyspace, Slot};
 use crate::store::version;
 
@@ -33,7 +35,7 @@ pub(crate) enum Table {
 }
 
 /// One change to the state on disk.
-pub(crate) enum Row {
+pub(crate) enum RowChange {
     Put(Table, Vec<u8>, Vec<u8>),
     Delete(Table, Vec<u8>),
     /// Deletes from the first key (inclusive) to the second (exclusive).
@@ -83,28 +85,28 @@ fn applied_groups_key(member: u64) -> Vec<u8> {
 }
 
 fn write_entry(writer: &mut Writer, entry: &Entry) {
-    writer.number(entry.create_revision);
-    writer.number(entry.mod_revision);
-    writer.number(entry.version);
-    writer.optional(entry.expires_at_ms);
-    writer.optional(entry.slot.map(|slot| u64::from(slot.offset)));
-    writer.byte(entry.slot.map_or(0, |slot| slot.digits));
-    writer.bytes(&entry.value);
+    writer.write_varint(entry.create_revision);
+    writer.write_varint(entry.mod_revision);
+    writer.write_varint(entry.version);
+    writer.write_optional_varint(entry.expires_at_ms);
+    writer.write_optional_varint(entry.slot.map(|slot| u64::from(slot.offset)));
+    writer.write_byte(entry.slot.map_or(0, |slot| slot.digits));
+    writer.write_byte_string(&entry.value);
     // The lease id is optional and last, so that rows written before leases existed still decode.
     if entry.lease != 0 {
-        writer.number(entry.lease.cast_unsigned());
+        writer.write_varint(entry.lease.cast_unsigned());
     }
 }
 
 fn read_entry(key: Bytes, reader: &mut Reader) -> Result<Entry, Error> {
-    let create_revision = reader.number()?;
-    let mod_revision = reader.number()?;
-    let version = reader.number()?;
-    let expires_at_ms = reader.optional()?;
-    let offset = reader.optional()?;
-    let digits = reader.byte()?;
-    let value = reader.bytes()?;
-    let lease = if reader.0.is_empty() { 0 } else { reader.number()?.cast_signed() };
+    let create_revision = reader.read_varint()?;
+    let mod_revision = reader.read_varint()?;
+    let version = reader.read_varint()?;
+    let expires_at_ms = reader.read_optional_varint()?;
+    let offset = reader.read_optional_varint()?;
+    let digits = reader.read_byte()?;
+    let value = reader.read_owned_bytes()?;
+    let lease = if reader.0.is_empty() { 0 } else { reader.read_varint()?.cast_signed() };
     let slot = offset.map(|offset| Slot { offset: offset as u32, digits });
     if slot.is_some_and(|slot| slot.offset as usize + slot.digits as usize > value.len()) {
         return Err(Error::Corrupt("a revision slot is outside its value".to_owned()));
@@ -112,40 +114,40 @@ fn read_entry(key: Bytes, reader: &mut Reader) -> Result<Entry, Error> {
     Ok(Entry { key, value, slot, create_revision, mod_revision, version, expires_at_ms, lease })
 }
 
-fn entry_row(keyspace: Keyspace, entry: &Entry) -> Row {
-    let value = envelope(|writer| write_entry(writer, entry));
-    Row::Put(Table::State, state_key(keyspace, &entry.key), value)
+fn entry_row(keyspace: Keyspace, entry: &Entry) -> RowChange {
+    let value = encode_with_checksum(|writer| write_entry(writer, entry));
+    RowChange::Put(Table::State, state_key(keyspace, &entry.key), value)
 }
 
-fn event_row(keyspace: Keyspace, event_id: EventId, event: &Event) -> Row {
-    let value = envelope(|writer| {
-        writer.byte(u8::from(event.kind == EventKind::Delete));
-        writer.bytes(&event.entry.key);
-        writer.byte(u8::from(event.prev.is_some()));
+fn event_row(keyspace: Keyspace, event_id: EventId, event: &Event) -> RowChange {
+    let value = encode_with_checksum(|writer| {
+        writer.write_byte(u8::from(event.kind == EventKind::Delete));
+        writer.write_byte_string(&event.entry.key);
+        writer.write_byte(u8::from(event.prev.is_some()));
         if let Some(prev) = &event.prev {
             write_entry(writer, prev);
         }
     });
-    Row::Put(Table::History, history_key(keyspace, event_id), value)
+    RowChange::Put(Table::History, history_key(keyspace, event_id), value)
 }
 
-fn request_row(id: u128, outcome: &RequestOutcome) -> Row {
-    let value = envelope(|writer| {
-        writer.number(outcome.order);
-        writer.byte(u8::from(outcome.succeeded));
-        writer.number(outcome.revision);
+fn request_outcome_row(id: u128, outcome: &RequestOutcome) -> RowChange {
+    let value = encode_with_checksum(|writer| {
+        writer.write_varint(outcome.order);
+        writer.write_byte(u8::from(outcome.succeeded));
+        writer.write_varint(outcome.revision);
     });
-    Row::Put(Table::Meta, request_key(id), value)
+    RowChange::Put(Table::Meta, request_key(id), value)
 }
 
-fn applied_groups_row(member: u64, applied_groups: &AppliedGroups) -> Row {
-    let value = envelope(|writer| {
-        writer.number(applied_groups.session);
-        writer.number(applied_groups.below);
-        writer.number(applied_groups.out_of_order.len() as u64);
-        applied_groups.out_of_order.iter().for_each(|group| writer.number(*group));
+fn applied_groups_row(member: u64, applied_groups: &AppliedTxnBatches) -> RowChange {
+    let value = encode_with_checksum(|writer| {
+        writer.write_varint(applied_groups.session);
+        writer.write_varint(applied_groups.below);
+        writer.write_varint(applied_groups.out_of_order.len() as u64);
+        applied_groups.out_of_order.iter().for_each(|group| writer.write_varint(*group));
     });
-    Row::Put(Table::Meta, applied_groups_key(member), value)
+    RowChange::Put(Table::Meta, applied_groups_key(member), value)
 }
 
 fn lease_key(id: i64) -> Vec<u8> {
@@ -155,48 +157,52 @@ fn lease_key(id: i64) -> Vec<u8> {
     row
 }
 
-fn lease_id(row: &[u8]) -> Result<i64, Error> {
+fn decode_lease_id(row: &[u8]) -> Result<i64, Error> {
     let id = row.strip_prefix(&[LEASE_PREFIX]).and_then(|id| id.try_into().ok());
     id.map(i64::from_be_bytes).ok_or_else(|| Error::Corrupt("invalid lease row key".to_owned()))
 }
 
-fn lease_row(lease: &Lease) -> Row {
-    let value = envelope(|writer| {
-        writer.number(lease.ttl);
-        writer.number(lease.renewed);
+fn lease_row(lease: &Lease) -> RowChange {
+    let value = encode_with_checksum(|writer| {
+        writer.write_varint(lease.ttl);
+        writer.write_varint(lease.renewed);
     });
-    Row::Put(Table::Meta, lease_key(lease.id), value)
+    RowChange::Put(Table::Meta, lease_key(lease.id), value)
 }
 
-fn position_row(state: &State) -> Row {
-    let value = envelope(|writer| {
-        writer.number(state.index);
-        writer.number(state.term);
+fn applied_position_row(state: &State) -> RowChange {
+    let value = encode_with_checksum(|writer| {
+        writer.write_varint(state.index);
+        writer.write_varint(state.term);
         for space in &state.spaces {
-            writer.number(space.revision);
-            writer.number(space.compacted);
+            writer.write_varint(space.revision);
+            writer.write_varint(space.compacted);
         }
-        writer.bytes(&state.members);
+        writer.write_byte_string(&state.members);
         // `logical_compacted` is omitted when it equals `compacted`, as it usually does, so that older
         // releases can read the row and compute the same state hash.
         if state.spaces.iter().any(|space| space.logical_compacted != space.compacted) {
-            state.spaces.iter().for_each(|space| writer.number(space.logical_compacted));
+            state.spaces.iter().for_each(|space| writer.write_varint(space.logical_compacted));
         }
     });
-    Row::Put(Table::Meta, POSITION_KEY.to_vec(), value)
+    RowChange::Put(Table::Meta, POSITION_KEY.to_vec(), value)
 }
 
 /// Returns the log index stored in a position row.
-pub(crate) fn position_index(row: &[u8]) -> Result<u64, Error> {
-    Reader(verify_envelope(row)?).number()
+pub(crate) fn decode_applied_index(row: &[u8]) -> Result<u64, Error> {
+    Reader(verify_envelope(row)?).read_varint()
 }
 
 /// Emits the row changes for `applied`, where `state` is the resulting state. Overwritten entries and
 /// compacted events are skipped.
-pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row)) {
+pub(crate) fn emit_changed_rows(
+    state: &State,
+    applied: &AppliedEffects,
+    mut emit: impl FnMut(RowChange),
+) {
     let mut newer = HashSet::with_capacity(applied.events.len());
     for (keyspace, event_id, event) in applied.events.iter().rev() {
-        if event_id.0 > state.space(*keyspace).compacted {
+        if event_id.0 > state.keyspace_state(*keyspace).compacted {
             emit(event_row(*keyspace, *event_id, event));
         }
         if !newer.insert((*keyspace, &event.entry.key)) {
@@ -205,19 +211,23 @@ pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row
         match event.kind {
             EventKind::Put => emit(entry_row(*keyspace, &event.entry)),
             EventKind::Delete => {
-                emit(Row::Delete(Table::State, state_key(*keyspace, &event.entry.key)));
+                emit(RowChange::Delete(Table::State, state_key(*keyspace, &event.entry.key)));
             }
         }
     }
     let compacted: BTreeMap<Keyspace, u64> = applied.compacted.iter().copied().collect();
     for (keyspace, revision) in compacted {
         let from = history_key(keyspace, (0, 0));
-        emit(Row::DeleteRange(Table::History, from, history_key(keyspace, (revision + 1, 0))));
+        emit(RowChange::DeleteRange(
+            Table::History,
+            from,
+            history_key(keyspace, (revision + 1, 0)),
+        ));
     }
     for (id, outcome) in &applied.requests {
         emit(match outcome {
-            Some(outcome) => request_row(*id, outcome),
-            None => Row::Delete(Table::Meta, request_key(*id)),
+            Some(outcome) => request_outcome_row(*id, outcome),
+            None => RowChange::Delete(Table::Meta, request_key(*id)),
         });
     }
     for member in &applied.applied_groups {
@@ -228,42 +238,42 @@ pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row
     for (id, lease) in &applied.leases {
         emit(match lease {
             Some(lease) => lease_row(lease),
-            None => Row::Delete(Table::Meta, lease_key(*id)),
+            None => RowChange::Delete(Table::Meta, lease_key(*id)),
         });
     }
-    emit(position_row(state));
+    emit(applied_position_row(state));
 }
 
 /// Emits all rows of a state. Two members are consistent if these rows are equal.
 #[cfg(test)]
-pub(crate) fn all(state: &State, emit: impl FnMut(Row)) {
-    let rest = page(state, &[], usize::MAX, emit);
+pub(crate) fn emit_all_rows(state: &State, emit: impl FnMut(RowChange)) {
+    let rest = emit_row_page(state, &[], usize::MAX, emit);
     assert!(matches!(rest, Ok(None)));
 }
 
 /// Emits about `bytes_max` bytes of the rows after `cursor`, which is empty on the first call. Returns
 /// the next cursor, or `None` at the end. The position row comes last, so an incomplete set of rows never
 /// loads as a state.
-pub(crate) fn page(
+pub(crate) fn emit_row_page(
     state: &State,
     cursor: &[u8],
     bytes_max: usize,
-    mut emit: impl FnMut(Row),
+    mut emit: impl FnMut(RowChange),
 ) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = 0;
     // Emits a row. Returns the cursor once the size limit is reached.
-    let mut push = |row: Row| {
-        let Row::Put(table, key, value) = &row else { return None };
+    let mut push = |row: RowChange| {
+        let RowChange::Put(table, key, value) = &row else { return None };
         bytes += key.len() + value.len();
         let cursor = (bytes >= bytes_max).then(|| [&[*table as u8], &key[..]].concat());
         emit(row);
         cursor
     };
     let mut reader = Reader(cursor);
-    let table = if cursor.is_empty() { Table::State as u8 } else { reader.byte()? };
+    let table = if cursor.is_empty() { Table::State as u8 } else { reader.read_byte()? };
     let (mut first, mut key, mut lease) = (Keyspace::ALL[0], None, None);
     if table == Table::Meta as u8 {
-        lease = Some(lease_id(reader.0)?);
+        lease = Some(decode_lease_id(reader.0)?);
     } else if !reader.0.is_empty() {
         first = read_keyspace(&mut reader)?;
         key = Some(reader.0);
@@ -271,7 +281,7 @@ pub(crate) fn page(
     if table == Table::State as u8 {
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
             let from = key.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let map = &state.space(keyspace).map;
+            let map = &state.keyspace_state(keyspace).map;
             for (_, entry) in map.range::<_, [u8]>((from, Bound::Unbounded)) {
                 if let Some(cursor) = push(entry_row(keyspace, entry)) {
                     return Ok(Some(cursor));
@@ -284,7 +294,7 @@ pub(crate) fn page(
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
             let from = key.take().map(parse_event_id).transpose()?;
             let from = from.map_or(Bound::Unbounded, Bound::Excluded);
-            let history = &state.space(keyspace).history;
+            let history = &state.keyspace_state(keyspace).history;
             for (event_id, event) in history.range::<_, EventId>((from, Bound::Unbounded)) {
                 if let Some(cursor) = push(event_row(keyspace, *event_id, event)) {
                     return Ok(Some(cursor));
@@ -296,33 +306,33 @@ pub(crate) fn page(
         // Request ids and applied transaction groups are emitted in one page, because their numbers are
         // bounded.
         let requests = state.requests.iter();
-        requests.for_each(|(id, outcome)| drop(push(request_row(*id, outcome))));
+        requests.for_each(|(id, outcome)| drop(push(request_outcome_row(*id, outcome))));
         let applied_groups = state.applied_groups.iter();
         applied_groups.for_each(|(member, applied_groups)| {
             drop(push(applied_groups_row(*member, applied_groups)))
         });
     }
-    for lease in state.leases.after(lease) {
+    for lease in state.leases.iter_after_id(lease) {
         if let Some(cursor) = push(lease_row(lease)) {
             return Ok(Some(cursor));
         }
     }
-    push(position_row(state));
+    push(applied_position_row(state));
     Ok(None)
 }
 
-/// Like [`page`], but serializes the rows for [`Loader::rows`].
-pub(crate) fn pack(
+/// Like [`emit_row_page`], but serializes the rows for [`Loader::rows`].
+pub(crate) fn serialize_row_page(
     state: &State,
     cursor: &[u8],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, Option<Vec<u8>>), Error> {
     let mut writer = Writer::default();
-    let next = page(state, cursor, bytes_max, |row| {
-        if let Row::Put(table, key, value) = row {
-            writer.byte(table as u8);
-            writer.bytes(&key);
-            writer.bytes(&value);
+    let next = emit_row_page(state, cursor, bytes_max, |row| {
+        if let RowChange::Put(table, key, value) = row {
+            writer.write_byte(table as u8);
+            writer.write_byte_string(&key);
+            writer.write_byte_string(&value);
         }
     })?;
     Ok((writer.0, next))
@@ -330,7 +340,7 @@ pub(crate) fn pack(
 
 /// Rebuilds a state from its rows, in any order.
 #[derive(Default)]
-pub(crate) struct Loader {
+pub(crate) struct StateLoader {
     state: State,
     has_position: bool,
     events: Vec<(Keyspace, EventId, RawEvent)>,
@@ -342,25 +352,25 @@ struct RawEvent {
     prev: Option<Arc<Entry>>,
 }
 
-impl Loader {
-    /// Verifies and loads rows serialized by [`pack`].
-    pub(crate) fn rows(&mut self, packed: &[u8]) -> Result<(), Error> {
+impl StateLoader {
+    /// Verifies and loads rows serialized by [`serialize_row_page`].
+    pub(crate) fn load_serialized_rows(&mut self, packed: &[u8]) -> Result<(), Error> {
         let mut reader = Reader(packed);
         while !reader.0.is_empty() {
-            let table = match reader.byte()? {
+            let table = match reader.read_byte()? {
                 1 => Table::State,
                 2 => Table::History,
                 3 => Table::Meta,
                 other => return Err(Error::unknown_tag("a row of table", other)),
             };
-            let key = reader.slice()?;
-            self.row(table, key, reader.slice()?)?;
+            let key = reader.read_byte_slice()?;
+            self.load_row(table, key, reader.read_byte_slice()?)?;
         }
         Ok(())
     }
 
     /// Verifies and loads one row.
-    pub(crate) fn row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Error> {
+    pub(crate) fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let mut reader = Reader(verify_envelope(value)?);
         let reader = &mut reader;
         match table {
@@ -368,11 +378,11 @@ impl Loader {
                 let mut row = Reader(key);
                 let keyspace = read_keyspace(&mut row)?;
                 let entry = read_entry(Bytes::copy_from_slice(row.0), reader)?;
-                self.state.leases.attach(entry.lease, &entry.key);
-                let map = &mut self.state.space_mut(keyspace).map;
+                self.state.leases.attach_key(entry.lease, &entry.key);
+                let map = &mut self.state.keyspace_state_mut(keyspace).map;
                 map.insert(entry.key.clone(), Arc::new(entry));
                 if keyspace == Keyspace::Internal {
-                    version::check(&self.state, format::SUPPORTED)?;
+                    version::check_version_supported(&self.state, format::SUPPORTED)?;
                 }
             }
             Table::History => {
@@ -380,12 +390,12 @@ impl Loader {
                 let keyspace = read_keyspace(&mut row)?;
                 self.events.push((keyspace, parse_event_id(row.0)?, read_raw_event(reader)?));
             }
-            Table::Meta if key == POSITION_KEY => self.position(reader)?,
+            Table::Meta if key == POSITION_KEY => self.load_applied_position(reader)?,
             Table::Meta if key.len() == REQUEST_KEY_BYTES && key[0] == REQUEST_PREFIX => {
                 let id = u128::from_be_bytes(key[1..].try_into().unwrap_or_default());
-                let order = reader.number()?;
-                let succeeded = reader.byte()? != 0;
-                let revision = reader.number()?;
+                let order = reader.read_varint()?;
+                let succeeded = reader.read_byte()? != 0;
+                let revision = reader.read_varint()?;
                 self.state.requests.insert(id, RequestOutcome { order, succeeded, revision });
                 self.state.requests_by_order.insert(order, id);
             }
@@ -393,33 +403,37 @@ impl Loader {
                 if key.len() == APPLIED_GROUPS_KEY_BYTES && key[0] == APPLIED_GROUPS_PREFIX =>
             {
                 let member = u64::from_be_bytes(key[1..].try_into().unwrap_or_default());
-                let (session, below) = (reader.number()?, reader.number()?);
-                let out_of_order =
-                    (0..reader.count()?).map(|_| reader.number()).collect::<Result<_, _>>();
-                self.state
-                    .applied_groups
-                    .insert(member, AppliedGroups { session, below, out_of_order: out_of_order? });
+                let (session, below) = (reader.read_varint()?, reader.read_varint()?);
+                let out_of_order = (0..reader.read_item_count()?)
+                    .map(|_| reader.read_varint())
+                    .collect::<Result<_, _>>();
+                self.state.applied_groups.insert(
+                    member,
+                    AppliedTxnBatches { session, below, out_of_order: out_of_order? },
+                );
             }
             Table::Meta if key.len() == LEASE_KEY_BYTES && key[0] == LEASE_PREFIX => {
-                let (ttl, renewed) = (reader.number()?, reader.number()?);
-                self.state.leases.put(Lease { id: lease_id(key)?, ttl, renewed });
+                let (ttl, renewed) = (reader.read_varint()?, reader.read_varint()?);
+                self.state.leases.put(Lease { id: decode_lease_id(key)?, ttl, renewed });
             }
             Table::Meta => return Err(Error::UnsupportedVersion("a metadata row".to_owned())),
         }
-        reader.end().map_err(|_| Error::UnsupportedVersion("a row with more fields".to_owned()))
+        reader
+            .expect_end_of_input()
+            .map_err(|_| Error::UnsupportedVersion("a row with more fields".to_owned()))
     }
 
-    fn position(&mut self, reader: &mut Reader) -> Result<(), Error> {
-        self.state.index = reader.number()?;
-        self.state.term = reader.number()?;
+    fn load_applied_position(&mut self, reader: &mut Reader) -> Result<(), Error> {
+        self.state.index = reader.read_varint()?;
+        self.state.term = reader.read_varint()?;
         for space in &mut self.state.spaces {
-            space.revision = reader.number()?;
-            space.compacted = reader.number()?;
+            space.revision = reader.read_varint()?;
+            space.compacted = reader.read_varint()?;
         }
-        self.state.members = reader.bytes()?;
+        self.state.members = reader.read_owned_bytes()?;
         for space in &mut self.state.spaces {
             space.logical_compacted =
-                if reader.0.is_empty() { space.compacted } else { reader.number()? };
+                if reader.0.is_empty() { space.compacted } else { reader.read_varint()? };
         }
         self.has_position = true;
         Ok(())
@@ -437,7 +451,7 @@ impl Loader {
             .sort_by_key(|(keyspace, event_id, _)| std::cmp::Reverse((*keyspace, *event_id)));
         let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> = HashMap::new();
         for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
-            let space = self.state.space_mut(keyspace);
+            let space = self.state.keyspace_state_mut(keyspace);
             let slot = (keyspace, raw.key.clone());
             let after = newer
                 .insert(slot, raw.prev.clone())
@@ -457,7 +471,7 @@ impl Loader {
 }
 
 fn read_keyspace(row: &mut Reader) -> Result<Keyspace, Error> {
-    let byte = row.byte()?;
+    let byte = row.read_byte()?;
     Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a row of keyspace", byte))
 }
 
@@ -465,14 +479,14 @@ fn parse_event_id(row: &[u8]) -> Result<EventId, Error> {
     let mut row = Reader(row);
     let revision = u64::from_be_bytes(row.take(8)?.try_into().unwrap_or_default());
     let sub = u32::from_be_bytes(row.take(4)?.try_into().unwrap_or_default());
-    row.end()?;
+    row.expect_end_of_input()?;
     Ok((revision, sub))
 }
 
 fn read_raw_event(reader: &mut Reader) -> Result<RawEvent, Error> {
-    let kind = if reader.byte()? == 0 { EventKind::Put } else { EventKind::Delete };
-    let key = reader.bytes()?;
-    let prev = match reader.byte()? {
+    let kind = if reader.read_byte()? == 0 { EventKind::Put } else { EventKind::Delete };
+    let key = reader.read_owned_bytes()?;
+    let prev = match reader.read_byte()? {
         0 => None,
         _ => Some(Arc::new(read_entry(key.clone(), reader)?)),
     };

@@ -76,7 +76,7 @@ struct StoredKey {
 
 /// The contents of the key file. It always has at least one key.
 #[derive(Clone)]
-struct Keys {
+struct KeyFile {
     clear: bool,
     generations: Vec<StoredKey>,
 }
@@ -92,7 +92,7 @@ pub(crate) struct RowCipher {
 /// The encryption keys of a data directory.
 pub(crate) struct Keyring {
     path: PathBuf,
-    keys: RwLock<Keys>,
+    keys: RwLock<KeyFile>,
     current: ArcSwap<RowCipher>,
     /// Ciphers of rotated-out keys, which an unfinished write batch may still hold.
     retired: Mutex<Vec<Weak<RowCipher>>>,
@@ -117,7 +117,7 @@ impl StoredKey {
     }
 }
 
-impl Keys {
+impl KeyFile {
     fn newest(&self) -> &StoredKey {
         &self.generations[self.generations.len() - 1]
     }
@@ -177,7 +177,7 @@ impl Keys {
         files::replace(path, self.to_text().as_bytes()).io_context("write", path)
     }
 
-    fn describe(&self) -> Encryption {
+    fn encryption_status(&self) -> Encryption {
         let (newest, old) = (self.newest(), &self.generations[..self.generations.len() - 1]);
         Encryption {
             key: ids::hex(&newest.id),
@@ -191,24 +191,24 @@ impl Keys {
 /// Returns the encryption status of the store in `dir`, whether or not it is running. Returns `None` if
 /// it is not encrypted.
 pub fn encryption_of(dir: &Path) -> Result<Option<Encryption>, Error> {
-    Ok(Keys::read(dir)?.map(|keys| keys.describe()))
+    Ok(KeyFile::read(dir)?.map(|keys| keys.encryption_status()))
 }
 
 impl Keyring {
     /// Loads the keys of `dir`. Returns `None` if there is no key file.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Error> {
-        Ok(Keys::read(dir)?.map(|keys| Self::from_keys(dir, keys)))
+        Ok(KeyFile::read(dir)?.map(|keys| Self::from_keys(dir, keys)))
     }
 
     /// Creates the first key of a directory. `clear` means that it already has unencrypted rows.
     pub(crate) fn create(dir: &Path, clear: bool) -> Result<Self, Error> {
-        let keys = Keys { clear, generations: vec![StoredKey::generate()] };
+        let keys = KeyFile { clear, generations: vec![StoredKey::generate()] };
         let keyring = Self::from_keys(dir, keys);
         keyring.keys.read().write(&keyring.path)?;
         Ok(keyring)
     }
 
-    fn from_keys(dir: &Path, keys: Keys) -> Self {
+    fn from_keys(dir: &Path, keys: KeyFile) -> Self {
         Self {
             path: dir.join(KEYS_FILE),
             current: ArcSwap::from_pointee(keys.newest().cipher()),
@@ -220,7 +220,7 @@ impl Keyring {
 
     /// Returns the cipher for new rows. A write batch holds it until the batch is written (see
     /// [`Self::old_key_in_use`]).
-    pub(crate) fn current(&self) -> Arc<RowCipher> {
+    pub(crate) fn current_cipher(&self) -> Arc<RowCipher> {
         self.current.load_full()
     }
 
@@ -245,7 +245,7 @@ impl Keyring {
         id.copy_from_slice(&header[1..=ID_BYTES]);
         salt.copy_from_slice(&header[1 + ID_BYTES..HEADER_BYTES - 8]);
         number.copy_from_slice(&header[HEADER_BYTES - 8..]);
-        let derived_key = self.derive(id, salt)?;
+        let derived_key = self.derive_key(id, salt)?;
         match derived_key.open(
             u64::from_be_bytes(number),
             &associated_data(location, key),
@@ -256,7 +256,7 @@ impl Keyring {
         }
     }
 
-    fn derive(&self, id: KeyId, salt: Salt) -> Result<Arc<aead::Key>, Error> {
+    fn derive_key(&self, id: KeyId, salt: Salt) -> Result<Arc<aead::Key>, Error> {
         let keys = self.keys.read();
         let mut derived = self.derived.lock();
         if let Some(known) = derived.get(&(id, salt)) {
@@ -279,8 +279,8 @@ impl Keyring {
     }
 
     /// Returns the current encryption status.
-    pub(crate) fn describe(&self) -> Encryption {
-        self.keys.read().describe()
+    pub(crate) fn encryption_status(&self) -> Encryption {
+        self.keys.read().encryption_status()
     }
 
     /// Generates and persists a new key, which encrypts all later writes.
@@ -351,7 +351,7 @@ impl RowCipher {
     }
 
     /// Returns whether `stored` was encrypted under the same key id as this cipher, with any salt.
-    pub(crate) fn has_encrypted(&self, stored: &[u8]) -> bool {
+    pub(crate) fn matches_key_id(&self, stored: &[u8]) -> bool {
         is_encrypted(stored) && stored.get(1..=ID_BYTES) == Some(&self.id[..])
     }
 }
@@ -364,10 +364,10 @@ mod tests {
     fn value_decrypts_only_in_its_own_row_and_after_reload() {
         let dir = tempfile::tempdir().unwrap();
         let keyring = Keyring::create(dir.path(), false).unwrap();
-        let ciphertext = keyring.current().encrypt(1, b"key", b"value");
+        let ciphertext = keyring.current_cipher().encrypt(1, b"key", b"value");
         assert!(!ciphertext.windows(5).any(|part| part == b"value"));
         assert_ne!(
-            keyring.current().encrypt(1, b"key", b"value"),
+            keyring.current_cipher().encrypt(1, b"key", b"value"),
             ciphertext,
             "a nonce was reused"
         );
@@ -386,18 +386,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let keyring = Keyring::create(dir.path(), true).unwrap();
         assert_eq!(keyring.decrypt(1, b"key", &[1, 0]).unwrap(), &[1, 0][..]);
-        let (before, old) = (keyring.current(), keyring.describe());
+        let (before, old) = (keyring.current_cipher(), keyring.encryption_status());
         let ciphertext = before.encrypt(1, b"key", b"value");
         keyring.rotate().unwrap();
-        let now = keyring.describe();
+        let now = keyring.encryption_status();
         assert_eq!((now.old_keys.as_slice(), now.clear_rows), (&[old.key][..], true));
         assert_eq!(keyring.decrypt(1, b"key", &ciphertext).unwrap(), &b"value"[..]);
-        assert!(keyring.old_key_in_use() && !keyring.current().has_encrypted(&ciphertext));
+        assert!(keyring.old_key_in_use() && !keyring.current_cipher().matches_key_id(&ciphertext));
         drop(before);
         assert!(!keyring.old_key_in_use());
-        keyring.delete_keys_before(&keyring.current()).unwrap();
-        assert!(keyring.describe().is_rotation_complete());
-        assert_eq!(encryption_of(dir.path()).unwrap(), Some(keyring.describe()));
+        keyring.delete_keys_before(&keyring.current_cipher()).unwrap();
+        assert!(keyring.encryption_status().is_rotation_complete());
+        assert_eq!(encryption_of(dir.path()).unwrap(), Some(keyring.encryption_status()));
         let error = keyring.decrypt(1, b"key", &ciphertext).unwrap_err();
         assert!(
             matches!(&error, Error::Keys { what, .. } if what.contains("restore the key file"))

@@ -29,8 +29,8 @@ impl Store {
     /// then the old keys are deleted ([`Encryption::is_rotation_complete`]).
     pub async fn rotate_key(&self) -> Result<(), Error> {
         let disk = self.disk().ok_or(Error::Closed)?;
-        blocking(move || disk.rotate_key()).await?;
-        self.publish_encryption();
+        run_blocking(move || disk.rotate_key()).await?;
+        self.publish_encryption_status();
         Ok(())
     }
 
@@ -39,7 +39,7 @@ impl Store {
         self.shared.disk.get().and_then(Weak::upgrade)
     }
 
-    fn publish_encryption(&self) {
+    fn publish_encryption_status(&self) {
         let Some(disk) = self.disk() else { return };
         self.shared.encryption.send_if_modified(|current| {
             // Read the status under the channel's lock, so that concurrent callers cannot publish a stale
@@ -60,13 +60,13 @@ impl Store {
         let Some(disk) = self.disk() else { return Ok(true) };
         let shared = self.shared.clone();
         let reencrypt = move || disk.reencrypt(&|| cancelled() || shared.is_disk_full());
-        let done = blocking(reencrypt).await?;
-        self.publish_encryption();
+        let done = run_blocking(reencrypt).await?;
+        self.publish_encryption_status();
         Ok(done)
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let result = tokio::task::spawn_blocking(work).await;
@@ -74,8 +74,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Starts the task that re-encrypts rows after a key rotation.
-pub(crate) fn spawn(store: &Store, tasks: &Tasks) {
-    store.publish_encryption();
+pub(crate) fn spawn_reencryption_task(store: &Store, tasks: &Tasks) {
+    store.publish_encryption_status();
     let store = store.clone();
     tasks.spawn("store keys", RESTART, move |stop| {
         let store = store.clone();

@@ -137,7 +137,8 @@ impl Node {
     fn promotion_lag(&self, id: u64) -> Option<u64> {
         let progress = self.raw.raft.prs().get(id)?;
         let entries = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
-        let is_replicating = progress.state == ProgressState::Replicate && self.is_active(id);
+        let is_replicating =
+            progress.state == ProgressState::Replicate && self.is_peer_recently_active(id);
         (!is_replicating || entries > PROMOTION_LAG_MAX).then_some(entries)
     }
 
@@ -197,7 +198,9 @@ impl Node {
                 return Ok(ChangeStatus::Rejected(format!("{id} is not a voter")));
             }
             Some(id) => Some(id),
-            None => others().filter(|id| self.is_active(*id)).max_by_key(|id| matched(*id)),
+            None => others()
+                .filter(|id| self.is_peer_recently_active(*id))
+                .max_by_key(|id| matched(*id)),
         };
         if let Some(target) = target {
             self.raw.transfer_leader(target);
@@ -224,15 +227,18 @@ impl Node {
     }
 
     /// Returns the next active voter in id order, wrapping around.
-    pub(super) fn next_active(&self, members: &Members) -> Option<u64> {
+    pub(super) fn next_active_voter(&self, members: &Members) -> Option<u64> {
         let self_id = self.config.node_id;
-        let others =
-            members.voters.iter().copied().filter(|id| *id != self_id && self.is_active(*id));
+        let others = members
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| *id != self_id && self.is_peer_recently_active(*id));
         others.min_by_key(|id| (*id < self_id, *id))
     }
 
     /// Returns whether a member sent a message within the last election timeout.
-    fn is_active(&self, id: u64) -> bool {
+    fn is_peer_recently_active(&self, id: u64) -> bool {
         let recent =
             |last_heard: &u64| self.ticks - last_heard <= self.config.election_ticks as u64;
         id == self.config.node_id || self.last_heard.get(&id).is_some_and(recent)
@@ -247,7 +253,7 @@ impl Node {
                 id: *id,
                 matched: progress.matched,
                 behind: last.saturating_sub(progress.matched),
-                active: self.is_active(*id),
+                active: self.is_peer_recently_active(*id),
             }));
             members.sort_unstable_by_key(|progress| progress.id);
         }

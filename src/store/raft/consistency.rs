@@ -13,10 +13,10 @@ use sha2::{Digest, Sha256};
 
 use super::node::{Node, raft_error};
 use super::wire::PeerMessage;
-use crate::store::encoding::rows::{self, Row};
+use crate::store::encoding::rows::{self, RowChange};
 use crate::store::error::Error;
 use crate::store::members::Consistency;
-use crate::store::raft::Input;
+use crate::store::raft::RaftThreadInput;
 use crate::store::state::machine::State;
 
 /// The `context` field that marks the Raft entry at which all members hash their state.
@@ -59,8 +59,8 @@ fn hash(state: &State) -> Result<Hash, Error> {
     let mut hasher = Sha256::new();
     let mut cursor = Some(Vec::new());
     while let Some(from) = cursor {
-        cursor = rows::page(state, &from, CHUNK_BYTES, |row| {
-            if let Row::Put(table, key, value) = row {
+        cursor = rows::emit_row_page(state, &from, CHUNK_BYTES, |row| {
+            if let RowChange::Put(table, key, value) = row {
                 hasher.update([table as u8]);
                 for part in [key, value] {
                     hasher.update((part.len() as u64).to_be_bytes());
@@ -74,11 +74,11 @@ fn hash(state: &State) -> Result<Hash, Error> {
 
 impl Node {
     /// Proposes the entry that makes all members hash their state, if a consistency check is due.
-    pub(super) fn propose_check(&mut self) -> Result<(), Error> {
+    pub(super) fn propose_hash_check(&mut self) -> Result<(), Error> {
         if self.ticks - self.checks.last_check_tick < self.config.check_ticks {
             return Ok(());
         }
-        if self.checked_members().len() < 2 {
+        if self.members_to_hash_check().len() < 2 {
             // There is no other member to compare with.
             self.checks.hashes.clear();
             self.publish_consistency();
@@ -106,7 +106,7 @@ impl Node {
         }
         let inputs = self.inputs.clone();
         let job = move || {
-            let _ = inputs.send(Input::Hashed(state.index, hash(&state)));
+            let _ = inputs.send(RaftThreadInput::Hashed(state.index, hash(&state)));
         };
         self.helpers.start("store-check", Box::new(job))
     }
@@ -119,21 +119,21 @@ impl Node {
     ) -> Result<(), Error> {
         self.checks.running = false;
         let (self_id, hash) = (self.config.node_id, hash?);
-        for id in self.checked_members().into_iter().filter(|id| *id != self_id) {
+        for id in self.members_to_hash_check().into_iter().filter(|id| *id != self_id) {
             self.send_to(id, &PeerMessage::Hash { index, hash });
         }
         self.record_hash(self_id, index, hash)
     }
 
     /// Returns the members whose states must match.
-    fn checked_members(&self) -> BTreeSet<u64> {
+    fn members_to_hash_check(&self) -> BTreeSet<u64> {
         self.members().ids().collect()
     }
 
     /// Records a member's state hash and recomputes which members match the majority. On the leader, also
     /// starts the repair of diverged members.
     pub(super) fn record_hash(&mut self, id: u64, index: u64, hash: Hash) -> Result<(), Error> {
-        let members = self.checked_members();
+        let members = self.members_to_hash_check();
         let hashes = &mut self.checks.hashes;
         hashes.retain(|id, _| members.contains(id));
         // A slow or restarted member may report a hash for an earlier check.
@@ -177,12 +177,12 @@ impl Node {
         }
         for id in mismatched {
             tracing::error!(member = id, index, "member's state hash differs from the majority");
-            self.repair(id)?;
+            self.repair_diverged_member(id)?;
         }
         Ok(())
     }
 
-    fn repair(&mut self, id: u64) -> Result<(), Error> {
+    fn repair_diverged_member(&mut self, id: u64) -> Result<(), Error> {
         if id != self.config.node_id {
             self.send_to(id, &PeerMessage::HashMismatch);
             return Ok(());

@@ -26,7 +26,7 @@ pub(super) struct AdaptiveTimeout {
 
 impl AdaptiveTimeout {
     /// Records a gap between messages of the same leader, or a stall of this member, in ticks.
-    pub(super) fn record(&mut self, now: u64, delay: u64, base: u64) {
+    pub(super) fn record_delay(&mut self, now: u64, delay: u64, base: u64) {
         self.advance_window(now);
         let longest = &mut self.longest[0];
         // Ignore delays above the largest possible timeout: they indicate a failure, not a slow member.
@@ -37,7 +37,7 @@ impl AdaptiveTimeout {
     }
 
     /// Returns the multiplier for the `base` timeout.
-    pub(super) fn factor(&mut self, now: u64, base: u64) -> u64 {
+    pub(super) fn timeout_multiplier(&mut self, now: u64, base: u64) -> u64 {
         self.advance_window(now);
         let mut all = self.longest.concat();
         all.sort_unstable_by(|one, other| other.cmp(one));
@@ -63,8 +63,8 @@ mod tests {
     fn repeated_delays_raise_the_timeout_up_to_a_limit_and_expire() {
         let mut timeout = AdaptiveTimeout::default();
         let mut record = |now, delays: &[u64]| {
-            delays.iter().for_each(|delay| timeout.record(now, *delay, 10));
-            timeout.factor(now, 10)
+            delays.iter().for_each(|delay| timeout.record_delay(now, *delay, 10));
+            timeout.timeout_multiplier(now, 10)
         };
         assert_eq!(record(1, &[2, 2, 2, 3, 5]), 1, "normal heartbeat intervals");
         assert_eq!(record(2, &[30, 30]), 1, "two delays are not enough");

@@ -2,9 +2,9 @@
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 
-struct ToTracing;
+struct SlogToTracingDrain;
 
-impl Drain for ToTracing {
+impl Drain for SlogToTracingDrain {
     type Ok = ();
     type Err = Never;
 
@@ -22,5 +22,5 @@ impl Drain for ToTracing {
 
 /// Returns the logger to pass to raft-rs.
 pub(super) fn logger() -> Logger {
-    Logger::root(ToTracing, o!())
+    Logger::root(SlogToTracingDrain, o!())
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::node::Node;
 use crate::store::error::Error;
-use crate::store::state::apply::Work;
+use crate::store::state::apply::ApplyRequest;
 
 /// The number of log entries kept behind the flushed index, so that a slightly lagging follower needs no
 /// snapshot.
@@ -42,9 +42,9 @@ impl Node {
     /// that would leave the log too long.
     pub(super) fn truncate_log(&mut self) -> Result<(), Error> {
         let store = self.raw.store();
-        let entries = store.last() + 1 - store.first();
+        let entries = store.last_log_index() + 1 - store.first_log_index();
         let over_limit =
-            entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max;
+            entries > self.config.log_entries_max || store.size_bytes() > self.config.log_bytes_max;
         if !over_limit && !self.ticks.is_multiple_of(METRICS_TICKS) {
             return Ok(());
         }
@@ -52,27 +52,28 @@ impl Node {
         let flushed = self.disk.flushed_index()?;
         let counters = &self.shared.counters;
         counters.flushed_index.store(flushed, Ordering::Relaxed);
-        counters.log_first_index.store(store.first(), Ordering::Relaxed);
-        counters.log_bytes.store(store.bytes(), Ordering::Relaxed);
+        counters.log_first_index.store(store.first_log_index(), Ordering::Relaxed);
+        counters.log_bytes.store(store.size_bytes(), Ordering::Relaxed);
         counters.disk_memory_bytes.store(self.disk.memory_bytes(), Ordering::Relaxed);
         if !over_limit {
             return Ok(());
         }
         let tail = LOG_TAIL_ENTRIES.min(self.config.log_entries_max / 2);
-        let mut keep_from = store.tail(tail, self.config.log_bytes_max / 2).min(flushed + 1);
+        let mut keep_from =
+            store.suffix_start_within_limits(tail, self.config.log_bytes_max / 2).min(flushed + 1);
         let can_retain = entries < self.config.log_entries_max * SNAPSHOT_LOG_FACTOR
-            && store.bytes() < self.config.log_bytes_max * SNAPSHOT_LOG_FACTOR;
-        if let Some(oldest) = store.offers.borrow().oldest().filter(|_| can_retain) {
+            && store.size_bytes() < self.config.log_bytes_max * SNAPSHOT_LOG_FACTOR;
+        if let Some(oldest) = store.offers.borrow().oldest_snapshot_index().filter(|_| can_retain) {
             keep_from = keep_from.min(oldest + 1);
         }
         // Full memtables flush automatically, but many small entries can fill the log first. Run one
         // flush at a time, or small files pile up faster than they are compacted.
-        let needs_flush =
-            entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max * 2;
+        let needs_flush = entries > self.config.log_entries_max
+            || store.size_bytes() > self.config.log_bytes_max * 2;
         if needs_flush && !self.shared.is_disk_critical() {
             self.request_flush(flushed, entries)?;
         }
-        if keep_from > self.raw.store().first() {
+        if keep_from > self.raw.store().first_log_index() {
             self.raw.mut_store().truncate(keep_from - 1)?;
         }
         Ok(())
@@ -93,7 +94,7 @@ impl Node {
         if applied.saturating_sub(written) > unflushed / 2 {
             if written >= self.write_target {
                 self.write_target = written + 1;
-                self.work.send(Work::Write).map_err(|_| Error::Closed)?;
+                self.work.send(ApplyRequest::Write).map_err(|_| Error::Closed)?;
             }
         } else if flushed >= self.flush_target && self.disk.start_state_flush()? {
             self.flush_target = flushed + 1;

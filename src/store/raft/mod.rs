@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 
 use super::error::Error;
 use super::members::{ChangeStatus, MembershipGoal};
-use super::shared::Waiter;
+use super::shared::TxnWaiter;
 use super::state::machine::State;
 use wire::PeerMessage;
 
@@ -49,11 +49,11 @@ pub(super) struct Proposal {
     pub(super) only_deletes: bool,
     /// Whether the transaction may wait up to one Raft tick to share an fsync with other writes.
     pub(super) deferrable: bool,
-    pub(super) waiter: Waiter,
+    pub(super) waiter: TxnWaiter,
 }
 
 /// An input to the Raft thread.
-pub(super) enum Input {
+pub(super) enum RaftThreadInput {
     Propose(Proposal),
     /// Requests the log index that must be applied before a linearizable read.
     Read(oneshot::Sender<Result<u64, Error>>),
@@ -65,7 +65,7 @@ pub(super) enum Input {
     MembershipRequest(MembershipGoal, oneshot::Sender<ChangeStatus>),
     /// The state at the log index of a consistency check, to be hashed.
     HashState(Arc<State>),
-    /// The log index and the computed hash of a state from [`Input::HashState`].
+    /// The log index and the computed hash of a state from [`RaftThreadInput::HashState`].
     Hashed(u64, Result<consistency::Hash, Error>),
     /// The term or membership of the applied state has changed.
     Applied,

@@ -19,12 +19,12 @@ use tokio::sync::oneshot;
 use super::conf_change::PendingRemoval;
 use super::consistency::HashChecks;
 use super::election_timeout::{self, AdaptiveTimeout};
-use super::reads::Reads;
+use super::reads::PendingReads;
 use super::snapshot::IncomingSnapshot;
-use super::storage::{LogStore, encode_members, to_committed, to_members};
+use super::storage::{LogStore, encode_members, to_committed_entry, to_members};
 use super::wire::{Fragmenter, PeerMessage};
-use super::writes::TransferBackoff;
-use super::{HelperThreads, Input, Proposal, logger};
+use super::writes::LeaderTransferBackoff;
+use super::{HelperThreads, Proposal, RaftThreadInput, logger};
 use crate::store::config::Config;
 use crate::store::disk::space::SpaceMonitor;
 use crate::store::disk::{Batch, Disk};
@@ -32,8 +32,8 @@ use crate::store::encoding::codec::Writer;
 use crate::store::encoding::command;
 use crate::store::error::Error;
 use crate::store::members::{ChangeStatus, Members};
-use crate::store::shared::{Leadership, Shared};
-use crate::store::state::apply::Work;
+use crate::store::shared::{Leadership, SharedStoreState};
+use crate::store::state::apply::ApplyRequest;
 use crate::store::state::machine::State;
 use crate::store::state::retention::Retention;
 
@@ -51,9 +51,9 @@ pub(in crate::store) struct Node {
     pub(super) raw: RawNode<LogStore>,
     pub(super) config: Config,
     pub(super) disk: Arc<Disk>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) work: Sender<Work>,
-    pub(super) inputs: Sender<Input>,
+    pub(super) shared: Arc<SharedStoreState>,
+    pub(super) work: Sender<ApplyRequest>,
+    pub(super) inputs: Sender<RaftThreadInput>,
     pub(super) helpers: Box<dyn HelperThreads>,
     pub(super) space: SpaceMonitor,
     pub(super) retention: Retention,
@@ -66,7 +66,7 @@ pub(in crate::store) struct Node {
     pub(super) next_group: u64,
     /// The term and leader to which pending transactions were submitted; a change resubmits them.
     submitted_to: (u64, u64),
-    pub(super) reads: Reads,
+    pub(super) reads: PendingReads,
     /// Membership requests forwarded to the leader, by request id.
     pub(super) membership_requests: HashMap<u64, oneshot::Sender<ChangeStatus>>,
     pub(super) next_request_id: u64,
@@ -89,12 +89,12 @@ pub(in crate::store) struct Node {
     /// multiplier for which it was computed.
     election: ((u64, u64), usize),
     /// Limits how often a leader with a nearly full disk transfers leadership.
-    pub(super) transfer_backoff: TransferBackoff,
+    pub(super) transfer_backoff: LeaderTransferBackoff,
     /// During shutdown, the tick at which to stop even if the leadership transfer has not finished.
     stop_deadline: Option<u64>,
     /// The transaction count at the last idle check.
     pub(super) idle_check_txns: u64,
-    /// The value that `written_index` must reach before the next [`Work::Write`] is sent.
+    /// The value that `written_index` must reach before the next [`ApplyRequest::Write`] is sent.
     pub(super) write_target: u64,
     /// The value that the flushed index must reach before another memtable flush is started.
     pub(super) flush_target: u64,
@@ -105,9 +105,9 @@ pub(in crate::store) struct NodeArgs {
     pub(in crate::store) config: Config,
     pub(in crate::store) disk: Arc<Disk>,
     pub(in crate::store) log: LogStore,
-    pub(in crate::store) shared: Arc<Shared>,
-    pub(in crate::store) work: Sender<Work>,
-    pub(in crate::store) inputs: Sender<Input>,
+    pub(in crate::store) shared: Arc<SharedStoreState>,
+    pub(in crate::store) work: Sender<ApplyRequest>,
+    pub(in crate::store) inputs: Sender<RaftThreadInput>,
     pub(in crate::store) helpers: Box<dyn HelperThreads>,
 }
 
@@ -137,7 +137,7 @@ impl Node {
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             ..::raft::Config::default()
         };
-        let checks = HashChecks::new(log.last());
+        let checks = HashChecks::new(log.last_log_index());
         let raw = RawNode::new(&raft, log, &logger::logger()).map_err(raft_error)?;
         let target = (config.dir.as_path(), disk.clone());
         let (min, ballast) = (config.disk_free_bytes_min, config.ballast_bytes);
@@ -157,7 +157,7 @@ impl Node {
             deferrable: Vec::new(),
             next_group: 0,
             submitted_to: (0, 0),
-            reads: Reads::default(),
+            reads: PendingReads::default(),
             membership_requests: HashMap::new(),
             next_request_id: 0,
             removals: HashMap::new(),
@@ -169,14 +169,14 @@ impl Node {
             checks,
             timeout: AdaptiveTimeout::default(),
             election: ((u64::MAX, 0), 0),
-            transfer_backoff: TransferBackoff::default(),
+            transfer_backoff: LeaderTransferBackoff::default(),
             stop_deadline: None,
             idle_check_txns: 0,
             write_target: 0,
             flush_target: 0,
         };
         // Check the free space before the log is replayed, because replay may write rows.
-        node.low_space();
+        node.update_disk_full_flags();
         if node.is_sole_voter() {
             // No other member can become leader, so do not wait for the election timeout.
             node.raw.campaign().map_err(raft_error)?;
@@ -184,8 +184,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Runs until it receives [`Input::Stop`].
-    pub(in crate::store) fn run(mut self, inputs: &Receiver<Input>) -> Result<(), Error> {
+    /// Runs until it receives [`RaftThreadInput::Stop`].
+    pub(in crate::store) fn run(mut self, inputs: &Receiver<RaftThreadInput>) -> Result<(), Error> {
         let mut next_tick = Instant::now() + self.config.tick;
         let mut is_running = self.run_once(None, inputs, false)?;
         while is_running {
@@ -210,13 +210,13 @@ impl Node {
     /// persists and sends. Returns false once shutdown is complete, including any leadership transfer.
     pub(in crate::store) fn run_once(
         &mut self,
-        mut input: Option<Input>,
-        inputs: &Receiver<Input>,
+        mut input: Option<RaftThreadInput>,
+        inputs: &Receiver<RaftThreadInput>,
         tick: bool,
     ) -> Result<bool, Error> {
         let mut taken = 0;
         while let Some(next) = input.take() {
-            if matches!(next, Input::Stop) && !self.begin_shutdown()? {
+            if matches!(next, RaftThreadInput::Stop) && !self.begin_shutdown()? {
                 return Ok(false);
             }
             self.handle_input(next)?;
@@ -228,22 +228,26 @@ impl Node {
         if tick {
             self.tick()?;
         }
-        self.round()?;
+        self.process_pending_work()?;
         let transferred = || !self.is_leader() && self.shared.pending.lock().is_empty();
         Ok(self.stop_deadline.is_none_or(|latest| self.ticks < latest && !transferred()))
     }
 
-    fn handle_input(&mut self, input: Input) -> Result<(), Error> {
+    fn handle_input(&mut self, input: RaftThreadInput) -> Result<(), Error> {
         match input {
-            Input::Propose(proposal) if proposal.deferrable => self.deferrable.push(proposal),
-            Input::Propose(proposal) => self.proposals.push(proposal),
-            Input::Read(waiter) => self.reads.queued.push(waiter),
-            Input::Message(from, wire) => self.handle_message(from, wire)?,
-            Input::MemberDown(id) => self.handle_member_down(id),
-            Input::MembershipRequest(goal, reply) => self.request_membership_change(goal, reply)?,
-            Input::HashState(state) => self.hash_state(state)?,
-            Input::Hashed(index, hash) => self.broadcast_hash(index, hash)?,
-            Input::Applied | Input::Stop => {}
+            RaftThreadInput::Propose(proposal) if proposal.deferrable => {
+                self.deferrable.push(proposal)
+            }
+            RaftThreadInput::Propose(proposal) => self.proposals.push(proposal),
+            RaftThreadInput::Read(waiter) => self.reads.queued.push(waiter),
+            RaftThreadInput::Message(from, wire) => self.handle_message(from, wire)?,
+            RaftThreadInput::MemberDown(id) => self.handle_member_down(id),
+            RaftThreadInput::MembershipRequest(goal, reply) => {
+                self.request_membership_change(goal, reply)?
+            }
+            RaftThreadInput::HashState(state) => self.hash_state(state)?,
+            RaftThreadInput::Hashed(index, hash) => self.broadcast_hash(index, hash)?,
+            RaftThreadInput::Applied | RaftThreadInput::Stop => {}
         }
         Ok(())
     }
@@ -255,7 +259,7 @@ impl Node {
             let (term, before) = std::mem::replace(&mut self.leader_heard, now);
             if term == now.0 {
                 let base = self.config.election_ticks as u64;
-                self.timeout.record(now.1, now.1 - before, base);
+                self.timeout.record_delay(now.1, now.1 - before, base);
             }
         }
         match wire {
@@ -264,7 +268,7 @@ impl Node {
             }
             PeerMessage::Raft(message) if self.check_lost_log(&message)? => {}
             PeerMessage::Raft(message) if self.lacks_space_for(&message) => {}
-            PeerMessage::Raft(message) if self.rejects_leadership(&message) => {}
+            PeerMessage::Raft(message) if self.must_drop_leader_transfer(&message) => {}
             PeerMessage::Raft(message) => self.step(*message),
             PeerMessage::Write(write) => self.handle_forwarded_write(from, write)?,
             PeerMessage::WriteRejected { session, group, attempt, reason } => {
@@ -316,7 +320,7 @@ impl Node {
         };
         // ReadIndex messages also carry entries, and must not be dropped.
         message.get_msg_type() == MessageType::MsgAppend
-            && self.low_space().is_some()
+            && self.update_disk_full_flags().is_some()
             && self.shared.is_disk_critical()
             && message.entries.iter().any(grows)
     }
@@ -333,7 +337,7 @@ impl Node {
         self.fragmenter.split(to, wire).into_iter().all(|message| transport.send(to, message))
     }
 
-    fn round(&mut self) -> Result<(), Error> {
+    fn process_pending_work(&mut self) -> Result<(), Error> {
         self.handle_leader_change()?;
         self.propose()?;
         self.send_read_index();
@@ -408,9 +412,9 @@ impl Node {
         let mut ready = self.raw.ready();
         if ready.ss().is_some_and(|soft| soft.raft_state != StateRole::Leader) {
             self.shared.sole_member.store(false, Ordering::SeqCst);
-            self.retention.forget_proposed();
+            self.retention.clear_proposed_compactions();
         }
-        self.send(ready.take_messages());
+        self.send_raft_messages(ready.take_messages());
         for read in ready.take_read_states() {
             self.complete_reads(&read.request_ctx, read.index);
         }
@@ -426,12 +430,12 @@ impl Node {
             self.dispatch_committed(std::mem::take(&mut committed))?;
         }
         self.persist(&ready)?;
-        self.send(ready.take_persisted_messages());
+        self.send_raft_messages(ready.take_persisted_messages());
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().hard_state.commit = commit;
         }
-        self.send(light.take_messages());
+        self.send_raft_messages(light.take_messages());
         committed.append(&mut light.take_committed_entries());
         self.dispatch_committed(committed)?;
         if self.is_leader() && self.raw.raft.prs().get(self.config.node_id).is_none() {
@@ -461,7 +465,7 @@ impl Node {
         Ok(())
     }
 
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send_raft_messages(&mut self, messages: Vec<Message>) {
         for message in messages {
             let to = message.to;
             let kind = message.get_msg_type();
@@ -479,15 +483,15 @@ impl Node {
     fn dispatch_committed(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(()) };
         if self.awaits_snapshot() {
-            return self.skip_entries(&entries);
+            return self.skip_entries_in_snapshot(&entries);
         }
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             let members = self.change_members(&entry)?;
-            committed.push(to_committed(entry, members));
+            committed.push(to_committed_entry(entry, members));
         }
         self.raw.mut_store().trim_cache(last);
-        self.work.send(Work::Entries(committed)).map_err(|_| Error::Closed)
+        self.work.send(ApplyRequest::Entries(committed)).map_err(|_| Error::Closed)
     }
 
     /// Applies a membership change to Raft. Returns the encoded membership for the state machine.
@@ -531,22 +535,22 @@ impl Node {
         let now = self.config.clock.monotonic();
         let since = now.saturating_sub(std::mem::replace(&mut self.last_tick, now));
         let stall = since.as_nanos() / self.config.tick.as_nanos().max(1);
-        self.timeout.record(self.ticks, u64::try_from(stall).unwrap_or(u64::MAX), base);
-        let factor = self.timeout.factor(self.ticks, base);
+        self.timeout.record_delay(self.ticks, u64::try_from(stall).unwrap_or(u64::MAX), base);
+        let factor = self.timeout.timeout_multiplier(self.ticks, base);
         if self.is_leader() && !self.ticks.is_multiple_of(factor) {
             // Stretch the CheckQuorum interval by the same multiplier, to give followers more time.
             let elapsed = &mut self.raw.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(1);
         }
         self.raw.tick();
-        self.release_deferred();
+        self.enqueue_deferred_proposals();
         self.retry_reads();
         self.resubmit(false)?;
         self.check_snapshot_timeouts();
         self.request_snapshot_if_needed()?;
         self.yield_if_disk_full()?;
-        self.compact()?;
-        self.propose_check()?;
+        self.propose_due_compaction()?;
+        self.propose_hash_check()?;
         self.publish_progress();
         self.flush_if_idle()?;
         self.truncate_log()
@@ -573,10 +577,10 @@ impl Node {
     /// round, because raft-rs also picks new timeouts within a term.
     fn set_election_timeout(&mut self) {
         let base = self.config.election_ticks as u64;
-        let key = (self.raw.raft.term, self.timeout.factor(self.ticks, base));
+        let key = (self.raw.raft.term, self.timeout.timeout_multiplier(self.ticks, base));
         if key != self.election.0 {
             let mut seed = Writer::default();
-            seed.numbers(&[self.config.node_id, self.shared.salt, key.0]);
+            seed.write_varints(&[self.config.node_id, self.shared.salt, key.0]);
             let min = base * key.1;
             let spread = u64::from(crc32fast::hash(&seed.0)) % min;
             self.election = (key, (min + spread) as usize);

@@ -22,7 +22,7 @@ struct ReadRequest {
 
 /// The pending linearizable reads.
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     /// Reads for which no request has been sent yet.
     pub(super) queued: Waiters,
     /// ReadIndex requests in flight, by the counter in their context.
@@ -32,7 +32,7 @@ pub(super) struct Reads {
     pub(super) send_failed: bool,
 }
 
-impl Reads {
+impl PendingReads {
     /// Requeues all requests in flight, after a leader change.
     pub(super) fn requeue_all(&mut self) {
         let in_flight = std::mem::take(&mut self.in_flight);
@@ -56,7 +56,7 @@ impl Node {
         let counter = self.reads.next;
         self.reads.next += 1;
         let mut context = Writer::default();
-        context.numbers(&[self.config.node_id, self.shared.session, term, counter]);
+        context.write_varints(&[self.config.node_id, self.shared.session, term, counter]);
         let waiters = std::mem::take(&mut self.reads.queued);
         let request = ReadRequest { term, sent_tick: self.ticks, waiters };
         self.reads.in_flight.insert(counter, request);
@@ -69,7 +69,7 @@ impl Node {
     pub(super) fn retry_reads(&mut self) {
         let (now, timeout) = (self.ticks, self.config.election_ticks as u64);
         let send_failed = std::mem::take(&mut self.reads.send_failed);
-        let Reads { queued, in_flight, .. } = &mut self.reads;
+        let PendingReads { queued, in_flight, .. } = &mut self.reads;
         in_flight.retain(|_, request| {
             let lost = send_failed || now - request.sent_tick > timeout;
             if lost {
@@ -81,7 +81,7 @@ impl Node {
 
     pub(super) fn complete_reads(&mut self, context: &[u8], index: u64) {
         let mut reader = Reader(context);
-        let mut next = || reader.number().unwrap_or(u64::MAX);
+        let mut next = || reader.read_varint().unwrap_or(u64::MAX);
         let ours = (self.config.node_id, self.shared.session) == (next(), next());
         let (term, counter) = (next(), next());
         let in_flight = &mut self.reads.in_flight;

@@ -16,10 +16,10 @@ use ::raft::{INVALID_INDEX, ProgressState, SnapshotStatus};
 use super::node::Node;
 use super::storage::{decode_members, to_members};
 use super::wire::PeerMessage;
-use crate::store::encoding::rows::{self, Loader};
+use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::Error;
-use crate::store::shared::Shared;
-use crate::store::state::apply::Work;
+use crate::store::shared::SharedStoreState;
+use crate::store::state::apply::ApplyRequest;
 use crate::store::state::machine::State;
 
 /// Ticks without progress after which both sender and receiver abandon a transfer.
@@ -38,7 +38,7 @@ struct OutgoingSnapshot {
 
 /// The snapshots that are being sent, by receiver.
 pub(super) struct OutgoingSnapshots {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     now: u64,
     by_member: HashMap<u64, OutgoingSnapshot>,
 }
@@ -60,7 +60,7 @@ pub(in crate::store) struct Chunk {
 pub(super) struct IncomingSnapshot {
     /// Raft's snapshot message, which is passed to Raft once all chunks have arrived.
     offer: Box<Message>,
-    loader: Loader,
+    loader: StateLoader,
     cursor: Vec<u8>,
     /// The Raft ticks at which the last chunk arrived and the last chunk request was sent.
     last_chunk: u64,
@@ -68,14 +68,18 @@ pub(super) struct IncomingSnapshot {
 }
 
 impl OutgoingSnapshots {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<SharedStoreState>) -> Self {
         Self { shared, now: 0, by_member: HashMap::new() }
     }
 
     /// Returns the metadata of a snapshot for member `to`. A running transfer's snapshot is reused while
     /// the log still continues from it, so that the transfer can resume. Returns `None` while the applied
     /// state is older than `needed` or does not include the member.
-    pub(super) fn offer(&mut self, to: u64, needed: u64) -> Result<Option<Snapshot>, Error> {
+    pub(super) fn snapshot_for_member(
+        &mut self,
+        to: u64,
+        needed: u64,
+    ) -> Result<Option<Snapshot>, Error> {
         let existing = self.by_member.get(&to).filter(|offer| offer.state.index >= needed);
         let state =
             existing.map_or_else(|| self.shared.state.load_full(), |offer| offer.state.clone());
@@ -94,7 +98,7 @@ impl OutgoingSnapshots {
     }
 
     /// Returns the chunk after `cursor`, or `None` if that snapshot is no longer retained.
-    fn chunk(
+    fn chunk_after_cursor(
         &mut self,
         to: u64,
         index: u64,
@@ -104,12 +108,12 @@ impl OutgoingSnapshots {
         let offer = self.by_member.get_mut(&to).filter(|offer| offer.state.index == index);
         let Some(offer) = offer else { return Ok(None) };
         offer.last_request = self.now;
-        let (rows, next) = rows::pack(&offer.state, &cursor, bytes_max)?;
+        let (rows, next) = rows::serialize_row_page(&offer.state, &cursor, bytes_max)?;
         Ok(Some(Chunk { index, cursor, next, rows }))
     }
 
     /// Returns the lowest index of the snapshots being sent. Their receivers need the log after it.
-    pub(super) fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest_snapshot_index(&self) -> Option<u64> {
         self.by_member.values().map(|offer| offer.state.index).min()
     }
 }
@@ -126,7 +130,7 @@ impl Node {
         if message.term < raft.term || redundant {
             return self.step(*message);
         }
-        if self.low_space().is_some() {
+        if self.update_disk_full_flags().is_some() {
             // Wait for free disk space. The leader repeats the offer.
             return;
         }
@@ -138,7 +142,7 @@ impl Node {
             }
             _ => {
                 tracing::info!(from = message.from, index, "receiving snapshot from the leader");
-                let (loader, cursor) = (Loader::default(), Vec::new());
+                let (loader, cursor) = (StateLoader::default(), Vec::new());
                 let offer = message;
                 self.incoming = Some(IncomingSnapshot {
                     offer,
@@ -164,7 +168,7 @@ impl Node {
     /// Responds to a member's request for the next chunk.
     pub(super) fn handle_chunk_request(&mut self, to: u64, index: u64, cursor: Vec<u8>) {
         let max = self.config.snapshot_piece_bytes;
-        let chunk = self.raw.store().offers.borrow_mut().chunk(to, index, cursor, max);
+        let chunk = self.raw.store().offers.borrow_mut().chunk_after_cursor(to, index, cursor, max);
         let response = match chunk {
             Ok(Some(chunk)) => PeerMessage::Chunk(chunk),
             Ok(None) => PeerMessage::ChunkUnavailable { index },
@@ -176,12 +180,12 @@ impl Node {
         };
         let last = matches!(&response, PeerMessage::Chunk(chunk) if chunk.next.is_none());
         if self.send_to(to, &response) && last {
-            self.report_offer(to, SnapshotStatus::Finish);
+            self.report_snapshot_status(to, SnapshotStatus::Finish);
         }
     }
 
     /// Reports a transfer's outcome, so that Raft resumes replicating to the member or probes it.
-    fn report_offer(&mut self, to: u64, status: SnapshotStatus) {
+    fn report_snapshot_status(&mut self, to: u64, status: SnapshotStatus) {
         if let Some(offer) = self.raw.store().offers.borrow_mut().by_member.get_mut(&to) {
             (offer.sent_all, offer.reported) = (status == SnapshotStatus::Finish, true);
         }
@@ -197,7 +201,7 @@ impl Node {
             return Ok(());
         }
         incoming.last_chunk = now;
-        if let Err(error) = incoming.loader.rows(&chunk.rows) {
+        if let Err(error) = incoming.loader.load_serialized_rows(&chunk.rows) {
             if matches!(error, Error::UnsupportedVersion(_)) {
                 return Err(error);
             }
@@ -245,9 +249,9 @@ impl Node {
         let state = Box::new(self.received.swap_remove(received.ok_or_else(missing)?));
         let position = (state.index, state.term);
         let members = decode_members(&state.members)?;
-        self.raw.store().mark_installing(position)?;
+        self.raw.store().mark_snapshot_installing(position)?;
         let (done, installed) = channel();
-        self.work.send(Work::Install { state, done }).map_err(|_| Error::Closed)?;
+        self.work.send(ApplyRequest::Install { state, done }).map_err(|_| Error::Closed)?;
         self.helpers.wait(&installed)?;
         self.checks.diverged = false;
         self.raw.mut_store().reset_to_snapshot(position, members)
@@ -280,7 +284,7 @@ impl Node {
             let progress = self.raw.raft.prs().get(to);
             if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
                 // The member may have restarted and lost the transfer. Let Raft probe its log.
-                self.report_offer(to, SnapshotStatus::Failure);
+                self.report_snapshot_status(to, SnapshotStatus::Failure);
             }
         }
     }
@@ -292,7 +296,7 @@ impl Node {
             return self.transfer_to_member_with_state();
         }
         let wanted = self.awaits_snapshot() || self.checks.diverged;
-        if wanted && self.raw.store().last() > 0 && self.incoming.is_none() {
+        if wanted && self.raw.store().last_log_index() > 0 && self.incoming.is_none() {
             // raft-rs rejects this until an entry of the leader's term has arrived. The next tick
             // retries.
             let _ = self.raw.request_snapshot();
@@ -323,13 +327,13 @@ impl Node {
 
     /// Returns whether `message` transfers leadership to this member and must be dropped because the
     /// member has no state machine data. Such a member should only lead if it has the longest log.
-    pub(super) fn rejects_leadership(&self, message: &Message) -> bool {
+    pub(super) fn must_drop_leader_transfer(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgTimeoutNow && self.awaits_snapshot()
     }
 
     /// Skips committed entries that the awaited snapshot will include. Membership changes are still
     /// applied, because this member may have to vote or lead.
-    pub(super) fn skip_entries(&mut self, entries: &[Entry]) -> Result<(), Error> {
+    pub(super) fn skip_entries_in_snapshot(&mut self, entries: &[Entry]) -> Result<(), Error> {
         // Apply configuration changes only if the current membership is known. Otherwise the result would
         // be wrong.
         if !self.members().voters.is_empty() {

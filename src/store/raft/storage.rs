@@ -25,12 +25,12 @@ use prost::Message;
 use super::consistency::CONTEXT as CHECK;
 use super::snapshot::OutgoingSnapshots;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::codec::{Reader, envelope, verify_envelope};
-use crate::store::encoding::command::Origin;
+use crate::store::encoding::codec::{Reader, encode_with_checksum, verify_envelope};
+use crate::store::encoding::command::TxnBatchId;
 use crate::store::error::Error;
 use crate::store::members::Members;
-use crate::store::shared::Shared;
-use crate::store::state::apply::Committed;
+use crate::store::shared::SharedStoreState;
+use crate::store::state::apply::CommittedEntry;
 
 /// The size limit of the in-memory cache of log entries. Uncommitted entries stay cached even above it.
 const CACHE_BYTES_MAX: usize = 1024 * 1024;
@@ -74,7 +74,7 @@ pub(in crate::store) struct LogStore {
 
 /// The cluster and member that a directory belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::store) struct Identity {
+pub(in crate::store) struct MemberIdentity {
     pub(in crate::store) cluster_id: String,
     pub(in crate::store) node_id: u64,
 }
@@ -90,7 +90,7 @@ fn decode<T: Message + Default>(row: &[u8]) -> Result<T, Error> {
 }
 
 fn encode(message: &impl Message) -> Vec<u8> {
-    envelope(|writer| {
+    encode_with_checksum(|writer| {
         writer.reserve(message.encoded_len());
         // Encoding into a `Vec` cannot fail.
         let _ = message.encode(&mut writer.0);
@@ -120,100 +120,115 @@ pub(in crate::store) fn decode_members(bytes: &[u8]) -> Result<ConfState, Error>
 }
 
 /// Reads the directory's identity. Returns `None` for a new directory.
-pub(in crate::store) fn read_identity(disk: &Disk) -> Result<Option<Identity>, Error> {
-    let Some(row) = disk.log_row(IDENTITY_KEY)? else { return Ok(None) };
+pub(in crate::store) fn read_identity(disk: &Disk) -> Result<Option<MemberIdentity>, Error> {
+    let Some(row) = disk.read_log_row(IDENTITY_KEY)? else { return Ok(None) };
     let mut reader = Reader(verify_envelope(&row)?);
-    let node_id = reader.number()?;
-    let cluster_id = String::from_utf8_lossy(reader.slice()?).into_owned();
-    Ok(Some(Identity { cluster_id, node_id }))
+    let node_id = reader.read_varint()?;
+    let cluster_id = String::from_utf8_lossy(reader.read_byte_slice()?).into_owned();
+    Ok(Some(MemberIdentity { cluster_id, node_id }))
 }
 
-pub(in crate::store) fn add_identity(disk: &Disk, batch: &mut Batch, identity: &Identity) {
-    let row = envelope(|writer| {
-        writer.number(identity.node_id);
-        writer.bytes(identity.cluster_id.as_bytes());
+pub(in crate::store) fn add_identity_to_batch(
+    disk: &Disk,
+    batch: &mut Batch,
+    identity: &MemberIdentity,
+) {
+    let row = encode_with_checksum(|writer| {
+        writer.write_varint(identity.node_id);
+        writer.write_byte_string(identity.cluster_id.as_bytes());
     });
-    disk.add_log(batch, IDENTITY_KEY, &row);
+    disk.add_log_row(batch, IDENTITY_KEY, &row);
 }
 
 /// Adds to `batch` the records of an empty log that starts after the committed entry `truncated` (index,
 /// term).
 pub(in crate::store) fn add_log_start(disk: &Disk, batch: &mut Batch, truncated: (u64, u64)) {
-    add_position(disk, batch, TRUNCATED_KEY, truncated);
+    add_index_term_to_batch(disk, batch, TRUNCATED_KEY, truncated);
     let hard_state = HardState { term: truncated.1, commit: truncated.0, ..HardState::default() };
-    disk.add_log(batch, HARD_STATE_KEY, &encode(&hard_state));
+    disk.add_log_row(batch, HARD_STATE_KEY, &encode(&hard_state));
 }
 
 /// Adds to `batch` the log's copy of the membership as of index `at`. This copy is only used if the state
 /// database is lost.
-pub(in crate::store) fn add_members(disk: &Disk, batch: &mut Batch, members: &ConfState, at: u64) {
-    let row = envelope(|writer| {
-        writer.bytes(&encode_members(members));
-        writer.number(at);
+pub(in crate::store) fn add_members_to_batch(
+    disk: &Disk,
+    batch: &mut Batch,
+    members: &ConfState,
+    at: u64,
+) {
+    let row = encode_with_checksum(|writer| {
+        writer.write_byte_string(&encode_members(members));
+        writer.write_varint(at);
     });
-    disk.add_log(batch, MEMBERS_KEY, &row);
+    disk.add_log_row(batch, MEMBERS_KEY, &row);
 }
 
 /// Returns the membership stored in the log.
 pub(in crate::store) fn stored_members(disk: &Disk) -> Result<Members, Error> {
-    Ok(to_members(&members_row(disk)?.0))
+    Ok(to_members(&read_membership_row(disk)?.0))
 }
 
 /// Returns the membership stored in the log and its index, which older releases did not write.
-fn members_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
-    let Some(row) = disk.log_row(MEMBERS_KEY)? else { return Ok((ConfState::default(), None)) };
+fn read_membership_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
+    let Some(row) = disk.read_log_row(MEMBERS_KEY)? else {
+        return Ok((ConfState::default(), None));
+    };
     let mut reader = Reader(verify_envelope(&row)?);
-    let members = decode_members(reader.slice()?)?;
-    let at = if reader.0.is_empty() { None } else { Some(reader.number()?) };
+    let members = decode_members(reader.read_byte_slice()?)?;
+    let at = if reader.0.is_empty() { None } else { Some(reader.read_varint()?) };
     Ok((members, at))
 }
 
 /// Records that this member needs a snapshot before it can apply anything (see [`awaits_snapshot`]).
 pub(in crate::store) fn add_snapshot_request(disk: &Disk, batch: &mut Batch) {
-    add_position(disk, batch, INSTALL_KEY, (0, 0));
+    add_index_term_to_batch(disk, batch, INSTALL_KEY, (0, 0));
 }
 
 /// Increments and persists the session number, which distinguishes this process's proposals from those
 /// made before a restart.
-pub(in crate::store) fn next_session(disk: &Disk) -> Result<u64, Error> {
-    let session = match disk.log_row(SESSION_KEY)? {
-        Some(row) => Reader(verify_envelope(&row)?).number()? + 1,
+pub(in crate::store) fn increment_session_number(disk: &Disk) -> Result<u64, Error> {
+    let session = match disk.read_log_row(SESSION_KEY)? {
+        Some(row) => Reader(verify_envelope(&row)?).read_varint()? + 1,
         None => 1,
     };
     let mut batch = Batch::default();
-    add_session(disk, &mut batch, session);
+    add_session_to_batch(disk, &mut batch, session);
     disk.write_log(batch, true)?;
     Ok(session)
 }
 
-pub(in crate::store) fn add_session(disk: &Disk, batch: &mut Batch, session: u64) {
-    disk.add_log(batch, SESSION_KEY, &envelope(|writer| writer.number(session)));
+pub(in crate::store) fn add_session_to_batch(disk: &Disk, batch: &mut Batch, session: u64) {
+    disk.add_log_row(
+        batch,
+        SESSION_KEY,
+        &encode_with_checksum(|writer| writer.write_varint(session)),
+    );
 }
 
 /// Returns whether the state database may be missing or incomplete, because this member has never
 /// received a snapshot or crashed while installing one.
 pub(in crate::store) fn awaits_snapshot(disk: &Disk) -> Result<bool, Error> {
-    Ok(disk.log_row(INSTALL_KEY)?.is_some())
+    Ok(disk.read_log_row(INSTALL_KEY)?.is_some())
 }
 
-fn add_position(disk: &Disk, batch: &mut Batch, key: &[u8], (index, term): (u64, u64)) {
-    let row = envelope(|writer| {
-        writer.number(index);
-        writer.number(term);
+fn add_index_term_to_batch(disk: &Disk, batch: &mut Batch, key: &[u8], (index, term): (u64, u64)) {
+    let row = encode_with_checksum(|writer| {
+        writer.write_varint(index);
+        writer.write_varint(term);
     });
-    disk.add_log(batch, key, &row);
+    disk.add_log_row(batch, key, &row);
 }
 
-fn position(disk: &Disk, key: &[u8]) -> Result<Option<(u64, u64)>, Error> {
-    let Some(row) = disk.log_row(key)? else { return Ok(None) };
+fn read_index_and_term(disk: &Disk, key: &[u8]) -> Result<Option<(u64, u64)>, Error> {
+    let Some(row) = disk.read_log_row(key)? else { return Ok(None) };
     let mut reader = Reader(verify_envelope(&row)?);
-    Ok(Some((reader.number()?, reader.number()?)))
+    Ok(Some((reader.read_varint()?, reader.read_varint()?)))
 }
 
 /// Returns the index and term of the last log entry.
-pub(in crate::store) fn last_entry(disk: &Disk) -> Result<(u64, u64), Error> {
+pub(in crate::store) fn last_index_and_term(disk: &Disk) -> Result<(u64, u64), Error> {
     let missing = || Error::Corrupt("the log's hard state or start position is missing".to_owned());
-    let mut last = position(disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
+    let mut last = read_index_and_term(disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
     disk.load_log(|key, value| {
         if key.first() == Some(&ENTRY_PREFIX) {
             let entry: Entry = decode(value)?;
@@ -227,15 +242,18 @@ pub(in crate::store) fn last_entry(disk: &Disk) -> Result<(u64, u64), Error> {
 impl LogStore {
     /// Loads the log and verifies every entry. The published state must be the one on disk. A state at
     /// index 0 means that this member is waiting for a snapshot.
-    pub(in crate::store) fn load(disk: Arc<Disk>, shared: Arc<Shared>) -> Result<Self, Error> {
+    pub(in crate::store) fn load(
+        disk: Arc<Disk>,
+        shared: Arc<SharedStoreState>,
+    ) -> Result<Self, Error> {
         let state = shared.state.load_full();
         let (members, applied) = (decode_members(&state.members)?, (state.index, state.term));
         let missing =
             || Error::Corrupt("the log's hard state or start position is missing".to_owned());
         let mut hard_state: HardState =
-            decode(&disk.log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
-        let truncated = position(&disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
-        let installing = position(&disk, INSTALL_KEY)?;
+            decode(&disk.read_log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
+        let truncated = read_index_and_term(&disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
+        let installing = read_index_and_term(&disk, INSTALL_KEY)?;
         let mut sizes = VecDeque::new();
         let mut bytes = 0_u64;
         disk.load_log(|key, value| {
@@ -287,7 +305,7 @@ impl LogStore {
                 log.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
             }
             // A power loss may have dropped the unsynced row of the last membership change.
-            add_members(&log.disk, &mut batch, &log.members, applied.0);
+            add_members_to_batch(&log.disk, &mut batch, &log.members, applied.0);
             log.disk.write_log(batch, false)?;
             return Ok(log);
         }
@@ -301,7 +319,7 @@ impl LogStore {
             "the state is at entry {} of term {}, but the log holds entries {} to {last}",
             applied.0,
             applied.1,
-            log.first()
+            log.first_log_index()
         )))
     }
 
@@ -312,8 +330,8 @@ impl LogStore {
     fn load_without_state(&mut self) -> Result<(), Error> {
         self.hard_state.commit = self.hard_state.commit.max(self.truncated.0);
         self.skipped_index = self.hard_state.commit;
-        let (members, Some(at)) = members_row(&self.disk)? else { return Ok(()) };
-        let (skipped_index, last) = (at.max(self.truncated.0), self.last());
+        let (members, Some(at)) = read_membership_row(&self.disk)? else { return Ok(()) };
+        let (skipped_index, last) = (at.max(self.truncated.0), self.last_log_index());
         if skipped_index > last {
             let text =
                 format!("the log ends at entry {last}, but entry {skipped_index} was committed");
@@ -324,24 +342,24 @@ impl LogStore {
         Ok(())
     }
 
-    pub(super) fn first(&self) -> u64 {
+    pub(super) fn first_log_index(&self) -> u64 {
         self.truncated.0 + 1
     }
 
-    pub(in crate::store) fn last(&self) -> u64 {
+    pub(in crate::store) fn last_log_index(&self) -> u64 {
         self.truncated.0 + self.sizes.len() as u64
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn size_bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Appends entries and adds their rows to the batch, replacing any conflicting suffix.
     pub(super) fn append(&mut self, batch: &mut Batch, entries: &[Entry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
-        let old_last = self.last();
+        let old_last = self.last_log_index();
         if first <= old_last {
-            let retained = first.saturating_sub(self.first()) as usize;
+            let retained = first.saturating_sub(self.first_log_index()) as usize;
             let removed = self.sizes.split_off(retained);
             self.bytes -= removed.into_iter().map(u64::from).sum::<u64>();
             while self.cache.back().is_some_and(|entry| entry.index >= first) {
@@ -352,7 +370,7 @@ impl LogStore {
         }
         for entry in entries {
             let row = encode(entry);
-            self.disk.add_log(batch, &entry_key(entry.index), &row);
+            self.disk.add_log_row(batch, &entry_key(entry.index), &row);
             self.sizes.push_back(row.len() as u32);
             self.bytes += row.len() as u64;
             self.cache_bytes += entry.data.len();
@@ -362,17 +380,17 @@ impl LogStore {
 
     /// Returns the first index of the longest suffix that has at most `entries` entries and `bytes`
     /// bytes.
-    pub(super) fn tail(&self, entries: u64, bytes: u64) -> u64 {
+    pub(super) fn suffix_start_within_limits(&self, entries: u64, bytes: u64) -> u64 {
         let mut total = 0;
         let within = self.sizes.iter().rev().take(entries as usize).take_while(|size| {
             total += u64::from(**size);
             total <= bytes
         });
-        self.last() + 1 - within.count() as u64
+        self.last_log_index() + 1 - within.count() as u64
     }
 
     pub(super) fn add_hard_state(&self, batch: &mut Batch) {
-        self.disk.add_log(batch, HARD_STATE_KEY, &encode(&self.hard_state));
+        self.disk.add_log_row(batch, HARD_STATE_KEY, &encode(&self.hard_state));
     }
 
     /// Evicts entries up to `committed` while the cache exceeds its limit.
@@ -388,13 +406,13 @@ impl LogStore {
     /// Discards the log entries up to and including `index`. Their effects must already be flushed to the
     /// state database.
     pub(super) fn truncate(&mut self, index: u64) -> Result<(), Error> {
-        if index <= self.truncated.0 || index > self.last() {
+        if index <= self.truncated.0 || index > self.last_log_index() {
             return Ok(());
         }
         let term = self.term_at(index)?;
         let mut batch = Batch::default();
         self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(index + 1));
-        add_position(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
+        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
         self.disk.write_log(batch, false)?;
         for size in self.sizes.drain(..(index - self.truncated.0) as usize) {
             self.bytes -= u64::from(size);
@@ -409,9 +427,9 @@ impl LogStore {
 
     /// Writes the snapshot installation marker: a durable record that the state is about to be replaced
     /// by the snapshot at `at` (index, term), before the log is reset.
-    pub(in crate::store) fn mark_installing(&self, at: (u64, u64)) -> Result<(), Error> {
+    pub(in crate::store) fn mark_snapshot_installing(&self, at: (u64, u64)) -> Result<(), Error> {
         let mut batch = Batch::default();
-        add_position(&self.disk, &mut batch, INSTALL_KEY, at);
+        add_index_term_to_batch(&self.disk, &mut batch, INSTALL_KEY, at);
         self.disk.write_log(batch, true)
     }
 
@@ -424,8 +442,8 @@ impl LogStore {
         let mut batch = Batch::default();
         self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(u64::MAX));
         self.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
-        add_position(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
-        add_members(&self.disk, &mut batch, &members, index);
+        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
+        add_members_to_batch(&self.disk, &mut batch, &members, index);
         self.truncated = (index, term);
         self.members = members;
         self.hard_state.commit = self.hard_state.commit.max(index);
@@ -441,34 +459,34 @@ impl LogStore {
 
     /// Returns the next entries after `index` for replay, committed or not. Membership changes are
     /// ignored.
-    pub(in crate::store) fn entries_after(&self, index: u64) -> Result<Vec<Committed>, Error> {
-        let last = self.last().min(index + REPLAY_ENTRIES);
-        (index + 1..=last).map(|index| Ok(to_committed(self.entry(index)?, None))).collect()
+    pub(in crate::store) fn entries_after(&self, index: u64) -> Result<Vec<CommittedEntry>, Error> {
+        let last = self.last_log_index().min(index + REPLAY_ENTRIES);
+        (index + 1..=last).map(|index| Ok(to_committed_entry(self.entry(index)?, None))).collect()
     }
 
     /// Stores the membership that results from the change at index `at`.
     pub(super) fn set_members(&mut self, members: ConfState, at: u64) -> Result<(), Error> {
         let mut batch = Batch::default();
-        add_members(&self.disk, &mut batch, &members, at);
+        add_members_to_batch(&self.disk, &mut batch, &members, at);
         self.members = members;
         self.disk.write_log(batch, false)
     }
 
-    fn cached(&self, index: u64) -> Option<&Entry> {
+    fn cached_entry(&self, index: u64) -> Option<&Entry> {
         let first = self.cache.front()?.index;
         self.cache.get(index.checked_sub(first)? as usize)
     }
 
     fn entry(&self, index: u64) -> Result<Entry, Error> {
-        if let Some(entry) = self.cached(index) {
+        if let Some(entry) = self.cached_entry(index) {
             return Ok(entry.clone());
         }
-        let row = self.disk.log_row(&entry_key(index))?;
+        let row = self.disk.read_log_row(&entry_key(index))?;
         decode(&row.ok_or_else(|| Error::Corrupt(format!("log entry {index} is missing")))?)
     }
 
     fn term_at(&self, index: u64) -> Result<u64, Error> {
-        match self.cached(index) {
+        match self.cached_entry(index) {
             _ if index == self.truncated.0 => Ok(self.truncated.1),
             Some(entry) => Ok(entry.term),
             None => Ok(self.entry(index)?.term),
@@ -477,12 +495,12 @@ impl LogStore {
 }
 
 /// Converts an entry for the apply thread. `members` is the new membership if the entry changes it.
-pub(super) fn to_committed(entry: Entry, members: Option<bytes::Bytes>) -> Committed {
+pub(super) fn to_committed_entry(entry: Entry, members: Option<bytes::Bytes>) -> CommittedEntry {
     let normal = entry.get_entry_type() == EntryType::EntryNormal;
-    let origin = if normal { Origin::decode(&entry.context) } else { None };
+    let origin = if normal { TxnBatchId::decode(&entry.context) } else { None };
     let data = if normal { entry.data } else { Vec::new() };
     let check = normal && entry.context == CHECK;
-    Committed { index: entry.index, term: entry.term, origin, data, members, check }
+    CommittedEntry { index: entry.index, term: entry.term, origin, data, members, check }
 }
 
 fn storage_error(error: Error) -> ::raft::Error {
@@ -501,10 +519,10 @@ impl Storage for LogStore {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> ::raft::Result<Vec<Entry>> {
-        if low < self.first() {
+        if low < self.first_log_index() {
             return Err(::raft::Error::Store(StorageError::Compacted));
         }
-        if high > self.last() + 1 {
+        if high > self.last_log_index() + 1 {
             return Err(::raft::Error::Store(StorageError::Unavailable));
         }
         let max_size = max_size.into();
@@ -526,24 +544,28 @@ impl Storage for LogStore {
         if index < self.truncated.0 {
             return Err(::raft::Error::Store(StorageError::Compacted));
         }
-        if index > self.last() {
+        if index > self.last_log_index() {
             return Err(::raft::Error::Store(StorageError::Unavailable));
         }
         self.term_at(index).map_err(storage_error)
     }
 
     fn first_index(&self) -> ::raft::Result<u64> {
-        Ok(self.first())
+        Ok(self.first_log_index())
     }
 
     fn last_index(&self) -> ::raft::Result<u64> {
-        Ok(self.last())
+        Ok(self.last_log_index())
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> ::raft::Result<Snapshot> {
         let needed = request_index.max(self.truncated.0).max(self.replay_end);
         // If the applied state is not recent enough yet, raft-rs retries.
         let unavailable = ::raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable);
-        self.offers.borrow_mut().offer(to, needed).map_err(storage_error)?.ok_or(unavailable)
+        self.offers
+            .borrow_mut()
+            .snapshot_for_member(to, needed)
+            .map_err(storage_error)?
+            .ok_or(unavailable)
     }
 }

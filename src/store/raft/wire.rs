@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::consistency::Hash;
 use super::snapshot::Chunk;
 use crate::store::encoding::codec::{Reader, Writer};
-use crate::store::encoding::command::{self, Origin};
+use crate::store::encoding::command::{self, TxnBatchId};
 use crate::store::error::Error;
 use crate::store::members::{ChangeStatus, MembershipGoal};
 use crate::store::txn::TXN_BYTES_MAX;
@@ -27,8 +27,8 @@ const FRAGMENTS_MAX: usize = 2 * TXN_BYTES_MAX / FRAGMENT_BYTES_MAX;
 
 /// A group of transactions that a follower forwards to the leader.
 #[derive(Clone, PartialEq, Debug)]
-pub(in crate::store) struct Write {
-    pub(in crate::store) origin: Origin,
+pub(in crate::store) struct ForwardedWrite {
+    pub(in crate::store) origin: TxnBatchId,
     /// The number of earlier attempts.
     pub(in crate::store) attempt: u64,
     /// Whether the transactions add no data and are therefore allowed on a nearly full disk.
@@ -37,7 +37,7 @@ pub(in crate::store) struct Write {
     pub(in crate::store) data: Arc<Vec<u8>>,
 }
 
-/// Why a member rejected a [`Write`].
+/// Why a member rejected a [`ForwardedWrite`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) enum RejectReason {
     /// The receiver is not the leader, or is transferring leadership.
@@ -52,7 +52,7 @@ pub(in crate::store) enum PeerMessage {
     /// A raft-rs message.
     Raft(Box<Message>),
     /// A write forwarded to the leader.
-    Write(Write),
+    Write(ForwardedWrite),
     /// The response to a forwarded write that was not accepted.
     WriteRejected { session: u64, group: u64, attempt: u64, reason: RejectReason },
     /// Requests the chunk after `cursor` of the snapshot at `index`.
@@ -107,9 +107,9 @@ impl PeerMessage {
     /// Encodes the message for member `to`, without fragmenting it.
     pub(in crate::store) fn encode(&self, cluster_tag: [u8; 8], to: u64) -> Vec<u8> {
         let mut writer = Writer(Vec::with_capacity(64));
-        writer.byte(self.kind());
+        writer.write_byte(self.kind());
         writer.0.extend_from_slice(&cluster_tag);
-        writer.number(to);
+        writer.write_varint(to);
         match self {
             PeerMessage::Raft(message) => {
                 writer.0.reserve(message.encoded_len());
@@ -118,42 +118,42 @@ impl PeerMessage {
             }
             PeerMessage::Write(write) => {
                 write.origin.write(&mut writer);
-                writer.number(write.attempt);
-                writer.byte(u8::from(write.only_deletes));
+                writer.write_varint(write.attempt);
+                writer.write_byte(u8::from(write.only_deletes));
                 writer.0.extend_from_slice(&write.data);
             }
             PeerMessage::WriteRejected { session, group, attempt, reason } => {
-                writer.numbers(&[*session, *group, *attempt]);
+                writer.write_varints(&[*session, *group, *attempt]);
                 if let RejectReason::DiskFull { free, needed } = reason {
-                    writer.numbers(&[*free, *needed]);
+                    writer.write_varints(&[*free, *needed]);
                 }
             }
             PeerMessage::ChunkRequest { index, cursor } => {
-                writer.number(*index);
-                writer.bytes(cursor);
+                writer.write_varint(*index);
+                writer.write_byte_string(cursor);
             }
             PeerMessage::Chunk(chunk) => {
-                writer.number(chunk.index);
-                writer.bytes(&chunk.cursor);
-                writer.bytes(chunk.next.as_deref().unwrap_or_default());
+                writer.write_varint(chunk.index);
+                writer.write_byte_string(&chunk.cursor);
+                writer.write_byte_string(chunk.next.as_deref().unwrap_or_default());
                 writer.0.extend_from_slice(&chunk.rows);
             }
-            PeerMessage::ChunkUnavailable { index } => writer.number(*index),
+            PeerMessage::ChunkUnavailable { index } => writer.write_varint(*index),
             PeerMessage::MembershipRequest { request_id, goal } => {
-                writer.number(*request_id);
-                write_goal(&mut writer, *goal);
+                writer.write_varint(*request_id);
+                write_membership_goal(&mut writer, *goal);
             }
             PeerMessage::MembershipResponse { request_id, status } => {
-                writer.number(*request_id);
-                write_status(&mut writer, status);
+                writer.write_varint(*request_id);
+                write_change_status(&mut writer, status);
             }
             PeerMessage::Hash { index, hash } => {
-                writer.number(*index);
+                writer.write_varint(*index);
                 writer.0.extend_from_slice(hash);
             }
             PeerMessage::HashMismatch => {}
             PeerMessage::Fragment { message, number, count, bytes } => {
-                writer.numbers(&[*message, *number as u64, *count as u64]);
+                writer.write_varints(&[*message, *number as u64, *count as u64]);
                 writer.0.extend_from_slice(bytes);
             }
         }
@@ -184,11 +184,11 @@ impl PeerMessage {
         (from, to): (u64, u64),
     ) -> Result<Self, MessageError> {
         let mut reader = Reader(bytes);
-        let kind = reader.byte()?;
+        let kind = reader.read_byte()?;
         if reader.take(cluster_tag.len())? != cluster_tag {
             return Err(MessageError::WrongCluster { from });
         }
-        let recipient = reader.number()?;
+        let recipient = reader.read_varint()?;
         if recipient != to {
             return Err(MessageError::WrongRecipient { from, recipient, to });
         }
@@ -212,31 +212,31 @@ impl PeerMessage {
                 Message::decode(read_remaining(reader)).map_err(malformed)?,
             )),
             2 => {
-                let (origin, attempt) = (Origin::read(reader)?, reader.number()?);
-                let only_deletes = reader.byte()? != 0;
+                let (origin, attempt) = (TxnBatchId::read(reader)?, reader.read_varint()?);
+                let only_deletes = reader.read_byte()? != 0;
                 let data = Arc::new(read_remaining(reader).to_vec());
                 command::decode(&data)?;
-                PeerMessage::Write(Write { origin, attempt, only_deletes, data })
+                PeerMessage::Write(ForwardedWrite { origin, attempt, only_deletes, data })
             }
             3 => {
-                let (session, group) = (reader.number()?, reader.number()?);
-                let attempt = reader.number()?;
+                let (session, group) = (reader.read_varint()?, reader.read_varint()?);
+                let attempt = reader.read_varint()?;
                 let reason = match reader.0.is_empty() {
                     true => RejectReason::NotLeader,
                     false => {
-                        let free = reader.number()?;
-                        RejectReason::DiskFull { free, needed: reader.number()? }
+                        let free = reader.read_varint()?;
+                        RejectReason::DiskFull { free, needed: reader.read_varint()? }
                     }
                 };
                 PeerMessage::WriteRejected { session, group, attempt, reason }
             }
             4 => PeerMessage::ChunkRequest {
-                index: reader.number()?,
-                cursor: reader.slice()?.to_vec(),
+                index: reader.read_varint()?,
+                cursor: reader.read_byte_slice()?.to_vec(),
             },
             5 => {
-                let (index, cursor) = (reader.number()?, reader.slice()?.to_vec());
-                let next = Some(reader.slice()?.to_vec()).filter(|next| !next.is_empty());
+                let (index, cursor) = (reader.read_varint()?, reader.read_byte_slice()?.to_vec());
+                let next = Some(reader.read_byte_slice()?.to_vec()).filter(|next| !next.is_empty());
                 PeerMessage::Chunk(Chunk {
                     index,
                     cursor,
@@ -244,22 +244,23 @@ impl PeerMessage {
                     rows: read_remaining(reader).to_vec(),
                 })
             }
-            6 => PeerMessage::ChunkUnavailable { index: reader.number()? },
+            6 => PeerMessage::ChunkUnavailable { index: reader.read_varint()? },
             7 => PeerMessage::MembershipRequest {
-                request_id: reader.number()?,
-                goal: read_goal(reader)?,
+                request_id: reader.read_varint()?,
+                goal: read_membership_goal(reader)?,
             },
             8 => PeerMessage::MembershipResponse {
-                request_id: reader.number()?,
-                status: read_status(reader)?,
+                request_id: reader.read_varint()?,
+                status: read_change_status(reader)?,
             },
             9 => {
-                let (message, number) = (reader.number()?, reader.number()? as usize);
-                let (count, bytes) = (reader.number()? as usize, read_remaining(reader).to_vec());
+                let (message, number) = (reader.read_varint()?, reader.read_varint()? as usize);
+                let (count, bytes) =
+                    (reader.read_varint()? as usize, read_remaining(reader).to_vec());
                 PeerMessage::Fragment { message, number, count, bytes }
             }
             10 => {
-                let index = reader.number()?;
+                let index = reader.read_varint()?;
                 let hash = read_remaining(reader).try_into();
                 let hash =
                     hash.map_err(|_| Error::Invalid("invalid state hash length".to_owned()))?;
@@ -268,7 +269,7 @@ impl PeerMessage {
             11 => PeerMessage::HashMismatch,
             _ => return Err(Error::Invalid(format!("unknown message type {kind}"))),
         };
-        reader.end()?;
+        reader.expect_end_of_input()?;
         Ok(decoded)
     }
 }
@@ -277,19 +278,19 @@ fn read_remaining<'a>(reader: &mut Reader<'a>) -> &'a [u8] {
     std::mem::take(&mut reader.0)
 }
 
-fn write_goal(writer: &mut Writer, goal: MembershipGoal) {
+fn write_membership_goal(writer: &mut Writer, goal: MembershipGoal) {
     let (kind, id) = match goal {
         MembershipGoal::Learner(id) => (1, id),
         MembershipGoal::Voter(id) => (2, id),
         MembershipGoal::Removed(id) => (3, id),
         MembershipGoal::Leader(id) => (4, id.unwrap_or(0)),
     };
-    writer.byte(kind);
-    writer.number(id);
+    writer.write_byte(kind);
+    writer.write_varint(id);
 }
 
-fn read_goal(reader: &mut Reader) -> Result<MembershipGoal, Error> {
-    let (kind, id) = (reader.byte()?, reader.number()?);
+fn read_membership_goal(reader: &mut Reader) -> Result<MembershipGoal, Error> {
+    let (kind, id) = (reader.read_byte()?, reader.read_varint()?);
     match kind {
         1 => Ok(MembershipGoal::Learner(id)),
         2 => Ok(MembershipGoal::Voter(id)),
@@ -299,27 +300,29 @@ fn read_goal(reader: &mut Reader) -> Result<MembershipGoal, Error> {
     }
 }
 
-fn write_status(writer: &mut Writer, status: &ChangeStatus) {
+fn write_change_status(writer: &mut Writer, status: &ChangeStatus) {
     match status {
-        ChangeStatus::Done => writer.byte(1),
-        ChangeStatus::InProgress => writer.byte(2),
+        ChangeStatus::Done => writer.write_byte(1),
+        ChangeStatus::InProgress => writer.write_byte(2),
         ChangeStatus::Rejected(reason) => {
-            writer.byte(3);
-            writer.bytes(reason.as_bytes());
+            writer.write_byte(3);
+            writer.write_byte_string(reason.as_bytes());
         }
         ChangeStatus::Behind { id, entries } => {
-            writer.byte(4);
-            writer.numbers(&[*id, *entries]);
+            writer.write_byte(4);
+            writer.write_varints(&[*id, *entries]);
         }
     }
 }
 
-fn read_status(reader: &mut Reader) -> Result<ChangeStatus, Error> {
-    match reader.byte()? {
+fn read_change_status(reader: &mut Reader) -> Result<ChangeStatus, Error> {
+    match reader.read_byte()? {
         1 => Ok(ChangeStatus::Done),
         2 => Ok(ChangeStatus::InProgress),
-        3 => Ok(ChangeStatus::Rejected(String::from_utf8_lossy(reader.slice()?).into_owned())),
-        4 => Ok(ChangeStatus::Behind { id: reader.number()?, entries: reader.number()? }),
+        3 => Ok(ChangeStatus::Rejected(
+            String::from_utf8_lossy(reader.read_byte_slice()?).into_owned(),
+        )),
+        4 => Ok(ChangeStatus::Behind { id: reader.read_varint()?, entries: reader.read_varint()? }),
         kind => Err(Error::Invalid(format!("unknown membership response type {kind}"))),
     }
 }
@@ -383,10 +386,10 @@ mod tests {
 
     const TAG: [u8; 8] = *b"cluster1";
 
-    fn every_kind() -> Vec<PeerMessage> {
+    fn sample_peer_messages() -> Vec<PeerMessage> {
         let txn = command::encode_txn(&Txn::new(Keyspace::Etcd).then(Op::put("k", "v")));
         let data = command::encode(&[], [&txn[..]].into_iter());
-        let origin = Origin { member: 3, session: 9, group: 300, oldest: 7 };
+        let origin = TxnBatchId { member: 3, session: 9, group: 300, oldest: 7 };
         let raft = Message { from: 3, to: 4, term: 9, ..Message::default() };
         let chunk = |next: Option<Vec<u8>>| {
             PeerMessage::Chunk(Chunk {
@@ -402,7 +405,7 @@ mod tests {
         let status = |status| PeerMessage::MembershipResponse { request_id: 1, status };
         vec![
             PeerMessage::Raft(Box::new(raft)),
-            PeerMessage::Write(Write {
+            PeerMessage::Write(ForwardedWrite {
                 origin,
                 attempt: 2,
                 only_deletes: true,
@@ -430,7 +433,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip_and_truncated_ones_do_not_panic() {
-        for message in every_kind() {
+        for message in sample_peer_messages() {
             let bytes = message.encode(TAG, 4);
             assert_eq!(PeerMessage::decode(&bytes, TAG, (3, 4)).unwrap(), message);
             for length in 0..bytes.len() {
@@ -441,7 +444,7 @@ mod tests {
 
     #[test]
     fn wrong_cluster_recipient_or_sender_is_rejected() {
-        let bytes = every_kind()[0].encode(TAG, 4);
+        let bytes = sample_peer_messages()[0].encode(TAG, 4);
         let rejected = |cluster_tag, route| {
             let decoded = PeerMessage::decode(&bytes, cluster_tag, route);
             matches!(decoded.map_err(Error::from), Err(Error::Invalid(_)))
@@ -449,8 +452,8 @@ mod tests {
         assert!(rejected(*b"cluster2", (3, 4)));
         assert!(rejected(TAG, (3, 5)));
         assert!(rejected(TAG, (2, 4)));
-        let garbage = Write {
-            origin: Origin { member: 3, session: 1, group: 1, oldest: 1 },
+        let garbage = ForwardedWrite {
+            origin: TxnBatchId { member: 3, session: 1, group: 1, oldest: 1 },
             attempt: 1,
             only_deletes: false,
             data: Arc::new(b"no command".to_vec()),

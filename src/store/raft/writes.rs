@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 
 use super::Proposal;
 use super::node::{Node, raft_error};
-use super::wire::{PeerMessage, RejectReason, Write};
-use crate::store::encoding::command::{self, Origin};
+use super::wire::{ForwardedWrite, PeerMessage, RejectReason};
+use crate::store::encoding::command::{self, TxnBatchId};
 use crate::store::error::Error;
-use crate::store::shared::PendingGroup;
+use crate::store::shared::PendingTxnBatch;
 
 /// The size at which a batch of transactions becomes a log entry and a new batch is started.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -29,21 +29,21 @@ const TRANSFER_BACKOFF_TICKS_MAX: u64 = 36_000;
 const NEVER: u64 = u64::MAX;
 
 /// The backoff between leadership transfers caused by a full disk.
-pub(super) struct TransferBackoff {
+pub(super) struct LeaderTransferBackoff {
     /// The earliest tick for the next transfer.
     due: u64,
     /// The delay in ticks after the next transfer.
     delay: u64,
 }
 
-impl Default for TransferBackoff {
+impl Default for LeaderTransferBackoff {
     fn default() -> Self {
         Self { due: 0, delay: TRANSFER_BACKOFF_TICKS }
     }
 }
 
 /// One attempt to propose a batch of transactions or forward it to the leader.
-struct Submission {
+struct ProposalAttempt {
     number: u64,
     /// The number of earlier attempts.
     attempt: u64,
@@ -62,23 +62,23 @@ impl Node {
         if self.proposals.is_empty() {
             return Ok(());
         }
-        self.release_deferred();
+        self.enqueue_deferred_proposals();
         self.yield_if_disk_full()?;
         let mut proposals = std::mem::take(&mut self.proposals);
         if self.accepts_writes() {
             proposals = self.reject_if_disk_full(proposals);
-            return self.group(proposals);
+            return self.submit_in_batches(proposals);
         }
         // Group deletions separately, because a leader with a nearly full disk accepts only those.
         let only_deletes = |proposal: &Proposal| proposal.only_deletes;
         let (deletes, others) = proposals.into_iter().partition(only_deletes);
-        self.group(deletes)?;
-        self.group(others)
+        self.submit_in_batches(deletes)?;
+        self.submit_in_batches(others)
     }
 
     /// Queues the deferrable proposals ahead of the others, so that a lease renewal that arrived in time
     /// is applied before the lease's expiry.
-    pub(super) fn release_deferred(&mut self) {
+    pub(super) fn enqueue_deferred_proposals(&mut self) {
         let later = std::mem::replace(&mut self.proposals, std::mem::take(&mut self.deferrable));
         self.proposals.extend(later);
     }
@@ -86,19 +86,19 @@ impl Node {
     /// Transfers leadership if this member's disk is nearly full, because others may have space. It goes
     /// round-robin to find such a member, and backs off in case there is none.
     pub(super) fn yield_if_disk_full(&mut self) -> Result<(), Error> {
-        if self.low_space().is_none() {
-            self.transfer_backoff = TransferBackoff::default();
+        if self.update_disk_full_flags().is_none() {
+            self.transfer_backoff = LeaderTransferBackoff::default();
             return Ok(());
         }
         if self.ticks < self.transfer_backoff.due || !self.accepts_writes() || self.is_sole_voter()
         {
             return Ok(());
         }
-        let next = self.next_active(&self.members());
+        let next = self.next_active_voter(&self.members());
         if next.is_some() {
             self.transfer_leadership(&self.members(), next)?;
             let delay = self.transfer_backoff.delay;
-            self.transfer_backoff = TransferBackoff {
+            self.transfer_backoff = LeaderTransferBackoff {
                 due: self.ticks + delay,
                 delay: (delay * 2).min(TRANSFER_BACKOFF_TICKS_MAX),
             };
@@ -109,17 +109,17 @@ impl Node {
 
     /// Updates the shared disk-full flags from the free space. Returns the free bytes if the disk is too
     /// full to accept writes.
-    pub(super) fn low_space(&mut self) -> Option<u64> {
-        let low = self.space.low_space();
+    pub(super) fn update_disk_full_flags(&mut self) -> Option<u64> {
+        let low = self.space.free_bytes_if_low();
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
-        let critical = low.is_some_and(|free| free < self.space.needed() / 2);
+        let critical = low.is_some_and(|free| free < self.space.required_free_bytes() / 2);
         self.shared.counters.disk_critical.store(critical, Ordering::Relaxed);
         low
     }
 
     fn reject_if_disk_full(&mut self, proposals: Vec<Proposal>) -> Vec<Proposal> {
-        let Some(free) = self.low_space() else { return proposals };
-        let needed = self.space.needed();
+        let Some(free) = self.update_disk_full_flags() else { return proposals };
+        let needed = self.space.required_free_bytes();
         let (pass, reject): (Vec<_>, Vec<_>) =
             proposals.into_iter().partition(|proposal| proposal.only_deletes);
         for proposal in reject {
@@ -128,27 +128,27 @@ impl Node {
         pass
     }
 
-    fn group(&mut self, proposals: Vec<Proposal>) -> Result<(), Error> {
+    fn submit_in_batches(&mut self, proposals: Vec<Proposal>) -> Result<(), Error> {
         let mut group = Vec::new();
         let mut bytes = 0;
         for proposal in proposals {
             bytes += proposal.bytes.len();
             group.push(proposal);
             if bytes >= ENTRY_BYTES_MAX {
-                self.submit_new(std::mem::take(&mut group))?;
+                self.submit_new_batch(std::mem::take(&mut group))?;
                 bytes = 0;
             }
         }
         match group.is_empty() {
             true => Ok(()),
-            false => self.submit_new(group),
+            false => self.submit_new_batch(group),
         }
     }
 
-    fn submit_new(&mut self, group: Vec<Proposal>) -> Result<(), Error> {
+    fn submit_new_batch(&mut self, group: Vec<Proposal>) -> Result<(), Error> {
         let compact = match self.accepts_writes() {
             // Include any history compaction that is due in the same log entry.
-            true => self.retention.due(&self.shared.state.load()),
+            true => self.retention.take_due_compactions(&self.shared.state.load()),
             false => Vec::new(),
         };
         let data = command::encode(&compact, group.iter().map(|proposal| &proposal.bytes[..]));
@@ -159,7 +159,7 @@ impl Node {
         // A sole voter cannot lose the entry to another leader, so it needs no copy to resend.
         let copy = (!self.is_sole_voter()).then(|| data.clone());
         let waiters = group.into_iter().map(|proposal| proposal.waiter).collect();
-        let group = PendingGroup {
+        let group = PendingTxnBatch {
             waiters,
             only_deletes,
             data: copy,
@@ -170,29 +170,33 @@ impl Node {
         // Register the waiters before proposing, because the apply thread may apply the entry before this
         // function returns.
         self.shared.pending.lock().insert(number, group);
-        self.submit(Submission { number, attempt: 0, only_deletes, data })
+        self.propose_or_forward(ProposalAttempt { number, attempt: 0, only_deletes, data })
     }
 
     /// Proposes a batch of transactions or forwards it to the leader, and schedules its retry.
-    fn submit(&mut self, due: Submission) -> Result<(), Error> {
-        let Submission { number, attempt, only_deletes, data } = due;
-        let low = if only_deletes || !self.accepts_writes() { None } else { self.low_space() };
+    fn propose_or_forward(&mut self, due: ProposalAttempt) -> Result<(), Error> {
+        let ProposalAttempt { number, attempt, only_deletes, data } = due;
+        let low = if only_deletes || !self.accepts_writes() {
+            None
+        } else {
+            self.update_disk_full_flags()
+        };
         if let Some(free) = low {
             // These transactions were batched before this member could accept proposals, so they have not
             // been checked against the free disk space yet.
-            let full = Error::DiskFull { free, needed: self.space.needed() };
+            let full = Error::DiskFull { free, needed: self.space.required_free_bytes() };
             let group = self.shared.pending.lock().remove(&number);
             group.into_iter().for_each(|group| group.reject(attempt, &full));
             return Ok(());
         }
         let oldest = self.shared.pending.lock().keys().next().copied().unwrap_or(number);
         let (member, session) = (self.config.node_id, self.shared.session);
-        let origin = Origin { member, session, group: number, oldest: oldest.min(number) };
+        let origin = TxnBatchId { member, session, group: number, oldest: oldest.min(number) };
         let timeout = (self.config.election_ticks as u64) << attempt.min(RETRY_DOUBLINGS_MAX);
         let retry_at = if self.accepts_writes() {
-            self.append(&origin, data)?.then_some(NEVER)
+            self.propose_batch_as_leader(&origin, data)?.then_some(NEVER)
         } else {
-            let write = PeerMessage::Write(Write { origin, attempt, only_deletes, data });
+            let write = PeerMessage::Write(ForwardedWrite { origin, attempt, only_deletes, data });
             let leader = self.leader().filter(|leader| *leader != member);
             let sent = leader.is_some_and(|leader| self.send_to(leader, &write));
             sent.then_some(self.ticks + timeout)
@@ -206,7 +210,11 @@ impl Node {
 
     /// Proposes a batch of transactions as one log entry on the leader. Returns false if Raft dropped the
     /// proposal.
-    fn append(&mut self, origin: &Origin, data: Arc<Vec<u8>>) -> Result<bool, Error> {
+    fn propose_batch_as_leader(
+        &mut self,
+        origin: &TxnBatchId,
+        data: Arc<Vec<u8>>,
+    ) -> Result<bool, Error> {
         match self.raw.propose(origin.encode(), Arc::unwrap_or_clone(data)) {
             Ok(()) => Ok(true),
             Err(::raft::Error::ProposalDropped) => Ok(false),
@@ -215,13 +223,14 @@ impl Node {
     }
 
     /// Proposes a history compaction that is due and has not been piggybacked on a write.
-    pub(super) fn compact(&mut self) -> Result<(), Error> {
+    pub(super) fn propose_due_compaction(&mut self) -> Result<(), Error> {
         let state = self.shared.state.load_full();
-        self.retention.sample(self.config.clock.monotonic(), &state);
-        if !self.accepts_writes() || !self.retention.is_due(&state) {
+        self.retention.record_revision_sample(self.config.clock.monotonic(), &state);
+        if !self.accepts_writes() || !self.retention.is_compaction_due(&state) {
             return Ok(());
         }
-        let data = command::encode(&self.retention.due(&state), std::iter::empty());
+        let data =
+            command::encode(&self.retention.take_due_compactions(&state), std::iter::empty());
         match self.raw.propose(Vec::new(), data) {
             Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(()),
             Err(error) => Err(raft_error(error)),
@@ -243,7 +252,7 @@ impl Node {
                 match &group.data {
                     Some(data) => {
                         let data = data.clone();
-                        due.push(Submission { number: *number, attempt, only_deletes, data });
+                        due.push(ProposalAttempt { number: *number, attempt, only_deletes, data });
                     }
                     None if !is_accepting => lost.push(*number),
                     // The entry is already in this leader's log and needs no resend.
@@ -254,23 +263,27 @@ impl Node {
                 group.fail(&Error::Unknown);
             });
         }
-        due.into_iter().try_for_each(|due| self.submit(due))
+        due.into_iter().try_for_each(|due| self.propose_or_forward(due))
     }
 
     /// Proposes a write forwarded by a follower, or responds with the reason for rejecting it.
-    pub(super) fn handle_forwarded_write(&mut self, from: u64, write: Write) -> Result<(), Error> {
-        let Write { origin, attempt, only_deletes, data } = write;
-        let low = if only_deletes { None } else { self.low_space() };
+    pub(super) fn handle_forwarded_write(
+        &mut self,
+        from: u64,
+        write: ForwardedWrite,
+    ) -> Result<(), Error> {
+        let ForwardedWrite { origin, attempt, only_deletes, data } = write;
+        let low = if only_deletes { None } else { self.update_disk_full_flags() };
         let reason = if !self.accepts_writes() {
             RejectReason::NotLeader
         } else if let Some(free) = low {
-            RejectReason::DiskFull { free, needed: self.space.needed() }
-        } else if self.append(&origin, data)? {
+            RejectReason::DiskFull { free, needed: self.space.required_free_bytes() }
+        } else if self.propose_batch_as_leader(&origin, data)? {
             return Ok(());
         } else {
             RejectReason::NotLeader
         };
-        let Origin { session, group, .. } = origin;
+        let TxnBatchId { session, group, .. } = origin;
         self.send_to(from, &PeerMessage::WriteRejected { session, group, attempt, reason });
         Ok(())
     }

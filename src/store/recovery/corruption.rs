@@ -13,15 +13,15 @@ use std::path::{Path, PathBuf};
 
 use crate::store::config::Config;
 use crate::store::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
-use crate::store::encoding::rows::{self, Loader};
+use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::{Error, IoContext};
 use crate::store::raft::storage::{
     add_snapshot_request, awaits_snapshot, read_identity, stored_members,
 };
-use crate::store::state::machine::{Applied, State};
+use crate::store::state::machine::{AppliedEffects, State};
 
 /// Opens the directory. A state database that fails to open is quarantined if a peer can replace it.
-pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
+pub(crate) fn open_or_quarantine(config: &Config) -> Result<Disk, Error> {
     let dir = &config.dir;
     let text = match Disk::open(dir) {
         Err(Error::Corrupt(text)) => text,
@@ -29,7 +29,7 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
     };
     let corrupt = |_: Error| Error::Corrupt(text.clone());
     if let Ok(disk) = Disk::open_corrupt(dir) {
-        let has_peers = has_peers(config, &disk).map_err(corrupt)?;
+        let has_peers = has_other_voters(config, &disk).map_err(corrupt)?;
         // Close the database before its files are moved.
         drop(disk);
         return match has_peers {
@@ -39,7 +39,7 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
     }
     let (state, target) = (dir.join(STATE_DIR), quarantine_path(dir)?);
     fs::rename(&state, &target).io_context("quarantine", &state)?;
-    let reopened = Disk::open(dir).and_then(|disk| match has_peers(config, &disk)? {
+    let reopened = Disk::open(dir).and_then(|disk| match has_other_voters(config, &disk)? {
         true => Ok(disk),
         false => Err(Error::Corrupt(text.clone())),
     });
@@ -70,7 +70,9 @@ pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     // Persist the compacted revisions before deleting the history, so that a crash cannot leave a store
     // that serves watches with events missing.
     let mut batch = Batch::default();
-    rows::changed(&state, &Applied::default(), |row| disk.add(&mut batch, row));
+    rows::emit_changed_rows(&state, &AppliedEffects::default(), |row| {
+        disk.add_state_row(&mut batch, row)
+    });
     disk.write_state(batch)?;
     disk.flush_state()?;
     drop(disk);
@@ -81,16 +83,16 @@ pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
 
 /// Loads the state without its history.
 fn load_without_history(disk: &Disk) -> Result<State, Error> {
-    let mut loader = Loader::default();
-    disk.load(false, &mut loader)?;
-    let mut state = finish(loader)?;
+    let mut loader = StateLoader::default();
+    disk.load_state_rows(false, &mut loader)?;
+    let mut state = finish_loading_state(loader)?;
     for space in &mut state.spaces {
         space.compacted = space.revision;
     }
     Ok(state)
 }
 
-fn finish(loader: Loader) -> Result<State, Error> {
+fn finish_loading_state(loader: StateLoader) -> Result<State, Error> {
     let missing = || Error::Corrupt("the state has no position row".to_owned());
     loader.finish()?.ok_or_else(missing)
 }
@@ -98,22 +100,22 @@ fn finish(loader: Loader) -> Result<State, Error> {
 /// Loads the state for a member without peers, omitting the event history if nothing else is corrupt.
 /// Rows with valid checksums that contradict each other are an error, because other rows may be missing.
 pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
-    let mut loader = Loader::default();
-    match disk.load(true, &mut loader) {
+    let mut loader = StateLoader::default();
+    match disk.load_state_rows(true, &mut loader) {
         Err(Error::Corrupt(_)) => load_without_history(disk),
-        read => read.and_then(|()| finish(loader)),
+        read => read.and_then(|()| finish_loading_state(loader)),
     }
 }
 
 /// Loads the state, or returns an empty one at index 0 if the leader has to send a snapshot. The flag is
 /// true if some rows are corrupt.
 pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
-    let mut loader = Loader::default();
-    let read = disk.load(true, &mut loader);
+    let mut loader = StateLoader::default();
+    let read = disk.load_state_rows(true, &mut loader);
     // An interrupted snapshot installation leaves valid but incomplete rows, which do not count as
     // corruption.
     let has_corrupt_rows = matches!(read, Err(Error::Corrupt(_)));
-    let cause = match read.and_then(|()| finish(loader)) {
+    let cause = match read.and_then(|()| finish_loading_state(loader)) {
         Ok(state) => return Ok((state, false)),
         Err(Error::Corrupt(text)) => text,
         Err(error) => return Err(error),
@@ -121,7 +123,7 @@ pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), 
     if awaits_snapshot(disk)? {
         return Ok((State::default(), has_corrupt_rows));
     }
-    if !has_peers(config, disk)? {
+    if !has_other_voters(config, disk)? {
         let state = load_local_state(disk).map_err(|_| Error::Corrupt(cause))?;
         return Ok((state, true));
     }
@@ -134,7 +136,7 @@ pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), 
 
 /// Returns whether there is another voter that could lead and send a snapshot. Offline recovery has no
 /// transport and therefore no peers.
-fn has_peers(config: &Config, disk: &Disk) -> Result<bool, Error> {
+fn has_other_voters(config: &Config, disk: &Disk) -> Result<bool, Error> {
     let Some(identity) = read_identity(disk)? else { return Ok(false) };
     let members = stored_members(disk)?;
     let mut voters = members.voters.iter().chain(&members.outgoing);
@@ -152,7 +154,7 @@ fn quarantine_path(dir: &Path) -> Result<PathBuf, Error> {
 /// Moves a store that cannot be opened into a subdirectory of `dir`, and returns its path. The master can
 /// then rejoin with a new member id. The directory must not be in use.
 pub fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
-    let _lock = crate::store::lifecycle::lock(dir)?;
+    let _lock = crate::store::lifecycle::lock_data_dir(dir)?;
     move_to_quarantine(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
 }
 

@@ -10,7 +10,7 @@ use imbl::OrdMap;
 
 use crate::stdx::clock::SharedClock;
 use crate::store::config::Config;
-use crate::store::encoding::rows::{self, Loader};
+use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::Error;
 use crate::store::state::machine::{KeyspaceState, State};
 use crate::store::txn::{KeyRange, Keyspace};
@@ -57,14 +57,14 @@ impl Store {
 impl Export {
     /// Returns a view of one keyspace of the snapshot.
     pub fn view(&self, keyspace: Keyspace) -> View {
-        let space = self.state.space(keyspace);
+        let space = self.state.keyspace_state(keyspace);
         View { revision: space.revision, map: space.map.clone() }
     }
 
     /// Returns the next chunk of about `bytes` bytes, or `None` at the end.
     pub fn next_chunk(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Error> {
         let Some(from) = self.next.take() else { return Ok(None) };
-        let (chunk, next) = rows::pack(&self.state, &from, bytes)?;
+        let (chunk, next) = rows::serialize_row_page(&self.state, &from, bytes)?;
         self.next = next;
         Ok(Some(chunk))
     }
@@ -78,12 +78,12 @@ impl Export {
 
 /// Restores a store from the chunks of an [`Export`].
 #[derive(Default)]
-pub struct Import(Loader);
+pub struct Import(StateLoader);
 
 impl Import {
     /// Verifies and loads the next chunk.
     pub fn add_chunk(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.0.rows(bytes)
+        self.0.load_serialized_rows(bytes)
     }
 
     /// Creates a single-member cluster in the directory of `config`, with all imported keys except the
@@ -92,7 +92,7 @@ impl Import {
         let missing = || Error::Corrupt("the snapshot is incomplete".to_owned());
         let mut state = self.0.finish()?.ok_or_else(missing)?;
         for keyspace in Keyspace::ALL {
-            let space = state.space_mut(keyspace);
+            let space = state.keyspace_state_mut(keyspace);
             bump_revision(space, &config.clock)?;
             for (_, range) in without.iter().filter(|(of, _)| *of == keyspace) {
                 let found = space.map.range::<_, [u8]>(range.bounds());
@@ -100,7 +100,7 @@ impl Import {
                 excluded.iter().for_each(|key| drop(space.map.remove(key)));
             }
         }
-        lifecycle::bootstrap_with(config, state)
+        lifecycle::bootstrap_from_state(config, state)
     }
 
     // Former names, kept for compatibility.
@@ -124,12 +124,12 @@ mod tests {
 
     const SPACE: Keyspace = Keyspace::Kubernetes;
 
-    async fn open(config: Config) -> (Store, Tasks) {
+    async fn open_test_store(config: Config) -> (Store, Tasks) {
         let tasks = Tasks::new();
         (Store::open(config, &tasks).await.unwrap(), tasks)
     }
 
-    fn config(dir: &std::path::Path, cluster: &str) -> Config {
+    fn test_store_config(dir: &std::path::Path, cluster: &str) -> Config {
         Config { ballast_bytes: 0, cluster_id: cluster.to_owned(), ..Config::new(dir) }
     }
 
@@ -142,7 +142,8 @@ mod tests {
     #[tokio::test]
     async fn export_is_point_in_time_and_restore_bumps_the_revision() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, tasks) = open(config(&dir.path().join("old"), "old")).await;
+        let (store, tasks) =
+            open_test_store(test_store_config(&dir.path().join("old"), "old")).await;
         for number in 0..500 {
             put(&store, SPACE, &format!("pods/{number:03}"), Some(1)).await;
         }
@@ -160,10 +161,10 @@ mod tests {
         assert!(chunks > 10, "{chunks}");
         tasks.shutdown().await;
 
-        let target = config(&dir.path().join("new"), "new");
+        let target = test_store_config(&dir.path().join("new"), "new");
         let without = [(Keyspace::Internal, KeyRange::prefix("members/"))];
         import.restore(&target, &without).unwrap();
-        let (store, tasks) = open(target.clone()).await;
+        let (store, tasks) = open_test_store(target.clone()).await;
         let view = store.linearizable_view(SPACE).await.unwrap();
         let all = |view: &View| view.range(&KeyRange::all(), None).collect::<Vec<_>>();
         assert_eq!(all(&view), all(&before));
@@ -173,7 +174,7 @@ mod tests {
         assert_eq!(store.oldest_revision(SPACE), view.revision() - 1);
         // A later restore gets a higher revision, however much was written in between.
         let clock = SystemClock::shared();
-        let mut space = State::default().space(SPACE).clone();
+        let mut space = State::default().keyspace_state(SPACE).clone();
         bump_revision(&mut space, &clock).unwrap();
         assert!(space.revision >= view.revision());
         let stale = store.watch(SPACE, KeyRange::all(), seen).map(drop);
@@ -189,8 +190,8 @@ mod tests {
     #[tokio::test]
     async fn restore_does_not_overwrite_an_existing_store() {
         let dir = tempfile::tempdir().unwrap();
-        let existing = config(dir.path(), "there");
-        let (store, tasks) = open(existing.clone()).await;
+        let existing = test_store_config(dir.path(), "there");
+        let (store, tasks) = open_test_store(existing.clone()).await;
         put(&store, SPACE, "key", None).await;
         let copy = || {
             let (mut export, mut import) = (store.export(), Import::default());
@@ -204,7 +205,7 @@ mod tests {
         tasks.shutdown().await;
         let error = import.restore(&existing, &[]).unwrap_err();
         assert!(error.to_string().contains("already holds a store"), "{error}");
-        let (store, tasks) = open(existing).await;
+        let (store, tasks) = open_test_store(existing).await;
         assert!(store.view(SPACE).get(b"key").is_some());
         tasks.shutdown().await;
     }

@@ -16,14 +16,14 @@ use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::rows;
 use crate::store::error::Error;
-use crate::store::lifecycle::{self, Recovery};
+use crate::store::lifecycle::{self, RecoveredStore};
 use crate::store::raft::ConfState;
 use crate::store::raft::storage::{
-    INITIAL_POSITION, Identity, add_identity, add_log_start, add_members, add_session,
-    encode_members, last_entry, read_identity,
+    INITIAL_POSITION, MemberIdentity, add_identity_to_batch, add_log_start, add_members_to_batch,
+    add_session_to_batch, encode_members, last_index_and_term, read_identity,
 };
-use crate::store::state::apply::{Applier, Work};
-use crate::store::state::machine::Applied;
+use crate::store::state::apply::{Applier, ApplyRequest};
+use crate::store::state::machine::AppliedEffects;
 use crate::store::txn::Keyspace;
 
 /// A position in the Raft log. Positions are ordered by term, then by index.
@@ -37,8 +37,8 @@ pub struct Position {
 
 /// Returns the position of the last log entry of the stopped store in `dir`, without modifying it.
 pub fn last_log_position(dir: &Path) -> Result<Position, Error> {
-    let _lock = lock(dir)?;
-    let (index, term) = last_entry(&Disk::open_corrupt(dir)?)?;
+    let _lock = lock_existing_store(dir)?;
+    let (index, term) = last_index_and_term(&Disk::open_corrupt(dir)?)?;
     Ok(Position { term, index })
 }
 
@@ -46,7 +46,7 @@ pub fn last_log_position(dir: &Path) -> Result<Position, Error> {
 /// graceful shutdown this is the last flush, which may be minutes old on a busy cluster and days old on
 /// an idle one.
 pub fn last_flushed_position(dir: &Path) -> Result<Position, Error> {
-    let _lock = lock(dir)?;
+    let _lock = lock_existing_store(dir)?;
     let state = corruption::load_local_state(&Disk::open_corrupt(dir)?)?;
     Ok(Position { term: state.term, index: state.index })
 }
@@ -56,9 +56,9 @@ fn no_store_error(dir: &Path) -> Error {
 }
 
 /// Locks an existing store.
-fn lock(dir: &Path) -> Result<File, Error> {
+fn lock_existing_store(dir: &Path) -> Result<File, Error> {
     match dir.join(lifecycle::LOCK_FILE).is_file() {
-        true => lifecycle::lock(dir),
+        true => lifecycle::lock_data_dir(dir),
         false => Err(no_store_error(dir)),
     }
 }
@@ -77,10 +77,11 @@ fn member_id(dir: &Path) -> Result<u64, Error> {
 /// directory must not be in use. All log entries are applied, because any of them may have been
 /// acknowledged. Writes that only the lost members had are lost. It is safe to rerun after a failure.
 pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
-    let _lock = lock(dir)?;
+    let _lock = lock_existing_store(dir)?;
     let node_id = member_id(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
-    let Recovery { disk, mut log, shared, state, .. } = lifecycle::open(&config, 0)?;
+    let RecoveredStore { disk, mut log, shared, state, .. } =
+        lifecycle::open_and_recover(&config, 0)?;
     if state.index == 0 {
         let text = format!("{} has no state; recover another member instead", dir.display());
         return Err(Error::Invalid(text));
@@ -88,7 +89,11 @@ pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
     // Change the cluster id first, to isolate this member from the old cluster.
     let cluster_id = ids::uid();
     let mut batch = Batch::default();
-    add_identity(&disk, &mut batch, &Identity { cluster_id: cluster_id.clone(), node_id });
+    add_identity_to_batch(
+        &disk,
+        &mut batch,
+        &MemberIdentity { cluster_id: cluster_id.clone(), node_id },
+    );
     disk.write_log(batch, true)?;
 
     let (inputs, _input_rx) = channel();
@@ -99,20 +104,20 @@ pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
         if entries.is_empty() {
             break;
         }
-        applier.handle(Work::Entries(entries))?;
+        applier.handle_request(ApplyRequest::Entries(entries))?;
     }
-    applier.write(true)?;
+    applier.write_deferred_changes(true)?;
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };
     let mut state = applier.state;
     state.members = encode_members(&members).into();
     // Clients may have seen revisions that this member never received.
-    let mut applied = Applied::default();
+    let mut applied = AppliedEffects::default();
     for keyspace in Keyspace::ALL {
-        bump_revision(state.space_mut(keyspace), &config.clock)?;
-        applied.compacted.push((keyspace, state.space(keyspace).revision));
+        bump_revision(state.keyspace_state_mut(keyspace), &config.clock)?;
+        applied.compacted.push((keyspace, state.keyspace_state(keyspace).revision));
     }
     let mut batch = Batch::default();
-    rows::changed(&state, &applied, |row| disk.add(&mut batch, row));
+    rows::emit_changed_rows(&state, &applied, |row| disk.add_state_row(&mut batch, row));
     disk.write_state(batch)?;
     disk.flush_state()?;
     log.reset_to_snapshot((state.index, state.term), members)?;
@@ -127,11 +132,11 @@ pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
         let text = "no data was ever flushed, so nothing can be recovered without the log";
         return Err(Error::Invalid(format!("{}: {text}; restore a snapshot", dir.display())));
     }
-    let lock_file = lock(dir)?;
+    let lock_file = lock_existing_store(dir)?;
     // Until a new log is written, startup fails because the log is missing, and this can be rerun.
     corruption::quarantine_log(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
-    let disk = corruption::open(&config)?;
+    let disk = corruption::open_or_quarantine(&config)?;
     // The session number (the count of process starts) was lost with the log. Recover it from the state,
     // because writes with a lower number would be dropped as duplicates.
     let applied_groups = corruption::load_local_state(&disk)?.applied_groups;
@@ -139,10 +144,10 @@ pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };
     let mut batch = Batch::default();
     // Use a new cluster id: this member has forgotten its votes and acknowledgements in the old one.
-    add_identity(&disk, &mut batch, &Identity { cluster_id: ids::uid(), node_id });
+    add_identity_to_batch(&disk, &mut batch, &MemberIdentity { cluster_id: ids::uid(), node_id });
     add_log_start(&disk, &mut batch, (index, term));
-    add_members(&disk, &mut batch, &members, index);
-    add_session(&disk, &mut batch, session);
+    add_members_to_batch(&disk, &mut batch, &members, index);
+    add_session_to_batch(&disk, &mut batch, session);
     disk.write_log(batch, true)?;
     drop((disk, lock_file));
     force_new_cluster(dir)

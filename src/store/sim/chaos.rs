@@ -11,11 +11,11 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::client::{self, KEYS, Record, Reply, Request};
-use super::faults::{Fault, Kind};
+use super::client::{self, KEYS, Reply, Request, RequestRecord};
+use super::faults::{Fault, FaultKind};
 use super::linearizability::NEVER;
 use super::watch_client::WatchClient;
-use super::world::{Notification, TICK_MS, Timer, World};
+use super::world::{SimCluster, TICK_MS, TestNotification, Timer};
 use crate::store::state::expiry;
 use crate::store::{Config, KeyRange, Keyspace, Op, Store, Txn};
 
@@ -41,24 +41,24 @@ struct PendingRequest {
 }
 
 /// The state of a run.
-pub(super) struct Chaos {
-    pub(super) world: World,
+pub(super) struct ChaosRun {
+    pub(super) world: SimCluster,
     keyspace: Keyspace,
     clients: Vec<Client>,
     watch_clients: Vec<WatchClient>,
-    records: Vec<Record>,
+    records: Vec<RequestRecord>,
     next_value: u64,
-    kinds: Vec<Kind>,
+    kinds: Vec<FaultKind>,
     faults: Vec<Option<Fault>>,
     /// Whether this run replaces members.
     replaces_members: bool,
-    replacement: Option<Replacement>,
+    replacement: Option<MemberReplacement>,
     removed: Vec<u64>,
     injecting: bool,
 }
 
 /// The replacement of one member by a new one.
-struct Replacement {
+struct MemberReplacement {
     call: u64,
     old: u64,
     new: u64,
@@ -66,7 +66,7 @@ struct Replacement {
 }
 
 /// The result of a run.
-pub(super) struct Outcome {
+pub(super) struct ChaosRunResult {
     /// A running checksum after each simulation step, used to test determinism.
     pub(super) trace: Vec<u32>,
     /// The numbers of answered requests and of all requests.
@@ -76,19 +76,19 @@ pub(super) struct Outcome {
 }
 
 /// Runs one seed with `size` members. Panics if an invariant is violated.
-pub(super) fn run(seed: u64, size: u64, verbose: bool) -> Outcome {
-    let mut chaos = Chaos::new(seed, size);
+pub(super) fn run(seed: u64, size: u64, verbose: bool) -> ChaosRunResult {
+    let mut chaos = ChaosRun::new(seed, size);
     chaos.world.verbose = verbose;
     chaos.run_fault_phase();
     chaos.assert_writable();
     chaos.assert_converges();
-    chaos.verify();
+    chaos.verify_clients_and_watches();
     let answered = chaos.records.iter().filter(|record| record.response.is_some()).count();
     let revision = chaos.world.oracle.borrow().revision(chaos.keyspace);
-    Outcome { requests: (answered, chaos.records.len()), revision, trace: chaos.world.trace }
+    ChaosRunResult { requests: (answered, chaos.records.len()), revision, trace: chaos.world.trace }
 }
 
-impl Chaos {
+impl ChaosRun {
     fn new(seed: u64, size: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let config = Config {
@@ -99,9 +99,9 @@ impl Chaos {
             txn_timeout: Duration::from_secs(3),
             ..Config::new("/nowhere")
         };
-        let mut world = World::new(random, size, config);
+        let mut world = SimCluster::new(random, size, config);
         let keyspace = [Keyspace::Kubernetes, Keyspace::Etcd][world.random_in((0, 1)) as usize];
-        let kinds = Kind::choose(&mut world);
+        let kinds = FaultKind::choose_random_kinds(&mut world);
         let everything = WatchClient::new(KeyRange::all());
         let one = WatchClient::new(KeyRange::key(KEYS[0]));
         let mut chaos = Self {
@@ -138,41 +138,41 @@ impl Chaos {
     fn step(&mut self) {
         let next_notification = self.world.next_notification();
         match next_notification {
-            Notification::Timer(Timer::Client(client)) if self.injecting => {
+            TestNotification::Timer(Timer::Client(client)) if self.injecting => {
                 self.send_next_request(client)
             }
-            Notification::Timer(Timer::Client(_)) => {}
-            Notification::Timer(Timer::Timeout(call)) => {
+            TestNotification::Timer(Timer::Client(_)) => {}
+            TestNotification::Timer(Timer::Timeout(call)) => {
                 let request = |client: &Client| {
                     client.pending.as_ref().is_some_and(|request| request.call == call)
                 };
                 if self.clients.iter().any(request) {
                     self.world.cancel_call(call);
-                    self.call_ended(call);
+                    self.handle_request_end(call);
                 }
             }
-            Notification::Timer(Timer::Watcher(number)) => self.watch(number),
-            Notification::Timer(Timer::Fault) => self.fault(),
-            Notification::Timer(Timer::Heal(number)) => {
+            TestNotification::Timer(Timer::Watcher(number)) => self.step_watch_client(number),
+            TestNotification::Timer(Timer::Fault) => self.inject_random_fault(),
+            TestNotification::Timer(Timer::Heal(number)) => {
                 if let Some(fault) = self.faults[number].take() {
                     fault.heal(&mut self.world);
                 }
             }
-            Notification::Timer(Timer::Maintenance) => self.maintenance(),
-            Notification::Timer(Timer::Restart(id)) => {
+            TestNotification::Timer(Timer::Maintenance) => self.run_periodic_maintenance(),
+            TestNotification::Timer(Timer::Restart(id)) => {
                 if self.world.members.get(&id).is_some_and(|member| member.process.is_none()) {
                     self.world.start(id);
                 }
             }
-            Notification::Timer(Timer::Retire(id)) => self.retire(id),
-            Notification::Timer(Timer::HealAll) => self.heal_all(),
-            Notification::CallEnded(call, _) => self.call_ended(call),
+            TestNotification::Timer(Timer::Retire(id)) => self.remove_member_if_present(id),
+            TestNotification::Timer(Timer::HealAll) => self.heal_all(),
+            TestNotification::CallEnded(call, _) => self.handle_request_end(call),
         }
     }
 
     fn random_member(&mut self) -> Option<u64> {
-        let mut running = self.world.running();
-        if !self.injecting || self.world.chance(900) {
+        let mut running = self.world.running_member_ids();
+        if !self.injecting || self.world.random_bool_per_mille(900) {
             // Exclude members that have not joined yet or have been removed.
             let voters = self.world.oracle.borrow().voters();
             running.retain(|id| voters.is_empty() || voters.contains(id));
@@ -184,29 +184,29 @@ impl Chaos {
     /// Sends a client's next request.
     fn send_next_request(&mut self, client: usize) {
         let known = self.clients[client].member.filter(|id| self.world.store(*id).is_some());
-        let same = if self.world.chance(700) { known } else { None };
+        let same = if self.world.random_bool_per_mille(700) { known } else { None };
         let Some(member) = same.or_else(|| self.random_member()) else {
             return self.world.set_timer(200, Timer::Client(client));
         };
-        let request = self.request(member);
-        self.send(client, member, request);
+        let request = self.random_request(member);
+        self.send_client_request(client, member, request);
     }
 
-    fn send(&mut self, client: usize, member: u64, request: Request) {
+    fn send_client_request(&mut self, client: usize, member: u64, request: Request) {
         let Some(store) = self.world.store(member).cloned() else { return };
         let reply = Reply::default();
         let future = request.clone().execute(store, self.keyspace, reply.clone());
-        let call = self.world.call(member, future);
+        let call = self.world.spawn_client_call(member, future);
         self.world.set_timer(TIMEOUT_MS, Timer::Timeout(call));
         let target = (member, self.world.member(member).run);
-        let invoked = self.world.timestamp();
-        let record = Record { request, invoked, ended: NEVER, target, response: None };
+        let invoked = self.world.next_logical_timestamp();
+        let record = RequestRecord { request, invoked, ended: NEVER, target, response: None };
         self.clients[client].pending =
             Some(PendingRequest { call, record: self.records.len(), reply });
         self.records.push(record);
     }
 
-    fn request(&mut self, member: u64) -> Request {
+    fn random_request(&mut self, member: u64) -> Request {
         let number = self.world.random_in((0, KEYS.len() as u64 - 1)) as usize;
         let value = self.next_value;
         self.next_value += 2;
@@ -215,7 +215,7 @@ impl Chaos {
             30..42 => Request::Delete(number),
             42..56 => {
                 let view = self.world.store(member).map(|store| store.view(self.keyspace));
-                let old = view.and_then(|view| client::value_in(&view, number));
+                let old = view.and_then(|view| client::key_value_in_view(&view, number));
                 Request::Swap(number, old, value)
             }
             56..66 => Request::Pair(number, value),
@@ -229,14 +229,14 @@ impl Chaos {
     }
 
     /// Handles the end of a client's request, with or without a response.
-    fn call_ended(&mut self, call: u64) {
+    fn handle_request_end(&mut self, call: u64) {
         if let Some(watch_client) = self.watch_clients.iter_mut().find(|one| one.call == Some(call))
         {
             watch_client.call = None;
             return;
         }
         if self.replacement.as_ref().is_some_and(|replacement| replacement.call == call) {
-            return self.replacement_ended();
+            return self.handle_replacement_end();
         }
         let pending = |client: &Client| client.pending.as_ref().is_some_and(|w| w.call == call);
         let Some(client) = self.clients.iter().position(pending) else { return };
@@ -244,7 +244,7 @@ impl Chaos {
         let record = &mut self.records[request.record];
         record.response = request.reply.borrow_mut().take();
         if record.response.is_some() {
-            record.ended = self.world.timestamp();
+            record.ended = self.world.next_logical_timestamp();
         }
         let succeeded = !matches!(record.response, Some(client::Response::Failed(_)) | None);
         self.clients[client].member = succeeded.then_some(record.target.0);
@@ -255,11 +255,11 @@ impl Chaos {
     }
 
     /// Makes a watcher request a bookmark, switch members, or resume after its watch has ended.
-    fn watch(&mut self, number: usize) {
+    fn step_watch_client(&mut self, number: usize) {
         let delay = self.world.random_in((100, 1_500));
         self.world.set_timer(delay, Timer::Watcher(number));
         if let Some(call) = self.watch_clients[number].call {
-            if !self.world.chance(200) {
+            if !self.world.random_bool_per_mille(200) {
                 return self.watch_clients[number].bookmark.notify_one();
             }
             self.world.cancel_call(call);
@@ -270,7 +270,7 @@ impl Chaos {
         let watch_client = &mut self.watch_clients[number];
         watch_client.relist_if_compacted(&store, self.keyspace);
         if let Some(future) = watch_client.resume(&store, self.keyspace) {
-            watch_client.call = Some(self.world.call(member, future));
+            watch_client.call = Some(self.world.spawn_client_call(member, future));
         }
     }
 
@@ -279,28 +279,30 @@ impl Chaos {
         let Some(target) = self.random_member() else { return };
         let Some(store) = self.world.store(target).cloned() else { return };
         let (old, new, done) = match self.replacement.take() {
-            Some(Replacement { old, new, done, .. }) => (old, new, done),
+            Some(MemberReplacement { old, new, done, .. }) => (old, new, done),
             None => {
                 let ids: Vec<u64> = self.world.members.keys().copied().collect();
                 let old = ids[self.world.random_in((0, ids.len() as u64 - 1)) as usize];
                 let new = ids.iter().max().map_or(1, |id| id + 1);
-                self.world.join(new);
+                self.world.start_joining_member(new);
                 (old, new, Rc::default())
             }
         };
-        let call = self.world.call(target, replace(store, old, new, done.clone()));
-        self.replacement = Some(Replacement { call, old, new, done });
+        let call = self
+            .world
+            .spawn_client_call(target, add_new_remove_old_member(store, old, new, done.clone()));
+        self.replacement = Some(MemberReplacement { call, old, new, done });
     }
 
-    fn retire(&mut self, id: u64) {
+    fn remove_member_if_present(&mut self, id: u64) {
         if self.world.members.contains_key(&id) {
-            self.world.retire(id);
+            self.world.remove_member_machine(id);
         }
     }
 
     /// Handles the end of a member replacement task: it either finished, or the member that ran it
     /// crashed.
-    fn replacement_ended(&mut self) {
+    fn handle_replacement_end(&mut self) {
         if let Some(replacement) = self.replacement.take_if(|replacement| replacement.done.get()) {
             // The removed member keeps running for a while, and must not disrupt the others.
             let after = if self.injecting { self.world.random_in((0, 5_000)) } else { 0 };
@@ -309,7 +311,7 @@ impl Chaos {
         }
     }
 
-    fn fault(&mut self) {
+    fn inject_random_fault(&mut self) {
         if !self.injecting {
             return;
         }
@@ -322,10 +324,10 @@ impl Chaos {
     }
 
     /// Periodic work: replaces members, restarts crashed ones and expires keys on the leader.
-    fn maintenance(&mut self) {
+    fn run_periodic_maintenance(&mut self) {
         self.world.set_timer(500, Timer::Maintenance);
         if let Some(call) = self.replacement.as_ref().map(|replacement| replacement.call)
-            && self.world.chance(100)
+            && self.world.random_bool_per_mille(100)
         {
             // The replacement task may be stuck on the member that was removed.
             self.world.cancel_call(call);
@@ -333,7 +335,7 @@ impl Chaos {
         let idle = self
             .replacement
             .as_ref()
-            .is_none_or(|replacement| !self.world.is_running(replacement.call));
+            .is_none_or(|replacement| !self.world.is_call_running(replacement.call));
         if self.replaces_members && idle && (self.injecting || self.replacement.is_some()) {
             self.replace_member();
         }
@@ -349,15 +351,16 @@ impl Chaos {
                 continue;
             }
             let now = self.world.member(id).clock.wall_ms() as u64;
-            if self.injecting && self.world.chance(300) {
+            if self.injecting && self.world.random_bool_per_mille(300) {
                 let at = now + self.world.random_in((0, 4_000));
-                self.world.call(id, put_expiring(store.clone(), self.keyspace, at));
+                self.world
+                    .spawn_client_call(id, put_expiring_key(store.clone(), self.keyspace, at));
             }
             let expires = async move {
                 // A failed deletion of expired keys is retried at the next maintenance timer.
                 let _ = expiry::delete_expired(&store, leadership.term, now).await;
             };
-            self.world.call(id, expires);
+            self.world.spawn_client_call(id, expires);
         }
     }
 
@@ -368,15 +371,18 @@ impl Chaos {
         for fault in self.faults.iter_mut().filter_map(Option::take) {
             fault.heal(&mut self.world);
         }
-        self.world.heal();
-        std::mem::take(&mut self.removed).into_iter().for_each(|id| self.retire(id));
+        self.world.heal_faults();
+        std::mem::take(&mut self.removed)
+            .into_iter()
+            .for_each(|id| self.remove_member_if_present(id));
     }
 
     /// Asserts that a write succeeds within a bounded time.
     fn assert_writable(&mut self) {
         let end = self.world.now + WRITABLE_TICKS * TICK_MS;
         self.wait_for_clients();
-        let written = |record: &Record| matches!(record.response, Some(client::Response::Txn(_)));
+        let written =
+            |record: &RequestRecord| matches!(record.response, Some(client::Response::Txn(_)));
         let first = self.records.len();
         while !self.records[first..].iter().any(written) {
             assert!(self.world.now < end, "no write {WRITABLE_TICKS} ticks after the last fault");
@@ -384,7 +390,7 @@ impl Chaos {
             if let Some(member) = self.random_member() {
                 let value = self.next_value;
                 self.next_value += 2;
-                self.send(0, member, Request::Put(0, value));
+                self.send_client_request(0, member, Request::Put(0, value));
             }
             self.wait_for_clients();
         }
@@ -415,9 +421,9 @@ impl Chaos {
             self.step();
         }
         let oracle = self.world.oracle.clone();
-        for id in self.world.running() {
+        for id in self.world.running_member_ids() {
             let store = self.world.store(id).expect("the member is running");
-            oracle.borrow_mut().compare(&store.shared.state.load());
+            oracle.borrow_mut().assert_state_matches_peers(&store.shared.state.load());
         }
     }
 
@@ -428,13 +434,13 @@ impl Chaos {
             return false;
         }
         let applied = |id| self.world.store(id).is_some_and(|s| s.stats().applied_index == index);
-        let received = |one: &WatchClient| one.stream.borrow().reached() == revision;
+        let received = |one: &WatchClient| one.stream.borrow().last_received_revision() == revision;
         self.world.members.keys().all(|id| applied(*id)) && self.watch_clients.iter().all(received)
     }
 
-    fn verify(&self) {
+    fn verify_clients_and_watches(&self) {
         let oracle = self.world.oracle.borrow();
-        client::verify(&self.records, self.keyspace, &oracle);
+        client::verify_responses(&self.records, self.keyspace, &oracle);
         self.watch_clients
             .iter()
             .for_each(|watch_client| watch_client.verify(self.keyspace, &oracle));
@@ -442,7 +448,7 @@ impl Chaos {
 }
 
 /// Adds a new member and removes an old one, retrying each step until it succeeds.
-async fn replace(store: Store, old: u64, new: u64, done: Rc<Cell<bool>>) {
+async fn add_new_remove_old_member(store: Store, old: u64, new: u64, done: Rc<Cell<bool>>) {
     let delay = || tokio::time::sleep(Duration::from_millis(TICK_MS));
     while store.add_learner(new).await.is_err() {
         delay().await;
@@ -457,7 +463,7 @@ async fn replace(store: Store, old: u64, new: u64, done: Rc<Cell<bool>>) {
 }
 
 /// Writes a key that expires.
-async fn put_expiring(store: Store, keyspace: Keyspace, expires_at_ms: u64) {
+async fn put_expiring_key(store: Store, keyspace: Keyspace, expires_at_ms: u64) {
     let (key, value) = ("lease".into(), "held".into());
     let op = Op::Put { key, value, slot: None, expires_at_ms: Some(expires_at_ms) };
     // The result does not matter.

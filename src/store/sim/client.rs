@@ -48,7 +48,7 @@ pub(super) enum Response {
 pub(super) type Reply = Rc<RefCell<Option<Response>>>;
 
 /// A request and its outcome.
-pub(super) struct Record {
+pub(super) struct RequestRecord {
     pub(super) request: Request,
     pub(super) invoked: u64,
     /// The logical time of the response, or [`NEVER`] if there was none.
@@ -58,7 +58,7 @@ pub(super) struct Record {
     pub(super) response: Option<Response>,
 }
 
-fn key(number: usize) -> Bytes {
+fn key_at_index(number: usize) -> Bytes {
     Bytes::from_static(KEYS[number % KEYS.len()].as_bytes())
 }
 
@@ -67,28 +67,28 @@ pub(super) fn encode_value(value: u64) -> Bytes {
     format!("{value} {}", ".".repeat(value as usize % 50)).into()
 }
 
-fn value_of(entry: Option<&Entry>) -> Value {
+fn decode_entry_value(entry: Option<&Entry>) -> Value {
     let text = std::str::from_utf8(&entry?.value).expect("text");
     text.split(' ').next().map(|number| number.parse().expect("a number"))
 }
 
 /// Returns the value of a key in a view.
-pub(super) fn value_in(view: &View, number: usize) -> Value {
-    value_of(view.get(&key(number)).as_deref())
+pub(super) fn key_value_in_view(view: &View, number: usize) -> Value {
+    decode_entry_value(view.get(&key_at_index(number)).as_deref())
 }
 
 impl Request {
-    fn txn(&self, keyspace: Keyspace) -> Option<Txn> {
+    fn to_txn(&self, keyspace: Keyspace) -> Option<Txn> {
         let txn = Txn::new(keyspace);
-        let put = |number, value| Op::put(key(number), encode_value(value));
+        let put = |number, value| Op::put(key_at_index(number), encode_value(value));
         Some(match *self {
             Request::Put(number, value) => txn.then(put(number, value)),
-            Request::Delete(number) => txn.then(Op::delete(key(number))),
+            Request::Delete(number) => txn.then(Op::delete(key_at_index(number))),
             Request::Swap(number, None, new) => txn
-                .when(Compare::ModRevision { key: key(number), equals: 0 })
+                .when(Compare::ModRevision { key: key_at_index(number), equals: 0 })
                 .then(put(number, new)),
             Request::Swap(number, Some(old), new) => txn
-                .when(Compare::Value { key: key(number), equals: encode_value(old) })
+                .when(Compare::Value { key: key_at_index(number), equals: encode_value(old) })
                 .then(put(number, new)),
             Request::Pair(number, value) => {
                 txn.then(put(number, value)).then(put(number + 1, value + 1))
@@ -104,7 +104,7 @@ impl Request {
             Request::LocalRead => Ok(Response::View(store.view(keyspace))),
             Request::ReadAt(revision) => store.view_at(keyspace, revision).map(Response::View),
             _ => {
-                let txn = self.txn(keyspace).expect("everything else is a transaction");
+                let txn = self.to_txn(keyspace).expect("everything else is a transaction");
                 store.txn(txn).await.map(Response::Txn)
             }
         };
@@ -112,7 +112,7 @@ impl Request {
     }
 
     /// Returns the values that the request would write.
-    fn writes(&self) -> Vec<u64> {
+    fn values_to_write(&self) -> Vec<u64> {
         match *self {
             Request::Put(_, value) | Request::Swap(_, _, value) => vec![value],
             Request::Pair(_, value) => vec![value, value + 1],
@@ -121,7 +121,7 @@ impl Request {
     }
 }
 
-impl Record {
+impl RequestRecord {
     /// Returns whether the request definitely had no effect.
     fn was_rejected(&self) -> bool {
         let Some(Response::Failed(error)) = &self.response else { return false };
@@ -129,7 +129,7 @@ impl Record {
     }
 
     /// Splits the request into one register operation per key.
-    fn operations(&self) -> Vec<(usize, Operation)> {
+    fn to_register_operations(&self) -> Vec<(usize, Operation)> {
         let operation = |kind| {
             let (invoked, ended) = (self.invoked, self.ended);
             Operation { invoked, ended, kind, found: None, swapped: None }
@@ -153,7 +153,7 @@ impl Record {
         match &self.response {
             Some(Response::View(view)) => {
                 for (number, operation) in &mut all {
-                    operation.found = Some(value_in(view, *number));
+                    operation.found = Some(key_value_in_view(view, *number));
                 }
             }
             Some(Response::Txn(reply)) => {
@@ -161,7 +161,7 @@ impl Record {
                     if matches!(operation.kind, OpKind::Swap(..)) {
                         operation.swapped = Some(reply.succeeded);
                     }
-                    operation.found = found(reply, index, &key(*number));
+                    operation.found = previous_value_in_reply(reply, index, &key_at_index(*number));
                 }
             }
             // Without a response, a read proves nothing and a write may have been applied.
@@ -175,36 +175,40 @@ impl Record {
 }
 
 /// Returns the previous value of a key according to a transaction's reply.
-fn found(reply: &TxnReply, index: usize, key: &Bytes) -> Option<Value> {
+fn previous_value_in_reply(reply: &TxnReply, index: usize, key: &Bytes) -> Option<Value> {
     let conflict = reply.conflicts.iter().find(|(other, _)| other == key);
     if let Some((_, entry)) = conflict {
-        return Some(value_of(entry.as_deref()));
+        return Some(decode_entry_value(entry.as_deref()));
     }
     match reply.results.get(index)? {
-        OpResult::Put { prev, .. } | OpResult::Delete { prev } => Some(value_of(prev.as_deref())),
+        OpResult::Put { prev, .. } | OpResult::Delete { prev } => {
+            Some(decode_entry_value(prev.as_deref()))
+        }
         _ => None,
     }
 }
 
 /// Checks all responses that clients received.
-pub(super) fn verify(records: &[Record], keyspace: Keyspace, oracle: &Oracle) {
+pub(super) fn verify_responses(records: &[RequestRecord], keyspace: Keyspace, oracle: &Oracle) {
     check_linearizable(records);
-    let mut completed: Vec<&Record> =
+    let mut completed: Vec<&RequestRecord> =
         records.iter().filter(|record| record.response.is_some()).collect();
     completed.sort_by_key(|record| record.invoked);
     for record in records {
         check_written_once(record, keyspace, oracle);
         if let Some(Response::View(view)) = &record.response {
-            check_view(view, keyspace, oracle);
+            check_view_matches_log(view, keyspace, oracle);
         }
     }
     check_revision_order(&completed);
 }
 
-fn check_linearizable(records: &[Record]) {
+fn check_linearizable(records: &[RequestRecord]) {
     let happened = records.iter().filter(|record| !record.was_rejected());
-    let all: Vec<(usize, Operation)> = happened.flat_map(Record::operations).collect();
-    let seen = all.iter().flat_map(|(_, operation)| [operation.found, operation.expected()]);
+    let all: Vec<(usize, Operation)> =
+        happened.flat_map(RequestRecord::to_register_operations).collect();
+    let seen =
+        all.iter().flat_map(|(_, operation)| [operation.found, operation.expected_swap_value()]);
     let seen: HashSet<Value> = seen.flatten().collect();
     for (number, name) in KEYS.iter().enumerate() {
         let history: Vec<Operation> = all
@@ -215,7 +219,7 @@ fn check_linearizable(records: &[Record]) {
                 operation.ended != NEVER || may_affect_linearizability(operation, &seen)
             })
             .collect();
-        if let Err(reason) = linearizability::order(&history) {
+        if let Err(reason) = linearizability::find_linearization(&history) {
             panic!("key {name}: {reason}");
         }
     }
@@ -233,9 +237,9 @@ fn may_affect_linearizability(operation: &Operation, seen: &HashSet<Value>) -> b
 
 /// Checks that an acknowledged write is in the log once, at the reported revision. A failed write must be
 /// absent, and one with an unknown outcome may occur at most once.
-fn check_written_once(record: &Record, keyspace: Keyspace, oracle: &Oracle) {
-    for (index, value) in record.request.writes().into_iter().enumerate() {
-        let found = oracle.written(keyspace, &encode_value(value));
+fn check_written_once(record: &RequestRecord, keyspace: Keyspace, oracle: &Oracle) {
+    for (index, value) in record.request.values_to_write().into_iter().enumerate() {
+        let found = oracle.revisions_with_value(keyspace, &encode_value(value));
         let context = || format!("value {value} was written at {found:?}: {:?}", record.response);
         match &record.response {
             Some(Response::Txn(reply)) if reply.succeeded => {
@@ -253,21 +257,21 @@ fn check_written_once(record: &Record, keyspace: Keyspace, oracle: &Oracle) {
 }
 
 /// Checks that a view matches the log at its revision.
-fn check_view(view: &View, keyspace: Keyspace, oracle: &Oracle) {
+fn check_view_matches_log(view: &View, keyspace: Keyspace, oracle: &Oracle) {
     for entry in view.range(&KeyRange::all(), None) {
-        let known = oracle.value(keyspace, &entry.key, view.revision());
+        let known = oracle.value_at_revision(keyspace, &entry.key, view.revision());
         assert_eq!(known.as_ref(), Some(&entry.value), "at {}: {entry:?}", view.revision());
     }
     for (number, name) in KEYS.iter().enumerate() {
-        let known = oracle.value(keyspace, &key(number), view.revision());
-        let shown = view.get(&key(number)).map(|entry| entry.value.clone());
+        let known = oracle.value_at_revision(keyspace, &key_at_index(number), view.revision());
+        let shown = view.get(&key_at_index(number)).map(|entry| entry.value.clone());
         assert_eq!(shown, known, "key {name} at {}", view.revision());
     }
 }
 
 /// Checks that no request sees an older revision than an earlier response did, and that a member's local
 /// view never goes backwards.
-fn check_revision_order(completed: &[&Record]) {
+fn check_revision_order(completed: &[&RequestRecord]) {
     let mut ends: Vec<(u64, u64)> = completed
         .iter()
         .filter(|record| !matches!(record.request, Request::LocalRead | Request::ReadAt(_)))
@@ -311,7 +315,7 @@ impl Response {
 
 #[test]
 fn unacknowledged_write_is_kept_if_an_unacknowledged_swap_depends_on_it() {
-    let record = |invoked, ended, request, response| Record {
+    let record = |invoked, ended, request, response| RequestRecord {
         request,
         invoked,
         ended,
@@ -320,7 +324,7 @@ fn unacknowledged_write_is_kept_if_an_unacknowledged_swap_depends_on_it() {
     };
     let lost = || Some(Response::Failed(Error::Unknown));
     let entry = Entry {
-        key: key(0),
+        key: key_at_index(0),
         value: encode_value(9),
         slot: None,
         create_revision: 2,
@@ -329,7 +333,7 @@ fn unacknowledged_write_is_kept_if_an_unacknowledged_swap_depends_on_it() {
         expires_at_ms: None,
         lease: 0,
     };
-    let map = [(key(0), std::sync::Arc::new(entry))].into_iter().collect();
+    let map = [(key_at_index(0), std::sync::Arc::new(entry))].into_iter().collect();
     let seen = Some(Response::View(View { revision: 3, map }));
     let mut records = vec![
         record(1, 2, Request::Put(0, 5), lost()),

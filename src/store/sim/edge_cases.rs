@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::helpers::{SPACE, members};
-use super::world::{AMPLE_FREE_BYTES, World};
-use crate::store::disk::Location;
-use crate::store::disk::memory::Fault;
+use super::helpers::{SPACE, start_cluster};
+use super::world::{AMPLE_FREE_BYTES, SimCluster};
+use crate::store::disk::RowLocation;
+use crate::store::disk::memory::FsyncFault;
 use crate::store::encoding::rows::Table;
 use crate::store::lifecycle::recover;
 use crate::store::raft::storage::stored_members;
@@ -27,18 +27,18 @@ const AWAKE_MS: u64 = 500;
 /// Free space that counts as nearly full, but not as critically full.
 const LOW_FREE_BYTES: u64 = 200_000_000;
 
-fn term(world: &World, id: u64) -> u64 {
+fn member_raft_term(world: &SimCluster, id: u64) -> u64 {
     world.store(id).expect("the member is running").leadership().borrow().term
 }
 
 /// Without pre-vote, a member with a one-way link would depose every leader.
 #[test]
 fn member_that_cannot_receive_does_not_depose_the_leader() {
-    let mut world = members(3, |_| {});
-    let leader = world.leader();
-    let before = term(&world, leader);
-    let one_way = world.others(leader)[0];
-    for other in world.others(one_way) {
+    let mut world = start_cluster(3, |_| {});
+    let leader = world.wait_for_leader();
+    let before = member_raft_term(&world, leader);
+    let one_way = world.other_member_ids(leader)[0];
+    for other in world.other_member_ids(one_way) {
         world.network.cut.insert((other, one_way));
     }
     for _ in 0..20 {
@@ -47,19 +47,19 @@ fn member_that_cannot_receive_does_not_depose_the_leader() {
     }
     world.network.cut.clear();
     world.run(LONG_MS, |_| false);
-    assert_eq!((world.leader(), term(&world, leader)), (leader, before));
+    assert_eq!((world.wait_for_leader(), member_raft_term(&world, leader)), (leader, before));
 }
 
 /// A leader that can send heartbeats but receives no responses must step down.
 #[test]
 fn leader_that_cannot_receive_steps_down() {
-    let mut world = members(3, |_| {});
-    let one_way = world.leader();
-    for other in world.others(one_way) {
+    let mut world = start_cluster(3, |_| {});
+    let one_way = world.wait_for_leader();
+    for other in world.other_member_ids(one_way) {
         world.network.cut.insert((other, one_way));
     }
     world.run(LONG_MS, |_| false);
-    let leader = world.leader();
+    let leader = world.wait_for_leader();
     assert_ne!(leader, one_way);
     world.put(leader, "a", "v");
 }
@@ -67,37 +67,39 @@ fn leader_that_cannot_receive_steps_down() {
 /// A paused and isolated leader does not know about its successor, and must not serve reads.
 #[test]
 fn paused_leader_serves_no_stale_reads() {
-    let mut world = members(3, |_| {});
-    let old = world.leader();
+    let mut world = start_cluster(3, |_| {});
+    let old = world.wait_for_leader();
     world.put(old, "a", "before");
-    world.freeze(old, LONG_MS);
+    world.pause_process(old, LONG_MS);
     world.isolate(old);
-    let others = world.others(old);
+    let others = world.other_member_ids(old);
     let leads =
-        |world: &World, id| world.store(id).is_some_and(|s| s.leadership().borrow().is_self);
+        |world: &SimCluster, id| world.store(id).is_some_and(|s| s.leadership().borrow().is_self);
     assert!(world.run(LONG_MS / 2, |world| others.iter().any(|id| leads(world, *id))));
     let new = others.into_iter().find(|id| leads(&world, *id)).expect("a leader");
     let revision = world.put(new, "a", "after");
-    let stale = world.read(old);
+    let stale = world.linearizable_read(old);
     assert!(matches!(stale, Err(Error::Timeout)), "{stale:?}");
     world.network.cut.clear();
     world.assert_converged();
-    assert_eq!(world.read(old).expect("a read").revision(), revision);
+    assert_eq!(world.linearizable_read(old).expect("a read").revision(), revision);
 }
 
 /// A starting member may receive from the leader before its own connection to the leader is up.
 #[test]
 fn unsent_read_is_retried_before_the_election_timeout() {
-    let mut world = members(3, |config| config.read_timeout = 8 * config.tick);
-    let leader = world.leader();
+    let mut world = start_cluster(3, |config| config.read_timeout = 8 * config.tick);
+    let leader = world.wait_for_leader();
     world.assert_converged();
-    let follower = world.others(leader)[0];
+    let follower = world.other_member_ids(leader)[0];
     let process = world.member(follower).process.as_ref().expect("the member is running");
     let (store, outbox) = (process.store.clone(), process.outbox.clone());
     outbox.refusing.lock().push(leader);
     let answered = Rc::new(Cell::new(false));
     let response = answered.clone();
-    world.call(follower, async move { response.set(store.linearizable_view(SPACE).await.is_ok()) });
+    world.spawn_client_call(follower, async move {
+        response.set(store.linearizable_view(SPACE).await.is_ok())
+    });
     assert!(!world.run(100, |_| answered.get()));
     outbox.refusing.lock().clear();
     assert!(world.run(LONG_MS, |_| answered.get()));
@@ -107,17 +109,17 @@ fn unsent_read_is_retried_before_the_election_timeout() {
 /// of its writes must leave either the old or the new state, and the member must recover.
 #[test]
 fn snapshot_installation_is_atomic_across_crashes() {
-    let mut world = members(3, |config| config.log_entries_max = 10);
+    let mut world = start_cluster(3, |config| config.log_entries_max = 10);
     let mut crashes = 0;
     for round in 0..12 {
-        let leader = world.leader();
-        let behind = world.others(leader)[0];
+        let leader = world.wait_for_leader();
+        let behind = world.other_member_ids(leader)[0];
         world.force_snapshot(leader, behind);
-        let fault = if round % 2 == 0 { Fault::Lost } else { Fault::Persisted };
-        world.member(behind).sim_disk.fail_sync(round / 2, fault);
+        let fault = if round % 2 == 0 { FsyncFault::Lost } else { FsyncFault::Persisted };
+        world.member(behind).sim_disk.inject_sync_failure(round / 2, fault);
         world.network.cut.clear();
         crashes += u32::from(world.run(LONG_MS, |world| world.member(behind).process.is_none()));
-        world.heal();
+        world.heal_faults();
         if world.member(behind).process.is_none() {
             world.start(behind);
         }
@@ -131,8 +133,8 @@ fn snapshot_installation_is_atomic_across_crashes() {
 /// acknowledged entries.
 #[test]
 fn stale_install_marker_does_not_discard_the_log() {
-    let mut world = members(1, |_| {});
-    world.leader();
+    let mut world = start_cluster(1, |_| {});
+    world.wait_for_leader();
     world.put(1, "a", "flushed");
     let state = world.store(1).expect("the member is running").shared.state.load_full();
     world.begin_flush(1);
@@ -142,39 +144,39 @@ fn stale_install_marker_does_not_discard_the_log() {
     let disk = Arc::new(world.member(1).sim_disk.open());
     let config = Config::new("/nowhere");
     let recovery = recover(&config, disk, 1).expect("an intact disk");
-    recovery.log.mark_installing((state.index, state.term)).expect("an intact disk");
+    recovery.log.mark_snapshot_installing((state.index, state.term)).expect("an intact disk");
     world.start(1);
-    world.leader();
-    assert_eq!(world.read(1).expect("a read").revision(), revision);
+    world.wait_for_leader();
+    assert_eq!(world.linearizable_read(1).expect("a read").revision(), revision);
 }
 
 /// A nearly full disk only rejects writes, and accepts them again without a restart.
 #[test]
 fn full_disk_serves_reads_and_recovers_without_a_restart() {
-    let mut world = members(3, |_| {});
-    let full = world.leader();
+    let mut world = start_cluster(3, |_| {});
+    let full = world.wait_for_leader();
     world.put(full, "a", "1");
-    world.member(full).sim_disk.set_free(LOW_FREE_BYTES);
+    world.member(full).sim_disk.set_free_space(LOW_FREE_BYTES);
     world.run(1_000, |_| false);
     // The write succeeds because leadership moves to another member.
     assert_eq!(world.put(full % 3 + 1, "a", "2"), 3);
-    assert_ne!(world.leader(), full);
-    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(LOW_FREE_BYTES));
+    assert_ne!(world.wait_for_leader(), full);
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free_space(LOW_FREE_BYTES));
     world.run(1_000, |_| false);
     for id in 1..=3 {
-        let refused = world.txn(id, Txn::new(SPACE).then(Op::put("b", "1")));
+        let refused = world.run_txn(id, Txn::new(SPACE).then(Op::put("b", "1")));
         assert!(
             matches!(refused, Err(Error::DiskFull { free: LOW_FREE_BYTES, .. })),
             "{refused:?}"
         );
-        assert!(world.read(id).expect("a read").get(b"a").is_some());
+        assert!(world.linearizable_read(id).expect("a read").get(b"a").is_some());
     }
-    world.txn(full, Txn::new(SPACE).then(Op::delete("a"))).expect("a delete");
+    world.run_txn(full, Txn::new(SPACE).then(Op::delete("a"))).expect("a delete");
     // Reads still work when followers have stopped accepting entries.
-    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(1_000_000));
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free_space(1_000_000));
     world.run(1_000, |_| false);
-    (1..=3).for_each(|id| drop(world.read(id).expect("a read")));
-    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(AMPLE_FREE_BYTES));
+    (1..=3).for_each(|id| drop(world.linearizable_read(id).expect("a read")));
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free_space(AMPLE_FREE_BYTES));
     world.run(1_000, |_| false);
     assert_eq!(world.put(full, "b", "1"), 5);
     assert!((1..=3).all(|id| world.member(id).run == 1), "a member was restarted");
@@ -184,16 +186,16 @@ fn full_disk_serves_reads_and_recovers_without_a_restart() {
 /// a flush would be fatal.
 #[test]
 fn deferred_writes_pause_on_a_full_disk() {
-    let mut world = members(1, |config| config.history_age_max = 50 * config.tick);
-    world.leader();
+    let mut world = start_cluster(1, |config| config.history_age_max = 50 * config.tick);
+    world.wait_for_leader();
     let store = world.store(1).expect("the member is running").clone();
     let written = || store.shared.counters.written_index.load(Ordering::Relaxed);
     let revision = (0..5).map(|_| world.put(1, "a", "v")).max();
-    world.member(1).sim_disk.set_free(1_000_000);
+    world.member(1).sim_disk.set_free_space(1_000_000);
     let before = written();
     world.run(LONG_MS, |_| false);
     assert_eq!((Some(store.oldest_revision(SPACE)), written()), (revision, before));
-    world.member(1).sim_disk.set_free(AMPLE_FREE_BYTES);
+    world.member(1).sim_disk.set_free_space(AMPLE_FREE_BYTES);
     world.run(1_000, |_| false);
     world.put(1, "a", "v");
     assert!(world.run(LONG_MS, |_| written() > before));
@@ -202,35 +204,36 @@ fn deferred_writes_pause_on_a_full_disk() {
 /// A snapshot is the largest write that a member makes, so it waits for free space.
 #[test]
 fn snapshot_waits_for_free_disk_space() {
-    let mut world = members(3, |config| config.log_entries_max = 10);
-    let leader = world.leader();
-    let full = world.others(leader)[0];
-    world.member(full).sim_disk.set_free(LOW_FREE_BYTES);
+    let mut world = start_cluster(3, |config| config.log_entries_max = 10);
+    let leader = world.wait_for_leader();
+    let full = world.other_member_ids(leader)[0];
+    world.member(full).sim_disk.set_free_space(LOW_FREE_BYTES);
     world.force_snapshot(leader, full);
-    let revision =
-        |world: &World| world.store(full).expect("the member is running").view(SPACE).revision();
+    let revision = |world: &SimCluster| {
+        world.store(full).expect("the member is running").view(SPACE).revision()
+    };
     let before = revision(&world);
     world.network.cut.clear();
     world.run(LONG_MS, |_| false);
     assert_eq!(revision(&world), before);
-    world.member(full).sim_disk.set_free(AMPLE_FREE_BYTES);
+    world.member(full).sim_disk.set_free_space(AMPLE_FREE_BYTES);
     world.assert_converged();
 }
 
 /// The data of a failed fsync may be lost even if a retry succeeds, so it is never retried.
 #[test]
 fn failed_fsync_is_not_retried() {
-    let mut world = members(1, |_| {});
-    for (round, fault) in [Fault::Lost, Fault::Persisted].into_iter().enumerate() {
-        world.leader();
+    let mut world = start_cluster(1, |_| {});
+    for (round, fault) in [FsyncFault::Lost, FsyncFault::Persisted].into_iter().enumerate() {
+        world.wait_for_leader();
         let revision = world.put(1, "a", "acknowledged");
-        world.member(1).sim_disk.fail_sync(0, fault);
-        let unknown = world.txn(1, Txn::new(SPACE).then(Op::put("b", "unknown")));
+        world.member(1).sim_disk.inject_sync_failure(0, fault);
+        let unknown = world.run_txn(1, Txn::new(SPACE).then(Op::put("b", "unknown")));
         assert!(matches!(unknown, Err(Error::Unknown)), "{unknown:?}");
         assert!(world.member(1).process.is_none(), "the process must exit");
         world.start(1);
-        world.leader();
-        let view = world.read(1).expect("a read");
+        world.wait_for_leader();
+        let view = world.linearizable_read(1).expect("a read");
         assert!(view.revision() == revision || view.revision() == revision + 1, "round {round}");
         assert_eq!(view.get(b"a").expect("acknowledged").value, "acknowledged");
     }
@@ -239,9 +242,9 @@ fn failed_fsync_is_not_retried() {
 /// Elections, retention and reads use the monotonic clock and ignore the wall clock.
 #[test]
 fn wall_clock_jump_affects_neither_elections_nor_history() {
-    let mut world = members(3, |_| {});
-    let leader = world.leader();
-    let before = term(&world, leader);
+    let mut world = start_cluster(3, |_| {});
+    let leader = world.wait_for_leader();
+    let before = member_raft_term(&world, leader);
     // Create history of different ages, all within the retention period.
     for _ in 0..3 {
         world.put(leader, "a", "v");
@@ -254,22 +257,22 @@ fn wall_clock_jump_affects_neither_elections_nor_history() {
             world.run(3_000, |_| false);
         }
     }
-    assert_eq!((world.leader(), term(&world, leader)), (leader, before));
+    assert_eq!((world.wait_for_leader(), member_raft_term(&world, leader)), (leader, before));
     assert_eq!(world.store(leader).expect("the member is running").oldest_revision(SPACE), 1);
 }
 
 /// Acknowledged writes survive a simultaneous power loss of all members.
 #[test]
 fn cluster_wide_power_loss_keeps_acknowledged_writes() {
-    let mut world = members(5, |config| config.log_entries_max = 20);
+    let mut world = start_cluster(5, |config| config.log_entries_max = 20);
     for round in 0..10 {
-        let leader = world.leader();
+        let leader = world.wait_for_leader();
         let key = format!("k{round}");
         let revision = world.put(leader, &key, "v");
         (1..=5).for_each(|id| world.cut_power(id));
         (1..=5).for_each(|id| world.start(id));
-        let leader = world.leader();
-        let view = world.read(leader).expect("a read");
+        let leader = world.wait_for_leader();
+        let view = world.linearizable_read(leader).expect("a read");
         assert!(view.revision() == revision && view.get(key.as_bytes()).is_some());
     }
     world.assert_converged();
@@ -278,15 +281,15 @@ fn cluster_wide_power_loss_keeps_acknowledged_writes() {
 /// A leader whose fsync takes longer than the election timeout must not block the others' writes.
 #[test]
 fn leader_with_a_slow_disk_is_replaced() {
-    let mut world = members(3, |_| {});
-    let slow = world.leader();
-    world.with(slow, |member| member.sync_ms = (5_000, 5_000));
+    let mut world = start_cluster(3, |_| {});
+    let slow = world.wait_for_leader();
+    world.modify_member(slow, |member| member.sync_ms = (5_000, 5_000));
     let store = world.store(slow).expect("the member is running").clone();
     let txn = Txn::new(SPACE).then(Op::put("a", "v"));
-    world.call(slow, async move { drop(store.txn(txn).await) });
-    let others = world.others(slow);
+    world.spawn_client_call(slow, async move { drop(store.txn(txn).await) });
+    let others = world.other_member_ids(slow);
     let leads =
-        |world: &World, id| world.store(id).is_some_and(|s| s.leadership().borrow().is_self);
+        |world: &SimCluster, id| world.store(id).is_some_and(|s| s.leadership().borrow().is_self);
     assert!(world.run(LONG_MS, |world| others.iter().any(|id| leads(world, *id))));
     let leader = others.into_iter().find(|id| leads(&world, *id)).expect("a leader");
     world.put(leader, "b", "v");
@@ -296,39 +299,39 @@ fn leader_with_a_slow_disk_is_replaced() {
 /// never end.
 #[test]
 fn cpu_starvation_does_not_cause_endless_elections() {
-    let mut world = members(3, |_| {});
-    let starve = |world: &mut World| {
+    let mut world = start_cluster(3, |_| {});
+    let starve = |world: &mut SimCluster| {
         for id in 1..=3 {
-            world.freeze(id, STARVED_MS);
+            world.pause_process(id, STARVED_MS);
             world.run(STARVED_MS + AWAKE_MS, |_| false);
         }
     };
     (0..4).for_each(|_| starve(&mut world));
-    let leader = world.leader();
-    let before = term(&world, leader);
+    let leader = world.wait_for_leader();
+    let before = member_raft_term(&world, leader);
     for _ in 0..4 {
         starve(&mut world);
         world.put(leader, "a", "v");
     }
-    assert_eq!((world.leader(), term(&world, leader)), (leader, before));
+    assert_eq!((world.wait_for_leader(), member_raft_term(&world, leader)), (leader, before));
 }
 
 /// A flipped bit is detected at startup. A corrupt state is replaced by a snapshot. A corrupt log may
 /// have lost votes or acknowledgements, so the member does not start.
 #[test]
 fn flipped_bit_never_reaches_a_response() {
-    let tables = [Table::State, Table::History, Table::Meta].map(Location::State);
-    let places = [Location::Log].into_iter().chain(tables);
+    let tables = [Table::State, Table::History, Table::Meta].map(RowLocation::State);
+    let places = [RowLocation::Log].into_iter().chain(tables);
     // Try positions all over the row, because some flips are detected even without a checksum.
     for (location, number) in
         places.flat_map(|location| (0..16).map(move |number| (location, number)))
     {
-        let mut world = members(3, |_| {});
-        let leader = world.leader();
+        let mut world = start_cluster(3, |_| {});
+        let leader = world.wait_for_leader();
         for _ in 0..10 {
             world.put(leader, "a", "v");
         }
-        let bad = world.others(leader)[0];
+        let bad = world.other_member_ids(leader)[0];
         world.assert_converged();
         world.begin_flush(bad);
         world.member(bad).sim_disk.end_flush();
@@ -339,16 +342,16 @@ fn flipped_bit_never_reaches_a_response() {
         );
         // The membership row is the only log row that startup overwrites without reading it.
         let hit_members = stored_members(&world.member(bad).sim_disk.open()).is_err();
-        let started = world.try_start(bad);
+        let started = world.try_start_member(bad);
         // The other members continue either way.
-        let leader = world.leader();
+        let leader = world.wait_for_leader();
         let revision = world.put(leader, "a", "v");
-        if location == Location::Log && !hit_members {
+        if location == RowLocation::Log && !hit_members {
             assert!(matches!(started, Err(Error::Corrupt(_))), "{started:?}");
             continue;
         }
         started.expect("a member with peers starts despite a corrupt state");
-        assert_eq!(world.read(bad).expect("a read").revision(), revision);
+        assert_eq!(world.linearizable_read(bad).expect("a read").revision(), revision);
         world.assert_converged();
     }
 }
@@ -358,9 +361,9 @@ fn flipped_bit_never_reaches_a_response() {
 /// until another member has replicated the entries.
 #[test]
 fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
-    let mut world = members(3, |_| {});
-    let longest = world.leader();
-    let [other, gone] = world.others(longest)[..] else { panic!("three members") };
+    let mut world = start_cluster(3, |_| {});
+    let longest = world.wait_for_leader();
+    let [other, gone] = world.other_member_ids(longest)[..] else { panic!("three members") };
     world.put(longest, "a", "v");
     world.assert_converged();
     world.begin_flush(longest);
@@ -368,18 +371,18 @@ fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
     world.isolate(longest);
     let store = world.store(longest).expect("the member is running").clone();
     let txn = Txn::new(SPACE).then(Op::put("b", "v"));
-    world.call(longest, async move { drop(store.txn(txn).await) });
+    world.spawn_client_call(longest, async move { drop(store.txn(txn).await) });
     world.run(300, |_| false);
     world.cut_power(gone);
     world.cut_power(longest);
     // Corrupt the last metadata row, not the first, which holds the applied index: the simulation cannot
     // recreate a corrupt database.
     let last = |choices| choices - 1;
-    assert!(world.member(longest).sim_disk.flip_bit(Location::State(Table::Meta), last));
+    assert!(world.member(longest).sim_disk.flip_bit(RowLocation::State(Table::Meta), last));
     world.network.cut.clear();
     world.start(longest);
-    assert_eq!(world.leader(), other);
-    assert!(world.read(other).expect("a read").get(b"b").is_some());
+    assert_eq!(world.wait_for_leader(), other);
+    assert!(world.linearizable_read(other).expect("a read").get(b"b").is_some());
     world.start(gone);
     world.assert_converged();
 }
@@ -387,16 +390,16 @@ fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
 /// A client without a response retries with the same request id, possibly on another leader.
 #[test]
 fn retried_request_is_applied_once() {
-    let mut world = members(3, |_| {});
+    let mut world = start_cluster(3, |_| {});
     let mut txn = Txn::new(SPACE).then(Op::put("a", "v"));
     txn.request_id = Some(1);
-    let first = world.leader();
-    let received = world.txn(first, txn.clone()).expect("a write");
+    let first = world.wait_for_leader();
+    let received = world.run_txn(first, txn.clone()).expect("a write");
     world.kill(first, true);
-    let second = world.leader();
-    let again = world.txn(second, txn.clone()).expect("a response");
+    let second = world.wait_for_leader();
+    let again = world.run_txn(second, txn.clone()).expect("a response");
     assert!(again.repeated && again.revision == received.revision && again.succeeded);
     world.start(first);
     world.assert_converged();
-    assert_eq!(world.read(second).expect("a read").revision(), received.revision);
+    assert_eq!(world.linearizable_read(second).expect("a read").revision(), received.revision);
 }

@@ -1,10 +1,10 @@
 //! The faults that the simulation injects and heals.
 
-use super::world::{AMPLE_FREE_BYTES, World};
-use crate::store::disk::memory::Fault as DiskFault;
+use super::world::{AMPLE_FREE_BYTES, SimCluster};
+use crate::store::disk::memory::FsyncFault as DiskFault;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum FaultKind {
     /// A member's process is killed, or its machine loses power.
     Crash,
     /// All machines lose power at once.
@@ -33,20 +33,20 @@ pub(super) enum Kind {
     Flush,
 }
 
-const KINDS: [Kind; 13] = [
-    Kind::Crash,
-    Kind::Blackout,
-    Kind::FailedSync,
-    Kind::OneWay,
-    Kind::Isolate,
-    Kind::PartialPartition,
-    Kind::BadNetwork,
-    Kind::Freeze,
-    Kind::SlowDisk,
-    Kind::SlowApply,
-    Kind::FullDisk,
-    Kind::Clock,
-    Kind::Flush,
+const KINDS: [FaultKind; 13] = [
+    FaultKind::Crash,
+    FaultKind::Blackout,
+    FaultKind::FailedSync,
+    FaultKind::OneWay,
+    FaultKind::Isolate,
+    FaultKind::PartialPartition,
+    FaultKind::BadNetwork,
+    FaultKind::Freeze,
+    FaultKind::SlowDisk,
+    FaultKind::SlowApply,
+    FaultKind::FullDisk,
+    FaultKind::Clock,
+    FaultKind::Flush,
 ];
 
 /// The longest pause: ten election timeouts.
@@ -65,82 +65,87 @@ pub(super) enum Fault {
     FullDisk(u64),
 }
 
-impl Kind {
+impl FaultKind {
     /// Picks the fault kinds for a run, each with a probability of 40 %. Flushes are always included, so
     /// that the log is truncated.
-    pub(super) fn choose(world: &mut World) -> Vec<Kind> {
-        let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| world.chance(400)).collect();
-        kinds.push(Kind::Flush);
+    pub(super) fn choose_random_kinds(world: &mut SimCluster) -> Vec<FaultKind> {
+        let mut kinds: Vec<FaultKind> =
+            KINDS.into_iter().filter(|_| world.random_bool_per_mille(400)).collect();
+        kinds.push(FaultKind::Flush);
         kinds
     }
 }
 
 impl Fault {
     /// Injects a fault. Also returns its duration in milliseconds.
-    pub(super) fn inject(kind: Kind, world: &mut World) -> (Self, u64) {
+    pub(super) fn inject(kind: FaultKind, world: &mut SimCluster) -> (Self, u64) {
         let mut others: Vec<u64> = world.members.keys().copied().collect();
         let id = others.swap_remove(world.random_in((0, others.len() as u64 - 1)) as usize);
         let other = others[world.random_in((0, others.len() as u64 - 1)) as usize];
         let duration = world.random_in((100, 6_000));
         world.trace_step("fault", [kind as u64, id, duration]);
         let fault = match kind {
-            Kind::Crash => {
-                let power = world.chance(500);
-                world.running().into_iter().filter(|one| *one == id).for_each(|id| {
+            FaultKind::Crash => {
+                let power = world.random_bool_per_mille(500);
+                world.running_member_ids().into_iter().filter(|one| *one == id).for_each(|id| {
                     world.kill(id, power);
                 });
                 Fault::Once
             }
-            Kind::Blackout => {
-                world.running().into_iter().for_each(|id| world.kill(id, true));
+            FaultKind::Blackout => {
+                world.running_member_ids().into_iter().for_each(|id| world.kill(id, true));
                 Fault::Once
             }
-            Kind::FailedSync => {
-                let fault = if world.chance(500) { DiskFault::Persisted } else { DiskFault::Lost };
-                world.member(id).sim_disk.fail_sync(0, fault);
+            FaultKind::FailedSync => {
+                let fault = if world.random_bool_per_mille(500) {
+                    DiskFault::Persisted
+                } else {
+                    DiskFault::Lost
+                };
+                world.member(id).sim_disk.inject_sync_failure(0, fault);
                 Fault::Once
             }
-            Kind::OneWay => {
-                let to = world.chance(500);
+            FaultKind::OneWay => {
+                let to = world.random_bool_per_mille(500);
                 let link = |other: &u64| if to { (id, *other) } else { (*other, id) };
-                cut(world, others.iter().map(link).collect())
+                disconnect_links(world, others.iter().map(link).collect())
             }
-            Kind::Isolate => {
+            FaultKind::Isolate => {
                 let both = others.iter().flat_map(|other| [(id, *other), (*other, id)]);
-                cut(world, both.collect())
+                disconnect_links(world, both.collect())
             }
-            Kind::PartialPartition => cut(world, vec![(id, other), (other, id)]),
-            Kind::BadNetwork => {
+            FaultKind::PartialPartition => disconnect_links(world, vec![(id, other), (other, id)]),
+            FaultKind::BadNetwork => {
                 let [lost, twice, late] = [200, 200, 300].map(|max| world.random_in((0, max)));
                 let network = &mut world.network;
                 (network.lost, network.twice) = (lost as u32, twice as u32);
                 (network.late, network.late_ms) = (late as u32, 3_000);
                 Fault::BadNetwork
             }
-            Kind::Freeze => {
+            FaultKind::Freeze => {
                 let ms = world.random_in((500, FREEZE_MS));
-                world.freeze(id, ms);
+                world.pause_process(id, ms);
                 Fault::Once
             }
-            Kind::SlowDisk => {
-                world.with(id, |member| member.sync_ms = (50, 1_500));
+            FaultKind::SlowDisk => {
+                world.modify_member(id, |member| member.sync_ms = (50, 1_500));
                 Fault::SlowDisk(id)
             }
-            Kind::SlowApply => {
-                world.with(id, |member| member.apply_ms = (0, 2_000));
+            FaultKind::SlowApply => {
+                world.modify_member(id, |member| member.apply_ms = (0, 2_000));
                 Fault::SlowApply(id)
             }
-            Kind::FullDisk => {
-                let free = if world.chance(300) { 0 } else { 1_000_000 };
-                world.member(id).sim_disk.set_free(free);
+            FaultKind::FullDisk => {
+                let free = if world.random_bool_per_mille(300) { 0 } else { 1_000_000 };
+                world.member(id).sim_disk.set_free_space(free);
                 Fault::FullDisk(id)
             }
-            Kind::Clock => {
+            FaultKind::Clock => {
                 let offset = [-HOUR_MS, 0, HOUR_MS][world.random_in((0, 2)) as usize];
                 world.member(id).clock.set_wall_offset(offset);
                 Fault::Once
             }
-            Kind::Flush => {
+            FaultKind::Flush => {
                 world.begin_flush(id);
                 Fault::Once
             }
@@ -148,7 +153,7 @@ impl Fault {
         (fault, duration)
     }
 
-    pub(super) fn heal(self, world: &mut World) {
+    pub(super) fn heal(self, world: &mut SimCluster) {
         match self {
             Fault::Once => {}
             Fault::Cut(links) => links.iter().for_each(|link| {
@@ -158,16 +163,16 @@ impl Fault {
                 let network = &mut world.network;
                 (network.lost, network.twice, network.late) = (0, 0, 0);
             }
-            Fault::SlowDisk(id) => world.with(id, |member| member.sync_ms = (0, 2)),
-            Fault::SlowApply(id) => world.with(id, |member| member.apply_ms = (0, 2)),
+            Fault::SlowDisk(id) => world.modify_member(id, |member| member.sync_ms = (0, 2)),
+            Fault::SlowApply(id) => world.modify_member(id, |member| member.apply_ms = (0, 2)),
             Fault::FullDisk(id) => {
-                world.with(id, |member| member.sim_disk.set_free(AMPLE_FREE_BYTES))
+                world.modify_member(id, |member| member.sim_disk.set_free_space(AMPLE_FREE_BYTES))
             }
         }
     }
 }
 
-fn cut(world: &mut World, links: Vec<(u64, u64)>) -> Fault {
+fn disconnect_links(world: &mut SimCluster, links: Vec<(u64, u64)>) -> Fault {
     world.network.cut.extend(&links);
     Fault::Cut(links)
 }

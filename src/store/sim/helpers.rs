@@ -7,7 +7,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::oracle;
-use super::world::World;
+use super::world::SimCluster;
 use crate::store::{Config, Error, Keyspace, Op, Txn, TxnReply, View};
 
 pub(super) const SPACE: Keyspace = Keyspace::Kubernetes;
@@ -15,15 +15,15 @@ pub(super) const SPACE: Keyspace = Keyspace::Kubernetes;
 const TIMEOUT_MS: u64 = 60_000;
 
 /// Starts a cluster of `size` members with the default configuration, modified by `change`.
-pub(super) fn members(size: u64, change: impl FnOnce(&mut Config)) -> World {
+pub(super) fn start_cluster(size: u64, change: impl FnOnce(&mut Config)) -> SimCluster {
     let mut config = Config::new("/nowhere");
     change(&mut config);
-    World::new(StdRng::seed_from_u64(7), size, config)
+    SimCluster::new(StdRng::seed_from_u64(7), size, config)
 }
 
-impl World {
+impl SimCluster {
     /// Runs `future` on a member and waits for it. Returns `None` if the member crashed or it timed out.
-    pub(super) fn run_on<T: 'static>(
+    pub(super) fn run_on_member<T: 'static>(
         &mut self,
         member: u64,
         future: impl Future<Output = T> + 'static,
@@ -31,7 +31,7 @@ impl World {
         let response = Rc::new(RefCell::new(None));
         let reply = response.clone();
         let run = self.member(member).run;
-        self.call(member, async move {
+        self.spawn_client_call(member, async move {
             let received = future.await;
             *reply.borrow_mut() = Some(received);
         });
@@ -43,26 +43,27 @@ impl World {
     }
 
     /// Runs a transaction on a member.
-    pub(super) fn txn(&mut self, member: u64, txn: Txn) -> Result<TxnReply, Error> {
+    pub(super) fn run_txn(&mut self, member: u64, txn: Txn) -> Result<TxnReply, Error> {
         let store = self.store(member).expect("the member is running").clone();
-        self.run_on(member, async move { store.txn(txn).await }).unwrap_or(Err(Error::Unknown))
+        self.run_on_member(member, async move { store.txn(txn).await })
+            .unwrap_or(Err(Error::Unknown))
     }
 
     /// Writes a key and returns the new revision.
     pub(super) fn put(&mut self, member: u64, key: &str, value: &str) -> u64 {
         let op = Op::put(key.to_owned(), value.to_owned());
-        self.txn(member, Txn::new(SPACE).then(op)).expect("a write").revision
+        self.run_txn(member, Txn::new(SPACE).then(op)).expect("a write").revision
     }
 
     /// Runs a linearizable read on a member.
-    pub(super) fn read(&mut self, member: u64) -> Result<View, Error> {
+    pub(super) fn linearizable_read(&mut self, member: u64) -> Result<View, Error> {
         let store = self.store(member).expect("the member is running").clone();
-        self.run_on(member, async move { store.linearizable_view(SPACE).await })
+        self.run_on_member(member, async move { store.linearizable_view(SPACE).await })
             .unwrap_or(Err(Error::Unknown))
     }
 
     /// Waits for a leader that a majority follows, and returns its id.
-    pub(super) fn leader(&mut self) -> u64 {
+    pub(super) fn wait_for_leader(&mut self) -> u64 {
         let mut found = None;
         self.run(TIMEOUT_MS, |world| {
             found = world.current_leader();
@@ -73,7 +74,7 @@ impl World {
 
     fn current_leader(&self) -> Option<u64> {
         let known: Vec<_> = self
-            .running()
+            .running_member_ids()
             .into_iter()
             .filter_map(|id| Some((id, *self.store(id)?.leadership().borrow())))
             .collect();
@@ -87,7 +88,7 @@ impl World {
     pub(super) fn begin_flush(&self, id: u64) {
         let member = self.member(id);
         if let Some(process) = &member.process {
-            process.write().expect("a process that runs can write");
+            process.write_deferred_state().expect("a process that runs can write");
         }
         member.sim_disk.begin_flush();
     }
@@ -110,7 +111,7 @@ impl World {
     }
 
     /// Returns the ids of all members except `id`.
-    pub(super) fn others(&self, id: u64) -> Vec<u64> {
+    pub(super) fn other_member_ids(&self, id: u64) -> Vec<u64> {
         self.members.keys().copied().filter(|other| *other != id).collect()
     }
 
@@ -122,7 +123,7 @@ impl World {
             world.members.keys().all(|id| index(world, *id) == Some(last))
         });
         assert!(converged, "a member did not catch up");
-        let checksums = self.running().into_iter().map(|id| {
+        let checksums = self.running_member_ids().into_iter().map(|id| {
             let store = self.store(id).expect("the member is running");
             oracle::checksum(&store.shared.state.load())
         });

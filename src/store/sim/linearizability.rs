@@ -41,7 +41,7 @@ pub(super) struct Operation {
 
 impl Operation {
     /// Returns the value that a swap expects.
-    pub(super) fn expected(&self) -> Option<Value> {
+    pub(super) fn expected_swap_value(&self) -> Option<Value> {
         match self.kind {
             OpKind::Swap(old, _) => Some(old),
             OpKind::Read | OpKind::Write(_) => None,
@@ -49,7 +49,7 @@ impl Operation {
     }
 
     /// Returns the register's next value, or `None` if the response is inconsistent with `value`.
-    fn after(&self, value: Value) -> Option<Value> {
+    fn next_register_value(&self, value: Value) -> Option<Value> {
         if self.found.is_some_and(|found| found != value) {
             return None;
         }
@@ -70,7 +70,7 @@ impl Operation {
 struct BitSet(Vec<u64>);
 
 impl BitSet {
-    fn has(&self, number: usize) -> bool {
+    fn contains(&self, number: usize) -> bool {
         self.0[number / 64] & (1 << (number % 64)) != 0
     }
 
@@ -81,11 +81,11 @@ impl BitSet {
 
 /// Finds a linearization of `history` for an initially missing key, or fails if there is none. Operations
 /// without a response may be omitted from it.
-pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
+pub(super) fn find_linearization(history: &[Operation]) -> Result<Vec<usize>, String> {
     let mut by_call: Vec<usize> = (0..history.len()).collect();
     by_call.sort_by_key(|number| history[*number].invoked);
     let completed = history.iter().filter(|operation| operation.ended != NEVER).count();
-    let mut search = Search {
+    let mut search = LinearizationSearch {
         history,
         by_call,
         taken: BitSet(vec![0; history.len() / 64 + 1]),
@@ -93,7 +93,7 @@ pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
         path: Vec::new(),
     };
     let (mut value, mut left) = (None, completed);
-    let mut candidates = search.candidates();
+    let mut candidates = search.candidate_operations();
     for _ in 0..STEPS_MAX {
         if left == 0 {
             return Ok(search.path.iter().map(|step| step.number).collect());
@@ -109,42 +109,42 @@ pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
             (value, candidates) = (step.before, step.others);
             continue;
         };
-        let Some(after) = history[number].after(value) else { continue };
+        let Some(after) = history[number].next_register_value(value) else { continue };
         search.taken.flip(number);
         if !search.tried.insert((search.taken.clone(), after)) {
             search.taken.flip(number);
             continue;
         }
-        search.path.push(Step { number, before: value, others: candidates });
+        search.path.push(SearchStep { number, before: value, others: candidates });
         left -= usize::from(history[number].ended != NEVER);
         value = after;
-        candidates = search.candidates();
+        candidates = search.candidate_operations();
     }
     Err(format!("no order found in {STEPS_MAX} steps for {} operations", history.len()))
 }
 
-struct Step {
+struct SearchStep {
     number: usize,
     before: Value,
     /// The candidate operations not yet tried at this point of the search.
     others: Vec<usize>,
 }
 
-struct Search<'a> {
+struct LinearizationSearch<'a> {
     history: &'a [Operation],
     by_call: Vec<usize>,
     taken: BitSet,
     tried: HashSet<(BitSet, Value)>,
-    path: Vec<Step>,
+    path: Vec<SearchStep>,
 }
 
-impl Search<'_> {
+impl LinearizationSearch<'_> {
     /// Returns the pending operations that were invoked before the earliest pending response. The one
     /// that ends first is last in the list, so that it is tried first.
-    fn candidates(&self) -> Vec<usize> {
+    fn candidate_operations(&self) -> Vec<usize> {
         let mut first_end = NEVER;
         let mut found = Vec::new();
-        for number in self.by_call.iter().copied().filter(|number| !self.taken.has(*number)) {
+        for number in self.by_call.iter().copied().filter(|number| !self.taken.contains(*number)) {
             let operation = &self.history[number];
             if operation.invoked > first_end {
                 break;
@@ -161,39 +161,79 @@ impl Search<'_> {
 mod tests {
     use super::*;
 
-    fn operation(invoked: u64, ended: u64, kind: OpKind, found: Option<Value>) -> Operation {
+    fn completed_operation(
+        invoked: u64,
+        ended: u64,
+        kind: OpKind,
+        found: Option<Value>,
+    ) -> Operation {
         Operation { invoked, ended, kind, found, swapped: None }
     }
 
-    fn read(invoked: u64, ended: u64, found: Value) -> Operation {
-        operation(invoked, ended, OpKind::Read, Some(found))
+    fn read_operation(invoked: u64, ended: u64, found: Value) -> Operation {
+        completed_operation(invoked, ended, OpKind::Read, Some(found))
     }
 
-    fn write(invoked: u64, ended: u64, value: u64) -> Operation {
-        operation(invoked, ended, OpKind::Write(Some(value)), None)
+    fn write_operation(invoked: u64, ended: u64, value: u64) -> Operation {
+        completed_operation(invoked, ended, OpKind::Write(Some(value)), None)
     }
 
-    fn swap(invoked: u64, ended: u64, (old, new): (u64, u64), swapped: bool) -> Operation {
+    fn compare_and_swap_op(
+        invoked: u64,
+        ended: u64,
+        (old, new): (u64, u64),
+        swapped: bool,
+    ) -> Operation {
         let kind = OpKind::Swap(Some(old), Some(new));
-        Operation { swapped: Some(swapped), ..operation(invoked, ended, kind, None) }
+        Operation { swapped: Some(swapped), ..completed_operation(invoked, ended, kind, None) }
     }
 
     #[test]
     fn linearizable_histories_are_accepted() {
         for good in [
             vec![],
-            vec![read(1, 2, None), write(3, 4, 1), read(5, 6, Some(1))],
+            vec![
+                read_operation(1, 2, None),
+                write_operation(3, 4, 1),
+                read_operation(5, 6, Some(1)),
+            ],
             // Concurrent writes can take effect in either order.
-            vec![write(1, 10, 1), write(2, 9, 2), read(11, 12, Some(1))],
-            vec![write(1, 10, 1), write(2, 9, 2), read(11, 12, Some(2))],
+            vec![
+                write_operation(1, 10, 1),
+                write_operation(2, 9, 2),
+                read_operation(11, 12, Some(1)),
+            ],
+            vec![
+                write_operation(1, 10, 1),
+                write_operation(2, 9, 2),
+                read_operation(11, 12, Some(2)),
+            ],
             // A write is visible before it is acknowledged, and stays visible.
-            vec![write(1, 10, 1), read(2, 3, Some(1)), read(4, 5, Some(1))],
+            vec![
+                write_operation(1, 10, 1),
+                read_operation(2, 3, Some(1)),
+                read_operation(4, 5, Some(1)),
+            ],
             // An unacknowledged write takes effect late, or never.
-            vec![write(1, NEVER, 1), write(2, 3, 2), read(4, 5, Some(2)), read(6, 7, Some(1))],
-            vec![write(1, NEVER, 1), write(2, 3, 2), read(4, 5, Some(2)), read(6, 7, Some(2))],
-            vec![write(1, 2, 1), swap(3, 6, (1, 2), true), swap(4, 5, (1, 3), false)],
+            vec![
+                write_operation(1, NEVER, 1),
+                write_operation(2, 3, 2),
+                read_operation(4, 5, Some(2)),
+                read_operation(6, 7, Some(1)),
+            ],
+            vec![
+                write_operation(1, NEVER, 1),
+                write_operation(2, 3, 2),
+                read_operation(4, 5, Some(2)),
+                read_operation(6, 7, Some(2)),
+            ],
+            vec![
+                write_operation(1, 2, 1),
+                compare_and_swap_op(3, 6, (1, 2), true),
+                compare_and_swap_op(4, 5, (1, 3), false),
+            ],
         ] {
-            let order = order(&good).unwrap();
+            let order = find_linearization(&good).unwrap();
             assert!(order.len() + 1 >= good.len(), "{order:?}");
         }
     }
@@ -202,44 +242,61 @@ mod tests {
     fn non_linearizable_histories_are_rejected() {
         for bad in [
             // A stale read.
-            vec![write(1, 2, 1), write(3, 4, 2), read(5, 6, Some(1))],
+            vec![write_operation(1, 2, 1), write_operation(3, 4, 2), read_operation(5, 6, Some(1))],
             // A lost write.
-            vec![write(1, 2, 1), read(3, 4, None)],
+            vec![write_operation(1, 2, 1), read_operation(3, 4, None)],
             // A value that was never written.
-            vec![write(1, 2, 1), read(3, 4, Some(7))],
+            vec![write_operation(1, 2, 1), read_operation(3, 4, Some(7))],
             // A value is visible and then disappears.
-            vec![write(1, 10, 1), read(2, 3, Some(1)), read(4, 5, None)],
+            vec![
+                write_operation(1, 10, 1),
+                read_operation(2, 3, Some(1)),
+                read_operation(4, 5, None),
+            ],
             // Two readers disagree on the order of two writes.
             vec![
-                write(1, 20, 1),
-                write(2, 19, 2),
-                read(3, 4, Some(1)),
-                read(5, 6, Some(2)),
-                read(7, 8, Some(1)),
+                write_operation(1, 20, 1),
+                write_operation(2, 19, 2),
+                read_operation(3, 4, Some(1)),
+                read_operation(5, 6, Some(2)),
+                read_operation(7, 8, Some(1)),
             ],
             // Two swaps of the same value both succeeded.
-            vec![write(1, 2, 1), swap(3, 6, (1, 2), true), swap(4, 5, (1, 3), true)],
+            vec![
+                write_operation(1, 2, 1),
+                compare_and_swap_op(3, 6, (1, 2), true),
+                compare_and_swap_op(4, 5, (1, 3), true),
+            ],
             // A swap reports failure although it must have succeeded.
-            vec![write(1, 2, 1), swap(3, 4, (1, 2), false)],
+            vec![write_operation(1, 2, 1), compare_and_swap_op(3, 4, (1, 2), false)],
             // An unacknowledged write took effect twice.
-            vec![write(1, NEVER, 1), read(2, 3, Some(1)), write(4, 5, 2), read(6, 7, Some(1))],
+            vec![
+                write_operation(1, NEVER, 1),
+                read_operation(2, 3, Some(1)),
+                write_operation(4, 5, 2),
+                read_operation(6, 7, Some(1)),
+            ],
             // A write reports the wrong previous value.
-            vec![write(1, 2, 1), operation(3, 4, OpKind::Write(None), Some(None))],
+            vec![
+                write_operation(1, 2, 1),
+                completed_operation(3, 4, OpKind::Write(None), Some(None)),
+            ],
         ] {
-            assert!(order(&bad).is_err(), "{bad:?}");
+            assert!(find_linearization(&bad).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn long_history_with_unacknowledged_writes_is_checked_quickly() {
-        let mut history: Vec<_> = (0..10).map(|number| write(number, NEVER, number)).collect();
+        let mut history: Vec<_> =
+            (0..10).map(|number| write_operation(number, NEVER, number)).collect();
         for number in 0..300 {
             let at = 100 + number * 10;
-            history.push(write(at, at + 15, 1_000 + number));
-            history.push(read(at + 1, at + 12, Some(1_000 + number)));
+            history.push(write_operation(at, at + 15, 1_000 + number));
+            history.push(read_operation(at + 1, at + 12, Some(1_000 + number)));
         }
-        order(&history).unwrap();
-        history.push(read(10_000, 10_001, Some(1_000)));
-        assert!(order(&history[9..]).is_err());
+        find_linearization(&history).unwrap();
+        history.push(read_operation(10_000, 10_001, Some(1_000)));
+        assert!(find_linearization(&history[9..]).is_err());
     }
 }

@@ -20,10 +20,10 @@ use crate::stdx::clock::Clock;
 use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::memory::SimDisk;
 use crate::store::error::Error;
-use crate::store::lifecycle::{Recovery, recover};
+use crate::store::lifecycle::{RecoveredStore, recover};
 use crate::store::raft::node::{Node, NodeArgs};
-use crate::store::raft::{HelperThreads, Input, Transport};
-use crate::store::state::apply::{Applier, Work};
+use crate::store::raft::{HelperThreads, RaftThreadInput, Transport};
+use crate::store::state::apply::{Applier, ApplyRequest};
 use crate::store::{Config, Store};
 
 /// The Unix time in milliseconds at which every run starts.
@@ -37,7 +37,7 @@ pub(super) struct MemberClock {
 }
 
 impl MemberClock {
-    pub(super) fn set(&self, now_ms: u64) {
+    pub(super) fn set_monotonic_ms(&self, now_ms: u64) {
         self.now_ms.store(now_ms, Ordering::Relaxed);
     }
 
@@ -83,8 +83,8 @@ impl Transport for Outbox {
 /// The simulated apply thread.
 struct ApplyThread {
     applier: Applier,
-    work: Receiver<Work>,
-    next: Option<Work>,
+    work: Receiver<ApplyRequest>,
+    next: Option<ApplyRequest>,
     oracle: Rc<RefCell<Oracle>>,
     /// The last log index at startup. Until replay reaches it, the state may lack some event history.
     replay_end: u64,
@@ -103,12 +103,12 @@ impl ApplyThread {
             return Ok(false);
         }
         let Some(work) = self.next.take() else { return Ok(false) };
-        if let Work::Entries(entries) = &work {
-            self.oracle.borrow_mut().committed(entries);
+        if let ApplyRequest::Entries(entries) = &work {
+            self.oracle.borrow_mut().record_committed_entries(entries);
         }
-        self.applier.handle(work)?;
+        self.applier.handle_request(work)?;
         if self.applier.state.index >= self.replay_end {
-            self.oracle.borrow_mut().applied(&self.applier.state);
+            self.oracle.borrow_mut().sample_applied_state(&self.applier.state);
         }
         Ok(true)
     }
@@ -139,8 +139,8 @@ pub(super) struct Process {
     pub(super) store: Store,
     pub(super) outbox: Arc<Outbox>,
     node: Node,
-    inputs: Receiver<Input>,
-    next: Option<Input>,
+    inputs: Receiver<RaftThreadInput>,
+    next: Option<RaftThreadInput>,
     apply_thread: Rc<RefCell<ApplyThread>>,
     jobs: Jobs,
 }
@@ -158,7 +158,7 @@ impl Process {
         // The directory is only used for the ballast, which a simulated disk does not have.
         (config.dir, config.ballast_bytes) = (PathBuf::from("/nowhere"), 0);
         let disk = Arc::new(sim_disk.open());
-        let Recovery { disk, log, shared, state, .. } = recover(&config, disk, session)?;
+        let RecoveredStore { disk, log, shared, state, .. } = recover(&config, disk, session)?;
         let (to_raft, inputs) = channel();
         let (to_apply, work) = channel();
         let store = Store::from_parts(shared.clone(), to_raft.clone(), &config);
@@ -169,7 +169,7 @@ impl Process {
             state,
             deferred_writes: DeferredWrites::default(),
         };
-        let replay_end = log.last();
+        let replay_end = log.last_log_index();
         let apply_thread = ApplyThread { applier, work, next: None, oracle, replay_end };
         let apply_thread = Rc::new(RefCell::new(apply_thread));
         let jobs = Jobs::default();
@@ -189,22 +189,22 @@ impl Process {
     }
 
     /// Returns whether the apply thread has pending work.
-    pub(super) fn has_work(&self) -> bool {
+    pub(super) fn has_apply_work(&self) -> bool {
         self.apply_thread.borrow_mut().has_work()
     }
 
     /// Writes all deferred state changes to the simulated disk, as happens when the Raft log gets long.
-    pub(super) fn write(&self) -> Result<(), Error> {
-        self.apply_thread.borrow_mut().applier.write(true)
+    pub(super) fn write_deferred_state(&self) -> Result<(), Error> {
+        self.apply_thread.borrow_mut().applier.write_deferred_changes(true)
     }
 
     /// Returns whether a helper job is pending.
-    pub(super) fn has_job(&self) -> bool {
+    pub(super) fn has_helper_job(&self) -> bool {
         !self.jobs.borrow().is_empty()
     }
 
     /// Returns the number of log fsyncs so far.
-    pub(super) fn syncs(&self) -> u64 {
+    pub(super) fn log_fsync_count(&self) -> u64 {
         self.store.shared.counters.syncs.load(Ordering::Relaxed)
     }
 
@@ -215,12 +215,12 @@ impl Process {
     }
 
     /// Runs one request on the apply thread.
-    pub(super) fn work(&self) -> Result<(), Error> {
+    pub(super) fn run_apply_request(&self) -> Result<(), Error> {
         self.apply_thread.borrow_mut().step().map(|_| ())
     }
 
     /// Runs one helper job.
-    pub(super) fn job(&self) {
+    pub(super) fn run_helper_job(&self) {
         let job = self.jobs.borrow_mut().pop_front();
         if let Some(job) = job {
             job();

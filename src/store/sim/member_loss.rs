@@ -1,6 +1,6 @@
 //! Tests of permanently lost members, and of a member that returns with an empty disk.
 
-use super::helpers::members;
+use super::helpers::start_cluster;
 use crate::store::Error;
 
 /// Ten election timeouts in milliseconds.
@@ -9,15 +9,15 @@ const LONG_MS: u64 = 20_000;
 /// Each removal waits for responses that arrived after its own request.
 #[test]
 fn concurrent_removals_do_not_block_each_other() {
-    let mut world = members(5, |_| {});
-    let leader = world.leader();
-    let others = world.others(leader);
+    let mut world = start_cluster(5, |_| {});
+    let leader = world.wait_for_leader();
+    let others = world.other_member_ids(leader);
     let (one, two) = (others[0], others[1]);
     world.kill(one, true);
     world.kill(two, true);
     let store = world.store(leader).expect("the member is running").clone();
     let both = async move { tokio::join!(store.remove(one), store.remove(two)) };
-    let removed = world.run_on(leader, both).expect("the member is running");
+    let removed = world.run_on_member(leader, both).expect("the member is running");
     assert!(matches!(removed, (Ok(()), Ok(()))), "{removed:?}");
 }
 
@@ -25,9 +25,9 @@ fn concurrent_removals_do_not_block_each_other() {
 /// write.
 #[test]
 fn member_that_lost_its_log_does_not_vote() {
-    let mut world = members(3, |_| {});
-    let leader = world.leader();
-    let others = world.others(leader);
+    let mut world = start_cluster(3, |_| {});
+    let leader = world.wait_for_leader();
+    let others = world.other_member_ids(leader);
     let (lost, behind) = (others[0], others[1]);
     world.isolate(behind);
     let revision = world.put(leader, "a", "acknowledged");
@@ -36,11 +36,11 @@ fn member_that_lost_its_log_does_not_vote() {
     world.run(LONG_MS, |_| false);
     world.network.cut.clear();
     // Restart it with the same id and an empty disk.
-    world.join(lost);
+    world.start_joining_member(lost);
     world.run(LONG_MS, |_| false);
     world.start(leader);
-    let leader = world.leader();
-    assert_eq!(world.read(leader).expect("a read").revision(), revision);
+    let leader = world.wait_for_leader();
+    assert_eq!(world.linearizable_read(leader).expect("a read").revision(), revision);
     world.assert_converged();
 }
 
@@ -48,11 +48,11 @@ fn member_that_lost_its_log_does_not_vote() {
 /// that restart must recover the removal of the fourth from the Raft log.
 #[test]
 fn unflushed_membership_change_survives_a_restart() {
-    let mut world = members(4, |_| {});
-    let leader = world.leader();
-    let [gone, _, other] = world.others(leader)[..] else { panic!("four members") };
+    let mut world = start_cluster(4, |_| {});
+    let leader = world.wait_for_leader();
+    let [gone, _, other] = world.other_member_ids(leader)[..] else { panic!("four members") };
     let store = world.store(leader).expect("the member is running").clone();
-    let removed = world.run_on(leader, async move { store.remove(gone).await });
+    let removed = world.run_on_member(leader, async move { store.remove(gone).await });
     removed.expect("the member is running").expect("three are left");
     let revision = world.put(other, "a", "v");
     (1..=4).for_each(|id| world.cut_power(id));
@@ -63,12 +63,12 @@ fn unflushed_membership_change_survives_a_restart() {
 
 #[test]
 fn seven_members_tolerate_three_failures_but_not_four() {
-    let mut world = members(7, |_| {});
+    let mut world = start_cluster(7, |_| {});
     for revision in 2..6 {
-        let leader = world.leader();
+        let leader = world.wait_for_leader();
         assert_eq!(world.put(leader, "a", "v"), revision);
         world.cut_power(leader);
     }
-    let refused = world.read(world.running()[0]);
+    let refused = world.linearizable_read(world.running_member_ids()[0]);
     assert!(matches!(refused, Err(Error::Timeout)), "{refused:?}");
 }

@@ -42,25 +42,26 @@ use std::panic::AssertUnwindSafe;
 const SEEDS: u64 = 500;
 
 /// Returns the cluster size: five for every third seed, otherwise three.
-fn size(seed: u64) -> u64 {
+fn cluster_size_for_seed(seed: u64) -> u64 {
     if seed.is_multiple_of(3) { 5 } else { 3 }
 }
 
-fn from_environment(name: &str) -> Option<u64> {
+fn parse_env_u64(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
     Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
 }
 
 #[test]
 fn seeds_preserve_all_invariants() {
-    if let Some(seed) = from_environment("SIM_SEED") {
-        chaos::run(seed, size(seed), true);
+    if let Some(seed) = parse_env_u64("SIM_SEED") {
+        chaos::run(seed, cluster_size_for_seed(seed), true);
         return;
     }
     let (mut answered, mut asked, mut steps, mut changes) = (0, 0, 0, 0);
-    for seed in 0..from_environment("SIM_SEEDS").unwrap_or(SEEDS) {
-        let run =
-            std::panic::catch_unwind(AssertUnwindSafe(|| chaos::run(seed, size(seed), false)));
+    for seed in 0..parse_env_u64("SIM_SEEDS").unwrap_or(SEEDS) {
+        let run = std::panic::catch_unwind(AssertUnwindSafe(|| {
+            chaos::run(seed, cluster_size_for_seed(seed), false)
+        }));
         let Ok(outcome) = run else {
             panic!(
                 "seed {seed} fails: \
@@ -80,7 +81,8 @@ fn seeds_preserve_all_invariants() {
 #[test]
 fn simulation_is_deterministic() {
     for seed in [3, 4] {
-        let [first, second] = [(); 2].map(|()| chaos::run(seed, size(seed), false).trace);
+        let [first, second] =
+            [(); 2].map(|()| chaos::run(seed, cluster_size_for_seed(seed), false).trace);
         let step = first.iter().zip(&second).position(|(one, other)| one != other);
         assert_eq!(step, None, "seed {seed} differs from this step on");
         assert_eq!(first.len(), second.len());

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::store::encoding::command;
-use crate::store::encoding::rows::{self, Row};
+use crate::store::encoding::rows::{self, RowChange};
 use crate::store::raft::storage::decode_members;
-use crate::store::state::apply::Committed;
-use crate::store::state::machine::{self, Applied, State};
+use crate::store::state::apply::CommittedEntry;
+use crate::store::state::machine::{self, AppliedEffects, State};
 use crate::store::{Event, EventKind, KeyRange, Keyspace};
 
 /// Members' states are compared at each log index that is a multiple of this.
@@ -36,8 +36,8 @@ pub(super) struct Oracle {
 /// Returns a checksum over all rows of a state.
 pub(super) fn checksum(state: &State) -> u32 {
     let mut checksum = crc32fast::Hasher::new();
-    rows::all(state, |row| {
-        if let Row::Put(table, key, value) = row {
+    rows::emit_all_rows(state, |row| {
+        if let RowChange::Put(table, key, value) = row {
             checksum.update(&[table as u8]);
             checksum.update(&key);
             checksum.update(&value);
@@ -48,7 +48,7 @@ pub(super) fn checksum(state: &State) -> u32 {
 
 impl Oracle {
     /// Records entries that a member is about to apply, or checks them against those already recorded.
-    pub(super) fn committed(&mut self, entries: &[Committed]) {
+    pub(super) fn record_committed_entries(&mut self, entries: &[CommittedEntry]) {
         for entry in entries {
             let found = (entry.term, crc32fast::hash(&entry.data));
             if let Some(known) = self.entries.get(&entry.index) {
@@ -68,7 +68,7 @@ impl Oracle {
             if let Some(members) = &entry.members {
                 self.state.members = members.clone();
             }
-            let mut applied = Applied::default();
+            let mut applied = AppliedEffects::default();
             if let Some(origin) = &entry.origin
                 && !machine::mark_group_applied(&mut self.state, origin, &mut applied)
             {
@@ -89,14 +89,14 @@ impl Oracle {
 
     /// Compares a member's state with the other members' if its applied index is a multiple of
     /// [`COMPARE_EVERY`].
-    pub(super) fn applied(&mut self, state: &State) {
+    pub(super) fn sample_applied_state(&mut self, state: &State) {
         if state.index.is_multiple_of(COMPARE_EVERY) {
-            self.compare(state);
+            self.assert_state_matches_peers(state);
         }
     }
 
     /// Asserts that the state equals that of other members at the same index.
-    pub(super) fn compare(&mut self, state: &State) {
+    pub(super) fn assert_state_matches_peers(&mut self, state: &State) {
         let found = checksum(state);
         let known = *self.checksums.entry(state.index).or_insert(found);
         assert_eq!(known, found, "two members differ after entry {}", state.index);
@@ -114,11 +114,11 @@ impl Oracle {
 
     /// Returns the latest revision.
     pub(super) fn revision(&self, keyspace: Keyspace) -> u64 {
-        self.state.space(keyspace).revision
+        self.state.keyspace_state(keyspace).revision
     }
 
     /// Returns the events of a range with revisions in `(after, until]`.
-    pub(super) fn changes(
+    pub(super) fn events_in_range(
         &self,
         keyspace: Keyspace,
         range: &KeyRange,
@@ -131,19 +131,24 @@ impl Oracle {
     }
 
     /// Returns a key's last event at or before a revision.
-    fn last_change(&self, keyspace: Keyspace, key: &Bytes, revision: u64) -> Option<&Event> {
+    fn last_event_for_key(&self, keyspace: Keyspace, key: &Bytes, revision: u64) -> Option<&Event> {
         let events = self.by_key.get(&(keyspace, key.clone()))?;
         events[..events.partition_point(|event| event.revision <= revision)].last()
     }
 
     /// Returns a key's value at a revision.
-    pub(super) fn value(&self, keyspace: Keyspace, key: &Bytes, revision: u64) -> Option<Bytes> {
-        let event = self.last_change(keyspace, key, revision)?;
+    pub(super) fn value_at_revision(
+        &self,
+        keyspace: Keyspace,
+        key: &Bytes,
+        revision: u64,
+    ) -> Option<Bytes> {
+        let event = self.last_event_for_key(keyspace, key, revision)?;
         (event.kind == EventKind::Put).then(|| event.entry.value.clone())
     }
 
     /// Returns the revisions at which a value was written.
-    pub(super) fn written(&self, keyspace: Keyspace, value: &Bytes) -> Vec<u64> {
+    pub(super) fn revisions_with_value(&self, keyspace: Keyspace, value: &Bytes) -> Vec<u64> {
         self.by_value.get(&(keyspace, value.clone())).cloned().unwrap_or_default()
     }
 }

@@ -15,7 +15,7 @@ use crate::store::{Error, Event, KeyRange, Keyspace, Store, Watcher};
 
 /// What a watch has received since the last relist.
 #[derive(Default, Debug)]
-pub(super) struct Stream {
+pub(super) struct ReceivedEvents {
     /// The watch covers the events after this revision.
     pub(super) start: u64,
     pub(super) events: Vec<Event>,
@@ -25,26 +25,27 @@ pub(super) struct Stream {
     pub(super) end: Option<Error>,
 }
 
-impl Stream {
-    pub(super) fn after(start: u64) -> Rc<RefCell<Self>> {
+impl ReceivedEvents {
+    pub(super) fn starting_after_revision(start: u64) -> Rc<RefCell<Self>> {
         Rc::new(RefCell::new(Self { start, ..Self::default() }))
     }
 
     /// Returns the revision up to which everything has been received.
-    pub(super) fn reached(&self) -> u64 {
+    pub(super) fn last_received_revision(&self) -> u64 {
         let event = self.events.last().map_or(self.start, |event| event.revision);
         event.max(self.bookmarks.last().map_or(0, |entry| entry.1))
     }
 
     /// Checks the events and bookmarks against the log.
     pub(super) fn verify(&self, keyspace: Keyspace, range: &KeyRange, oracle: &Oracle) {
-        let expected = oracle.changes(keyspace, range, (self.start, self.reached()));
+        let expected =
+            oracle.events_in_range(keyspace, range, (self.start, self.last_received_revision()));
         for (index, (event, known)) in self.events.iter().zip(&expected).enumerate() {
             assert_eq!(event, known, "event {index} of a watch after {}", self.start);
         }
         assert_eq!(self.events.len(), expected.len(), "events of a watch after {}", self.start);
         for (events, revision) in &self.bookmarks {
-            let due = oracle.changes(keyspace, range, (self.start, *revision)).len();
+            let due = oracle.events_in_range(keyspace, range, (self.start, *revision)).len();
             assert_eq!(*events, due, "events before a bookmark at {revision}");
         }
     }
@@ -53,7 +54,7 @@ impl Stream {
 /// Runs a watch until it ends. Records a bookmark each time `bookmark` is notified.
 pub(super) async fn run_watch(
     mut watcher: Watcher,
-    stream: Rc<RefCell<Stream>>,
+    stream: Rc<RefCell<ReceivedEvents>>,
     bookmark: Rc<Notify>,
 ) {
     loop {
@@ -87,8 +88,8 @@ pub(super) async fn run_watch(
 pub(super) struct WatchClient {
     pub(super) range: KeyRange,
     /// Earlier streams, which ended because of compaction.
-    pub(super) ended: Vec<Rc<RefCell<Stream>>>,
-    pub(super) stream: Rc<RefCell<Stream>>,
+    pub(super) ended: Vec<Rc<RefCell<ReceivedEvents>>>,
+    pub(super) stream: Rc<RefCell<ReceivedEvents>>,
     pub(super) bookmark: Rc<Notify>,
     /// The id of the simulated task that is running the watch.
     pub(super) call: Option<u64>,
@@ -96,7 +97,8 @@ pub(super) struct WatchClient {
 
 impl WatchClient {
     pub(super) fn new(range: KeyRange) -> Self {
-        let (stream, bookmark) = (Stream::after(1), Rc::new(Notify::new()));
+        let (stream, bookmark) =
+            (ReceivedEvents::starting_after_revision(1), Rc::new(Notify::new()));
         Self { range, ended: Vec::new(), stream, bookmark, call: None }
     }
 
@@ -106,7 +108,7 @@ impl WatchClient {
         store: &Store,
         keyspace: Keyspace,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let reached = self.stream.borrow().reached();
+        let reached = self.stream.borrow().last_received_revision();
         match store.watch(keyspace, self.range.clone(), reached) {
             Ok(watcher) => Some(run_watch(watcher, self.stream.clone(), self.bookmark.clone())),
             Err(Error::Compacted { requested, oldest }) => {
@@ -120,7 +122,7 @@ impl WatchClient {
 
     /// Starts a new stream at the member's current revision.
     fn relist(&mut self, store: &Store, keyspace: Keyspace) {
-        let stream = Stream::after(store.view(keyspace).revision());
+        let stream = ReceivedEvents::starting_after_revision(store.view(keyspace).revision());
         self.ended.push(std::mem::replace(&mut self.stream, stream));
     }
 
@@ -130,7 +132,7 @@ impl WatchClient {
         match end {
             None => {}
             Some(Error::Compacted { requested, oldest }) => {
-                let reached = self.stream.borrow().reached();
+                let reached = self.stream.borrow().last_received_revision();
                 assert!(requested >= reached && requested < oldest, "{requested} of {oldest}");
                 self.relist(store, keyspace);
             }

@@ -32,11 +32,11 @@ pub(super) const AMPLE_FREE_BYTES: u64 = 1 << 40;
 const STEPS_MAX: u64 = 2_000_000;
 
 /// A scheduled event.
-enum Event {
+enum ScheduledEvent {
     /// A Raft tick: (member id, process start count).
     Tick(u64, u64),
     /// One of a member's threads gets to run: (member id, process start count, thread).
-    Thread(u64, u64, Thread),
+    Thread(u64, u64, MemberThread),
     /// A message arrives (from, to).
     Message(u64, u64, Vec<u8>),
     /// A timer set by the test fires.
@@ -68,7 +68,7 @@ pub(super) enum Timer {
 
 /// A member's threads, as indexes into [`Member::scheduled`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Thread {
+enum MemberThread {
     Raft = 0,
     Apply = 1,
     Job = 2,
@@ -77,7 +77,7 @@ enum Thread {
 
 /// What the simulator reports to the test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Notification {
+pub(super) enum TestNotification {
     /// A timer has fired.
     Timer(Timer),
     /// The client future with this call id has completed (true), or its member has crashed (false).
@@ -116,7 +116,7 @@ impl Wake for FlagWaker {
 }
 
 /// A client's future that runs in a member's process.
-struct Call {
+struct ClientCall {
     number: u64,
     member: u64,
     future: Pin<Box<dyn Future<Output = ()>>>,
@@ -124,7 +124,7 @@ struct Call {
 }
 
 /// The simulated cluster.
-pub(super) struct World {
+pub(super) struct SimCluster {
     pub(super) now: u64,
     /// A logical clock for request histories, finer than milliseconds.
     pub(super) steps: u64,
@@ -137,17 +137,17 @@ pub(super) struct World {
     /// Whether to print each step.
     pub(super) verbose: bool,
     config: Config,
-    queue: BTreeMap<(u64, u64), Event>,
+    queue: BTreeMap<(u64, u64), ScheduledEvent>,
     queued: u64,
-    calls: Vec<Call>,
+    calls: Vec<ClientCall>,
     next_call: u64,
-    notifications: VecDeque<Notification>,
+    notifications: VecDeque<TestNotification>,
     /// Drives the timers of the store handles. Its clock is paused, and only [`World::advance_to`] moves
     /// it.
     runtime: tokio::runtime::Runtime,
 }
 
-impl World {
+impl SimCluster {
     /// Starts empty members 1 to `size`. They use `config`, except for ids, voters, clock and tick.
     pub(super) fn new(random: StdRng, size: u64, config: Config) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -188,12 +188,12 @@ impl World {
     }
 
     /// Returns true with the given probability.
-    pub(super) fn chance(&mut self, per_mille: u32) -> bool {
+    pub(super) fn random_bool_per_mille(&mut self, per_mille: u32) -> bool {
         per_mille > 0 && self.random.random_range(0..1000) < per_mille
     }
 
     /// Returns a unique logical timestamp.
-    pub(super) fn timestamp(&mut self) -> u64 {
+    pub(super) fn next_logical_timestamp(&mut self) -> u64 {
         self.steps += 1;
         self.steps
     }
@@ -211,18 +211,18 @@ impl World {
         }
     }
 
-    fn schedule(&mut self, at: u64, event: Event) {
+    fn schedule(&mut self, at: u64, event: ScheduledEvent) {
         self.queued += 1;
         self.queue.insert((at.max(self.now), self.queued), event);
     }
 
     /// Sets a timer that fires after `after` milliseconds.
     pub(super) fn set_timer(&mut self, after: u64, timer: Timer) {
-        self.schedule(self.now + after, Event::Timer(timer));
+        self.schedule(self.now + after, ScheduledEvent::Timer(timer));
     }
 
     /// Starts a member from its disk.
-    pub(super) fn try_start(&mut self, id: u64) -> Result<(), Error> {
+    pub(super) fn try_start_member(&mut self, id: u64) -> Result<(), Error> {
         let session = self.random.random();
         let config = self.config.clone();
         let member = self.members.get_mut(&id).expect("a member");
@@ -241,22 +241,22 @@ impl World {
             }
         }
         self.trace_step("start", [id, run, 0]);
-        self.update_refusing();
-        self.schedule(self.now, Event::Tick(id, run));
+        self.update_unreachable_members();
+        self.schedule(self.now, ScheduledEvent::Tick(id, run));
         Ok(())
     }
 
     /// Starts an empty member that waits to be added to the cluster.
-    pub(super) fn join(&mut self, id: u64) {
+    pub(super) fn start_joining_member(&mut self, id: u64) {
         let mut member = Member::new(id, AMPLE_FREE_BYTES);
-        member.clock.set(self.now);
+        member.clock.set_monotonic_ms(self.now);
         member.joined = true;
         self.members.insert(id, member);
         self.start(id);
     }
 
     /// Removes a member's machine from the simulation.
-    pub(super) fn retire(&mut self, id: u64) {
+    pub(super) fn remove_member_machine(&mut self, id: u64) {
         self.trace_step("retire", [id, 0, 0]);
         self.end_process(id);
         self.members.remove(&id);
@@ -264,13 +264,13 @@ impl World {
 
     /// Starts a member. It stays down if its disk cannot be written.
     pub(super) fn start(&mut self, id: u64) {
-        match self.try_start(id) {
+        match self.try_start_member(id) {
             Ok(()) | Err(Error::Disk(_)) => {}
             Err(error) => panic!("member {id} does not start: {error}"),
         }
     }
 
-    fn update_refusing(&mut self) {
+    fn update_unreachable_members(&mut self) {
         let down = self.members.values().filter(|member| member.process.is_none());
         let down: Vec<u64> = down.map(|member| member.id).collect();
         for process in self.members.values().filter_map(|member| member.process.as_ref()) {
@@ -284,12 +284,12 @@ impl World {
         self.end_process(id);
         let (sim_disk, random) = (&self.members[&id].sim_disk, &mut self.random);
         match power {
-            true => sim_disk.cut_power(|choices| random.random_range(0..choices)),
-            false => sim_disk.kill(),
+            true => sim_disk.simulate_power_loss(|choices| random.random_range(0..choices)),
+            false => sim_disk.simulate_process_crash(),
         }
         if !power {
             // The machine is still up, so reachable peers learn that the process has exited.
-            let callers = self.running().into_iter().filter(|other| {
+            let callers = self.running_member_ids().into_iter().filter(|other| {
                 let links = [(id, *other), (*other, id)];
                 !links.iter().any(|link| self.network.cut.contains(link))
             });
@@ -302,46 +302,46 @@ impl World {
     /// Cuts a member's power and drops all its unsynced writes.
     pub(super) fn cut_power(&mut self, id: u64) {
         self.end_process(id);
-        self.members[&id].sim_disk.cut_power(|_| 0);
+        self.members[&id].sim_disk.simulate_power_loss(|_| 0);
     }
 
     fn end_process(&mut self, id: u64) {
         let calls = std::mem::take(&mut self.calls);
-        let (ended, others): (Vec<Call>, Vec<Call>) =
+        let (ended, others): (Vec<ClientCall>, Vec<ClientCall>) =
             calls.into_iter().partition(|call| call.member == id);
         self.calls = others;
         self.notifications
-            .extend(ended.iter().map(|call| Notification::CallEnded(call.number, false)));
+            .extend(ended.iter().map(|call| TestNotification::CallEnded(call.number, false)));
         drop(ended);
-        self.with(id, |member| member.process = None);
-        self.update_refusing();
+        self.modify_member(id, |member| member.process = None);
+        self.update_unreachable_members();
     }
 
     /// Pauses a member's process, like SIGSTOP.
-    pub(super) fn freeze(&mut self, id: u64, ms: u64) {
+    pub(super) fn pause_process(&mut self, id: u64, ms: u64) {
         self.trace_step("freeze", [id, ms, 0]);
         let until = self.now + ms;
-        self.with(id, |member| member.frozen_until = until);
+        self.modify_member(id, |member| member.frozen_until = until);
     }
 
     /// Modifies a member, if it exists.
-    pub(super) fn with(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
+    pub(super) fn modify_member(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
         if let Some(member) = self.members.get_mut(&id) {
             change(member);
         }
     }
 
     /// Heals all network, disk and scheduling faults. Wall clock offsets remain.
-    pub(super) fn heal(&mut self) {
+    pub(super) fn heal_faults(&mut self) {
         self.network = Network::healthy();
         for member in self.members.values_mut() {
-            member.sim_disk.repair(AMPLE_FREE_BYTES);
+            member.sim_disk.clear_faults(AMPLE_FREE_BYTES);
             (member.sync_ms, member.apply_ms) = ((0, 2), (0, 2));
             (member.busy_until, member.frozen_until) = (0, 0);
         }
         // Reschedule the ticks and threads that faults had delayed.
         for ((at, _), event) in std::mem::take(&mut self.queue) {
-            let is_thread = matches!(event, Event::Tick(..) | Event::Thread(..));
+            let is_thread = matches!(event, ScheduledEvent::Tick(..) | ScheduledEvent::Thread(..));
             self.schedule(if is_thread { at.min(self.now + TICK_MS) } else { at }, event);
         }
     }
@@ -356,21 +356,25 @@ impl World {
     }
 
     /// Returns the ids of the running members.
-    pub(super) fn running(&self) -> Vec<u64> {
+    pub(super) fn running_member_ids(&self) -> Vec<u64> {
         let running = self.members.values().filter(|member| member.process.is_some());
         running.map(|member| member.id).collect()
     }
 
-    /// Runs a client's future on a member. [`Notification::CallEnded`] reports its completion.
-    pub(super) fn call(&mut self, member: u64, future: impl Future<Output = ()> + 'static) -> u64 {
+    /// Runs a client's future on a member. [`TestNotification::CallEnded`] reports its completion.
+    pub(super) fn spawn_client_call(
+        &mut self,
+        member: u64,
+        future: impl Future<Output = ()> + 'static,
+    ) -> u64 {
         let (number, woken) = (self.next_call, Arc::new(FlagWaker(AtomicBool::new(true))));
         self.next_call += 1;
-        self.calls.push(Call { number, member, future: Box::pin(future), woken });
+        self.calls.push(ClientCall { number, member, future: Box::pin(future), woken });
         number
     }
 
     /// Returns whether a call is still running.
-    pub(super) fn is_running(&self, number: u64) -> bool {
+    pub(super) fn is_call_running(&self, number: u64) -> bool {
         self.calls.iter().any(|call| call.number == number)
     }
 
@@ -380,14 +384,14 @@ impl World {
     }
 
     /// Runs the simulation until there is a notification for the test.
-    pub(super) fn next_notification(&mut self) -> Notification {
+    pub(super) fn next_notification(&mut self) -> TestNotification {
         loop {
             if let Some(notification) = self.notifications.pop_front() {
                 return notification;
             }
-            self.poll_ready();
+            self.poll_calls_and_threads();
             if self.notifications.is_empty() {
-                self.next_event();
+                self.process_next_event();
             }
         }
     }
@@ -396,7 +400,7 @@ impl World {
     pub(super) fn run(&mut self, ms: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now + ms;
         loop {
-            self.poll_ready();
+            self.poll_calls_and_threads();
             if done(self) {
                 return true;
             }
@@ -404,27 +408,29 @@ impl World {
                 self.advance_to(end);
                 return false;
             }
-            self.next_event();
+            self.process_next_event();
         }
     }
 
     /// Polls woken calls and schedules threads that have work, without advancing time.
-    fn poll_ready(&mut self) {
+    fn poll_calls_and_threads(&mut self) {
         self.poll_calls();
         self.schedule_threads();
     }
 
     /// Advances time to the next event and handles it.
-    fn next_event(&mut self) {
+    fn process_next_event(&mut self) {
         self.steps += 1;
         assert!(self.steps < STEPS_MAX, "the run exceeded its step limit");
         let ((at, _), event) = self.queue.pop_first().expect("the event queue is never empty");
         self.advance_to(at);
         match event {
-            Event::Tick(id, run) => self.tick(id, run),
-            Event::Thread(id, run, thread) => self.run_thread(id, run, thread),
-            Event::Message(from, to, message) => self.deliver(from, to, &message),
-            Event::Timer(timer) => self.notifications.push_back(Notification::Timer(timer)),
+            ScheduledEvent::Tick(id, run) => self.tick(id, run),
+            ScheduledEvent::Thread(id, run, thread) => self.run_thread(id, run, thread),
+            ScheduledEvent::Message(from, to, message) => self.deliver(from, to, &message),
+            ScheduledEvent::Timer(timer) => {
+                self.notifications.push_back(TestNotification::Timer(timer))
+            }
         }
     }
 
@@ -434,7 +440,7 @@ impl World {
         }
         self.runtime.block_on(tokio::time::advance(Duration::from_millis(at - self.now)));
         self.now = at;
-        self.members.values().for_each(|member| member.clock.set(at));
+        self.members.values().for_each(|member| member.clock.set_monotonic_ms(at));
     }
 
     fn poll_calls(&mut self) {
@@ -448,7 +454,7 @@ impl World {
             let waker = call.woken.clone().into();
             let ended = call.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
             if ended {
-                notifications.push_back(Notification::CallEnded(call.number, true));
+                notifications.push_back(TestNotification::CallEnded(call.number, true));
             }
             !ended
         });
@@ -461,11 +467,12 @@ impl World {
             let Some(process) = &mut member.process else { continue };
             let has_work = [
                 process.has_input(),
-                process.has_work(),
-                process.has_job(),
+                process.has_apply_work(),
+                process.has_helper_job(),
                 member.sim_disk.is_flushing(),
             ];
-            let threads = [Thread::Raft, Thread::Apply, Thread::Job, Thread::Flush];
+            let threads =
+                [MemberThread::Raft, MemberThread::Apply, MemberThread::Job, MemberThread::Flush];
             for thread in threads {
                 let scheduled = &mut member.scheduled[thread as usize];
                 if has_work[thread as usize] && !*scheduled {
@@ -476,23 +483,26 @@ impl World {
         }
         for (id, run, thread, apply_ms) in runnable {
             let after = match thread {
-                Thread::Raft => 0,
-                Thread::Apply => self.random_in(apply_ms),
-                Thread::Job => self.random_in((0, 20)),
-                Thread::Flush => self.random_in((1, 500)),
+                MemberThread::Raft => 0,
+                MemberThread::Apply => self.random_in(apply_ms),
+                MemberThread::Job => self.random_in((0, 20)),
+                MemberThread::Flush => self.random_in((1, 500)),
             };
-            self.schedule(self.now + after, Event::Thread(id, run, thread));
+            self.schedule(self.now + after, ScheduledEvent::Thread(id, run, thread));
         }
     }
 
     /// Returns whether member `id` is still in its `run`-th process start and can execute now. If it is
     /// blocked, schedules `again` for later.
-    fn can_run(&mut self, id: u64, run: u64, again: Event) -> bool {
+    fn can_member_run_now(&mut self, id: u64, run: u64, again: ScheduledEvent) -> bool {
         let member = self.members.get(&id);
         let Some(member) = member.filter(|one| one.run == run && one.process.is_some()) else {
             return false;
         };
-        let disk = matches!(again, Event::Tick(..) | Event::Thread(_, _, Thread::Raft));
+        let disk = matches!(
+            again,
+            ScheduledEvent::Tick(..) | ScheduledEvent::Thread(_, _, MemberThread::Raft)
+        );
         let until = member.frozen_until.max(if disk { member.busy_until } else { 0 });
         if until > self.now {
             self.schedule(until, again);
@@ -502,55 +512,55 @@ impl World {
     }
 
     fn tick(&mut self, id: u64, run: u64) {
-        if self.can_run(id, run, Event::Tick(id, run)) {
-            self.schedule(self.now + TICK_MS, Event::Tick(id, run));
+        if self.can_member_run_now(id, run, ScheduledEvent::Tick(id, run)) {
+            self.schedule(self.now + TICK_MS, ScheduledEvent::Tick(id, run));
             self.run_raft(id, true);
         }
     }
 
-    fn run_thread(&mut self, id: u64, run: u64, thread: Thread) {
-        if !self.can_run(id, run, Event::Thread(id, run, thread)) {
+    fn run_thread(&mut self, id: u64, run: u64, thread: MemberThread) {
+        if !self.can_member_run_now(id, run, ScheduledEvent::Thread(id, run, thread)) {
             return;
         }
         let member = self.members.get_mut(&id).expect("a member");
         member.scheduled[thread as usize] = false;
         let Some(process) = &mut member.process else { return };
         let end = match thread {
-            Thread::Raft => return self.run_raft(id, false),
-            Thread::Apply => process.work(),
-            Thread::Job => {
-                process.job();
+            MemberThread::Raft => return self.run_raft(id, false),
+            MemberThread::Apply => process.run_apply_request(),
+            MemberThread::Job => {
+                process.run_helper_job();
                 Ok(())
             }
-            Thread::Flush => {
+            MemberThread::Flush => {
                 member.sim_disk.end_flush();
                 Ok(())
             }
         };
         self.trace_step("thread", [id, thread as u64, 0]);
-        self.handle_result(id, end);
+        self.kill_on_disk_error(id, end);
     }
 
     fn run_raft(&mut self, id: u64, tick: bool) {
         let member = self.members.get_mut(&id).expect("a member");
         let sync_ms = member.sync_ms;
         let Some(process) = &mut member.process else { return };
-        let syncs = process.syncs();
+        let syncs = process.log_fsync_count();
         let end = process.run_raft(tick);
-        let synced = process.syncs() != syncs;
+        let synced = process.log_fsync_count() != syncs;
         let messages = std::mem::take(&mut *process.outbox.messages.lock());
         let elapsed = if synced { self.random_in(sync_ms) } else { 0 };
         let until = self.now + elapsed;
-        self.with(id, |member| member.busy_until = until);
+        self.modify_member(id, |member| member.busy_until = until);
         self.trace_step(if tick { "tick" } else { "turn" }, [id, elapsed, messages.len() as u64]);
         for (to, message) in messages {
             self.send(id, to, message, elapsed);
         }
-        self.handle_result(id, end);
+        self.kill_on_disk_error(id, end);
     }
 
     /// Kills a process whose disk has failed. Any other error fails the test.
-    fn handle_result(&mut self, id: u64, end: Result<(), Error>) {
+    fn kill_on_disk_error(&mut self, id: u64, end: Result<(), Error>) {
         match end {
             Ok(()) => {}
             Err(Error::Disk(_)) => self.kill(id, true),
@@ -561,14 +571,15 @@ impl World {
     fn send(&mut self, from: u64, to: u64, message: Vec<u8>, elapsed: u64) {
         self.trace_step("sends", [from, to, u64::from(crc32fast::hash(&message))]);
         let Network { delay_ms, lost, twice, late, late_ms, .. } = self.network;
-        let copies = if self.chance(twice) { 2 } else { 1 };
+        let copies = if self.random_bool_per_mille(twice) { 2 } else { 1 };
         for _ in 0..copies {
-            if self.chance(lost) {
+            if self.random_bool_per_mille(lost) {
                 continue;
             }
-            let extra = if self.chance(late) { self.random_in((0, late_ms)) } else { 0 };
+            let extra =
+                if self.random_bool_per_mille(late) { self.random_in((0, late_ms)) } else { 0 };
             let at = self.now + elapsed + self.random_in(delay_ms) + extra;
-            self.schedule(at, Event::Message(from, to, message.clone()));
+            self.schedule(at, ScheduledEvent::Message(from, to, message.clone()));
         }
     }
 
@@ -577,7 +588,7 @@ impl World {
             return;
         }
         if let Some(store) = self.store(to) {
-            match store.receive(from, message) {
+            match store.receive_peer_message(from, message) {
                 Ok(()) => {}
                 // raft-rs forwards a read that reached a former leader with the original sender's id. The
                 // store rejects that, and the original sender retries.

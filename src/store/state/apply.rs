@@ -9,15 +9,15 @@ use std::sync::mpsc::{Receiver, Sender};
 
 use bytes::Bytes;
 
-use super::machine::{self, Applied, State};
+use super::machine::{self, AppliedEffects, State};
 use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::command::{self, Origin};
+use crate::store::encoding::command::{self, TxnBatchId};
 use crate::store::encoding::rows;
 use crate::store::error::Error;
-use crate::store::raft::Input;
+use crate::store::raft::RaftThreadInput;
 use crate::store::raft::storage::{decode_members, to_members};
-use crate::store::shared::Shared;
+use crate::store::shared::SharedStoreState;
 use crate::store::txn::TxnReply;
 use crate::store::version;
 
@@ -27,11 +27,11 @@ const ENTRIES_PER_PUBLISH_MAX: usize = 256;
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// A committed log entry.
-pub(crate) struct Committed {
+pub(crate) struct CommittedEntry {
     pub(crate) index: u64,
     pub(crate) term: u64,
     /// Identifies the entry's batch of transactions, for deduplication and to find the waiting callers.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<TxnBatchId>,
     /// The encoded command. Empty for an entry that does not change any keys.
     pub(crate) data: Vec<u8>,
     /// The new membership, if the entry changes it.
@@ -41,9 +41,9 @@ pub(crate) struct Committed {
 }
 
 /// A request from the Raft thread to the apply thread.
-pub(crate) enum Work {
+pub(crate) enum ApplyRequest {
     /// Apply these entries.
-    Entries(Vec<Committed>),
+    Entries(Vec<CommittedEntry>),
     /// Replace the state with a snapshot, and signal `done` once it is durable.
     Install { state: Box<State>, done: Sender<()> },
     /// Write the oldest deferred changes, because the log is getting too long.
@@ -55,8 +55,8 @@ pub(crate) enum Work {
 /// The state of the apply thread.
 pub(crate) struct Applier {
     pub(crate) disk: Arc<Disk>,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) inputs: Sender<Input>,
+    pub(crate) shared: Arc<SharedStoreState>,
+    pub(crate) inputs: Sender<RaftThreadInput>,
     pub(crate) state: State,
     pub(crate) deferred_writes: DeferredWrites,
 }
@@ -64,10 +64,10 @@ pub(crate) struct Applier {
 type Replies = Vec<(u64, Vec<Result<TxnReply, Error>>)>;
 
 impl Applier {
-    /// Runs until it receives [`Work::Stop`].
-    pub(crate) fn run(mut self, work: &Receiver<Work>) -> Result<(), Error> {
+    /// Runs until it receives [`ApplyRequest::Stop`].
+    pub(crate) fn run(mut self, work: &Receiver<ApplyRequest>) -> Result<(), Error> {
         while let Ok(next) = work.recv() {
-            if !self.handle(next)? {
+            if !self.handle_request(next)? {
                 break;
             }
         }
@@ -76,39 +76,39 @@ impl Applier {
         if self.shared.is_disk_critical() {
             return Ok(());
         }
-        self.write(true)?;
+        self.write_deferred_changes(true)?;
         self.disk.flush_state()
     }
 
-    /// Handles one request. Returns false for [`Work::Stop`].
-    pub(crate) fn handle(&mut self, next: Work) -> Result<bool, Error> {
+    /// Handles one request. Returns false for [`ApplyRequest::Stop`].
+    pub(crate) fn handle_request(&mut self, next: ApplyRequest) -> Result<bool, Error> {
         match next {
-            Work::Entries(mut entries) => {
+            ApplyRequest::Entries(mut entries) => {
                 while !entries.is_empty() {
                     let rest = entries.split_off(entries.len().min(ENTRIES_PER_PUBLISH_MAX));
                     self.apply_entries(entries)?;
                     entries = rest;
                 }
                 if !self.shared.is_disk_critical() {
-                    self.write(false)?;
+                    self.write_deferred_changes(false)?;
                 }
             }
-            Work::Write => drop(self.write_batch(true)?),
-            Work::Install { state, done } => {
-                self.install(*state)?;
+            ApplyRequest::Write => drop(self.write_batch(true)?),
+            ApplyRequest::Install { state, done } => {
+                self.install_snapshot_state(*state)?;
                 let _ = done.send(());
             }
-            Work::Stop => return Ok(false),
+            ApplyRequest::Stop => return Ok(false),
         }
         Ok(true)
     }
 
-    fn apply_entries(&mut self, entries: Vec<Committed>) -> Result<(), Error> {
-        let mut applied = Applied::default();
+    fn apply_entries(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
+        let mut applied = AppliedEffects::default();
         let mut replies: Replies = Vec::new();
         let before = (self.state.term, self.state.members.clone());
         for entry in entries {
-            let cluster_version = version::of(&self.state);
+            let cluster_version = version::stored_cluster_version(&self.state);
             let mut command = match entry.data.is_empty() {
                 true => None,
                 false => Some(command::decode(&entry.data)?),
@@ -121,15 +121,18 @@ impl Applier {
                 command.txns.clear();
             }
             machine::apply(&mut self.state, (entry.index, entry.term), command, &mut applied);
-            if version::of(&self.state) != cluster_version {
-                version::check(&self.state, self.shared.supported_version.load(Ordering::Relaxed))?;
-                self.disk.mark_version(version::of(&self.state))?;
+            if version::stored_cluster_version(&self.state) != cluster_version {
+                version::check_version_supported(
+                    &self.state,
+                    self.shared.supported_version.load(Ordering::Relaxed),
+                )?;
+                self.disk.set_min_required_version(version::stored_cluster_version(&self.state))?;
             }
             if let Some(members) = entry.members {
                 self.state.members = members;
             }
             if entry.check {
-                let _ = self.inputs.send(Input::HashState(Arc::new(self.state.clone())));
+                let _ = self.inputs.send(RaftThreadInput::HashState(Arc::new(self.state.clone())));
             }
             let outcomes = std::mem::take(&mut applied.outcomes);
             self.shared.counters.txns.fetch_add(outcomes.len() as u64, Ordering::Relaxed);
@@ -138,19 +141,19 @@ impl Applier {
                 replies.push((origin.group, outcomes));
             }
         }
-        self.publish(&applied);
-        self.reply(replies);
+        self.publish_applied_state(&applied);
+        self.send_txn_replies(replies);
         let changed = before != (self.state.term, self.state.members.clone());
         if changed {
             self.publish_members()?;
-            let _ = self.inputs.send(Input::Applied);
+            let _ = self.inputs.send(RaftThreadInput::Applied);
         }
-        self.deferred_writes.add(&self.state, applied);
+        self.deferred_writes.buffer_changes(&self.state, applied);
         Ok(())
     }
 
     /// Writes the deferred changes that are due, or all of them.
-    pub(crate) fn write(&mut self, all: bool) -> Result<(), Error> {
+    pub(crate) fn write_deferred_changes(&mut self, all: bool) -> Result<(), Error> {
         while self.write_batch(all)? {}
         Ok(())
     }
@@ -158,17 +161,17 @@ impl Applier {
     /// Writes one batch of deferred state changes to RocksDB. Returns false if there was nothing to
     /// write.
     fn write_batch(&mut self, all: bool) -> Result<bool, Error> {
-        let taken = self.deferred_writes.take(&self.state, all);
+        let taken = self.deferred_writes.take_oldest_changes(&self.state, all);
         let Some((after, applied)) = taken else { return Ok(false) };
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let mut batch = Batch::with_capacity(bytes);
-        rows::changed(&after, &applied, |row| self.disk.add(&mut batch, row));
+        rows::emit_changed_rows(&after, &applied, |row| self.disk.add_state_row(&mut batch, row));
         self.disk.write_state(batch)?;
         self.shared.counters.written_index.store(after.index, Ordering::Relaxed);
         Ok(true)
     }
 
-    fn publish(&self, applied: &Applied) {
+    fn publish_applied_state(&self, applied: &AppliedEffects) {
         self.shared.state.store(Arc::new(self.state.clone()));
         for (keyspace, revision) in &applied.compacted {
             self.shared.evict_views_before(*keyspace, *revision);
@@ -176,7 +179,7 @@ impl Applier {
         for (keyspace, _, event) in &applied.events {
             self.shared.expiry.update(*keyspace, event);
         }
-        self.shared.lessor.update(&applied.leases);
+        self.shared.lessor.queue_lease_changes(&applied.leases);
         let events = applied.events.iter();
         let changes =
             events.map(|(space, event_id, event)| (*space, event_id.0, &event.entry.key[..]));
@@ -194,7 +197,7 @@ impl Applier {
         Ok(())
     }
 
-    fn reply(&self, replies: Replies) {
+    fn send_txn_replies(&self, replies: Replies) {
         let mut ready = Vec::with_capacity(replies.len());
         let mut pending = self.shared.pending.lock();
         for (group, outcomes) in replies {
@@ -214,17 +217,17 @@ impl Applier {
         }
     }
 
-    fn install(&mut self, state: State) -> Result<(), Error> {
-        self.disk.mark_version(version::of(&state))?;
+    fn install_snapshot_state(&mut self, state: State) -> Result<(), Error> {
+        self.disk.set_min_required_version(version::stored_cluster_version(&state))?;
         self.state = state;
         // The row with the applied index is written last. After a crash before that, the member requests
         // a new snapshot.
         let mut batch = Batch::default();
-        self.disk.add_clear(&mut batch);
+        self.disk.add_delete_all_state(&mut batch);
         let mut cursor = Some(Vec::new());
         while let Some(from) = cursor {
-            cursor = rows::page(&self.state, &from, INSTALL_BATCH_BYTES, |row| {
-                self.disk.add(&mut batch, row);
+            cursor = rows::emit_row_page(&self.state, &from, INSTALL_BATCH_BYTES, |row| {
+                self.disk.add_state_row(&mut batch, row);
             })?;
             self.disk.write_state(std::mem::take(&mut batch))?;
         }
@@ -235,7 +238,7 @@ impl Applier {
         self.shared.evict_all_views();
         self.shared.expiry.load(&self.state);
         self.shared.lessor.load(&self.state.leases);
-        self.shared.watchers.replace(&self.state);
+        self.shared.watchers.catch_up_after_snapshot(&self.state);
         self.shared.applied.send_replace(self.state.index);
         self.publish_members()
     }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::lease::Leases;
-use super::machine::{KeyspaceState, holds};
+use super::machine::{KeyspaceState, evaluate_compare};
 use crate::store::error::Error;
 use crate::store::txn::{Compare, Entry, KeyRange, Op};
 
@@ -64,7 +64,7 @@ impl Relation {
         [Self::Equal, Self::Greater, Self::Less, Self::NotEqual].into_iter().nth(usize::from(byte))
     }
 
-    fn holds(self, found: Ordering) -> bool {
+    fn matches_ordering(self, found: Ordering) -> bool {
         match self {
             Relation::Equal => found.is_eq(),
             Relation::Greater => found.is_gt(),
@@ -91,15 +91,16 @@ impl Field {
 }
 
 /// Returns the first key in the range that fails the comparison. An empty range counts as a missing key.
-pub(crate) fn first_mismatch(
+pub(crate) fn first_key_failing_compare(
     space: &KeyspaceState,
     range: &KeyRange,
     field: &Field,
     relation: Relation,
 ) -> Option<Bytes> {
-    let matches =
-        |entry: Option<&Entry>| field.compare(entry).is_some_and(|found| relation.holds(found));
-    let mut found = space.in_range(range).peekable();
+    let matches = |entry: Option<&Entry>| {
+        field.compare(entry).is_some_and(|found| relation.matches_ordering(found))
+    };
+    let mut found = space.entries_in_range(range).peekable();
     if found.peek().is_none() {
         return (!matches(None)).then(|| range.start.clone());
     }
@@ -134,9 +135,9 @@ pub(crate) fn validate_ops(
             }
             Op::Nested(nested) => {
                 let succeeded =
-                    nested.compares.iter().all(|one| holds(space, one, &mut Vec::new()));
+                    nested.compares.iter().all(|one| evaluate_compare(space, one, &mut Vec::new()));
                 branches.push_back(succeeded);
-                validate_ops(space, leases, nested.branch(succeeded), branches)?;
+                validate_ops(space, leases, nested.branch_ops(succeeded), branches)?;
             }
             _ => {}
         }
@@ -150,7 +151,7 @@ impl Nested {
         self.success.iter().chain(&self.failure)
     }
 
-    fn branch(&self, succeeded: bool) -> &[Op] {
+    fn branch_ops(&self, succeeded: bool) -> &[Op] {
         if succeeded { &self.success } else { &self.failure }
     }
 }

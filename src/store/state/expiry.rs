@@ -17,7 +17,7 @@ const KEYS_PER_PASS_MAX: usize = 500;
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the task that expires keys.
-pub(crate) fn spawn(store: &Store, clock: SharedClock, tasks: &Tasks) {
+pub(crate) fn spawn_key_expiry_task(store: &Store, clock: SharedClock, tasks: &Tasks) {
     let store = store.clone();
     tasks.spawn("store expiry", RESTART, move |stop| {
         let (store, clock) = (store.clone(), clock.clone());
@@ -39,7 +39,7 @@ async fn run(store: &Store, clock: &SharedClock) -> Result<(), Error> {
         if delete_expired(store, term, now).await? {
             continue;
         }
-        let sleep = match store.shared.expiry.next() {
+        let sleep = match store.shared.expiry.earliest_expiry() {
             Some(at) => Duration::from_millis(at.saturating_sub(now)).min(SLEEP_MAX),
             None => Duration::MAX,
         };
@@ -53,7 +53,7 @@ async fn run(store: &Store, clock: &SharedClock) -> Result<(), Error> {
 
 /// Deletes expired keys. Returns whether there were any.
 pub(crate) async fn delete_expired(store: &Store, term: u64, now: u64) -> Result<bool, Error> {
-    let due = store.shared.expiry.due(now, KEYS_PER_PASS_MAX);
+    let due = store.shared.expiry.expired_keys(now, KEYS_PER_PASS_MAX);
     let deletions = due.into_iter().filter_map(|(keyspace, key)| {
         let entry = store.view(keyspace).get(&key)?;
         // The key may just have been rewritten.

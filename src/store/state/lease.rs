@@ -76,11 +76,11 @@ impl Leases {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Lease> {
-        self.after(None)
+        self.iter_after_id(None)
     }
 
     /// Iterates over the leases with an id above `id`, or over all of them.
-    pub(crate) fn after(&self, id: Option<i64>) -> impl Iterator<Item = &Lease> {
+    pub(crate) fn iter_after_id(&self, id: Option<i64>) -> impl Iterator<Item = &Lease> {
         let from = id.map_or(Bound::Unbounded, Bound::Excluded);
         self.all.range((from, Bound::Unbounded)).map(|(_, lease)| lease)
     }
@@ -93,26 +93,26 @@ impl Leases {
         self.all.remove(&id);
     }
 
-    pub(crate) fn keys(&self, id: i64) -> Vec<Bytes> {
+    pub(crate) fn attached_keys(&self, id: i64) -> Vec<Bytes> {
         let from = self.keys.range((id, Bytes::new())..);
         from.take_while(|(lease, _)| *lease == id).map(|(_, key)| key.clone()).collect()
     }
 
-    pub(crate) fn attach(&mut self, id: i64, key: &Bytes) {
+    pub(crate) fn attach_key(&mut self, id: i64, key: &Bytes) {
         if id != 0 {
             self.keys.insert((id, key.clone()));
         }
     }
 
     /// Updates the index of attached keys for one event.
-    pub(crate) fn update(&mut self, event: &Event) {
+    pub(crate) fn update_attached_keys(&mut self, event: &Event) {
         let before = event.prev.as_ref().map_or(0, |prev| prev.lease);
         let after = if event.kind == EventKind::Put { event.entry.lease } else { 0 };
         if before != after {
             if before != 0 {
                 self.keys.remove(&(before, event.entry.key.clone()));
             }
-            self.attach(after, &event.entry.key);
+            self.attach_key(after, &event.entry.key);
         }
     }
 }
@@ -120,19 +120,19 @@ impl Leases {
 /// Tracks when each lease expires according to this member's clock.
 #[derive(Default)]
 pub(crate) struct Lessor {
-    deadlines: Mutex<Deadlines>,
+    deadlines: Mutex<LeaseDeadlines>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Deadlines {
+struct LeaseDeadlines {
     /// Lease changes applied since the last check. `None` means revoked.
     pending: HashMap<i64, Option<Lease>>,
     by_id: HashMap<i64, (Instant, Lease)>,
     due: BTreeSet<(Instant, i64)>,
 }
 
-impl Deadlines {
+impl LeaseDeadlines {
     fn apply_pending(&mut self, now: Instant) {
         for (id, lease) in std::mem::take(&mut self.pending) {
             self.set(id, lease, now);
@@ -155,14 +155,14 @@ impl Lessor {
     /// Resets the tracker to `leases`.
     pub(crate) fn load(&self, leases: &Leases) {
         let mut deadlines = self.deadlines.lock();
-        *deadlines = Deadlines::default();
+        *deadlines = LeaseDeadlines::default();
         deadlines.pending = leases.iter().map(|lease| (lease.id, Some(*lease))).collect();
         drop(deadlines);
         self.changed.notify_one();
     }
 
     /// Queues applied lease changes and wakes the lease task, which starts their TTLs.
-    pub(crate) fn update(&self, changes: &[(i64, Option<Lease>)]) {
+    pub(crate) fn queue_lease_changes(&self, changes: &[(i64, Option<Lease>)]) {
         if !changes.is_empty() {
             self.deadlines.lock().pending.extend(changes.iter().copied());
             self.changed.notify_one();
@@ -170,7 +170,7 @@ impl Lessor {
     }
 
     /// Returns a lease's remaining TTL.
-    pub(crate) fn remaining(&self, id: i64) -> Option<Duration> {
+    pub(crate) fn remaining_ttl(&self, id: i64) -> Option<Duration> {
         let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
         deadlines.apply_pending(now);
@@ -178,7 +178,7 @@ impl Lessor {
     }
 
     /// Restarts the TTL of every lease.
-    fn restart_all(&self) {
+    fn restart_all_ttls(&self) {
         let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
         deadlines.apply_pending(now);
@@ -187,7 +187,7 @@ impl Lessor {
     }
 
     /// Returns the expired leases and the earliest deadline.
-    fn expired(&self) -> (Vec<Lease>, Option<Instant>) {
+    fn expired_and_next_deadline(&self) -> (Vec<Lease>, Option<Instant>) {
         let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
         deadlines.apply_pending(now);
@@ -203,7 +203,7 @@ impl Lessor {
 }
 
 /// Starts the task that tracks lease deadlines and, on the leader, revokes expired leases.
-pub(crate) fn spawn(store: &Store, tasks: &Tasks) {
+pub(crate) fn spawn_lease_expiry_task(store: &Store, tasks: &Tasks) {
     let store = store.clone();
     tasks.spawn_loop("store leases", RESTART, move || {
         let store = store.clone();
@@ -218,10 +218,10 @@ async fn run(store: &Store) -> Result<(), Error> {
     loop {
         let Leadership { is_self, term, .. } = *leadership.borrow_and_update();
         if is_self && leader_term != Some(term) {
-            lessor.restart_all();
+            lessor.restart_all_ttls();
             leader_term = Some(term);
         }
-        let (expired, next) = lessor.expired();
+        let (expired, next) = lessor.expired_and_next_deadline();
         if is_self && !expired.is_empty() {
             revoke(store, term, expired).await?;
             continue;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use super::condition::{first_mismatch, validate_ops};
+use super::condition::{first_key_failing_compare, validate_ops};
 use super::lease::{Lease, LeaseOp, Leases};
-use crate::store::encoding::command::{Command, Origin};
+use crate::store::encoding::command::{Command, TxnBatchId};
 use crate::store::error::Error;
 use crate::store::txn::{
-    Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Slot, Txn, TxnReply, splice,
+    Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Slot, Txn, TxnReply,
+    concat_with_revision,
 };
 use crate::store::view::View;
 
@@ -61,7 +62,7 @@ pub(crate) struct RequestOutcome {
 /// Tracks which of a member's transaction batches ("groups") have been applied. A member resends a batch
 /// if it does not know whether a leader received it, so the log can contain duplicates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct AppliedGroups {
+pub(crate) struct AppliedTxnBatches {
     /// The member's latest session number, which increases each time its process starts.
     pub(crate) session: u64,
     /// All groups below this number are applied, or abandoned by their sender.
@@ -81,7 +82,7 @@ pub(crate) struct State {
     pub(crate) members: Bytes,
     /// The applied transaction batches by member id. Removed members stay in the map, so that their late
     /// duplicates are still detected.
-    pub(crate) applied_groups: OrdMap<u64, AppliedGroups>,
+    pub(crate) applied_groups: OrdMap<u64, AppliedTxnBatches>,
     /// The keyspaces, by [`Keyspace::index`].
     pub(crate) spaces: [KeyspaceState; 3],
     /// The outcomes of recent transactions by request id, for deduplication.
@@ -94,7 +95,7 @@ pub(crate) struct State {
 
 /// The effects of applied commands, for the disk, the watchers and the callers.
 #[derive(Default)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedEffects {
     /// The result of each transaction.
     pub(crate) outcomes: Vec<Result<TxnReply, Error>>,
     /// All events, in order.
@@ -103,13 +104,13 @@ pub(crate) struct Applied {
     pub(crate) compacted: Vec<(Keyspace, u64)>,
     /// Request ids that were recorded or evicted (`None`).
     pub(crate) requests: Vec<(u128, Option<RequestOutcome>)>,
-    /// The members whose [`AppliedGroups`] changed.
+    /// The members whose [`AppliedTxnBatches`] changed.
     pub(crate) applied_groups: BTreeSet<u64>,
     /// Leases that were granted, renewed or revoked (`None`).
     pub(crate) leases: Vec<(i64, Option<Lease>)>,
 }
 
-impl Applied {
+impl AppliedEffects {
     /// Merges in the effects of later entries. Their transaction results are dropped, because the replies
     /// have been sent.
     pub(crate) fn append(&mut self, next: Self) {
@@ -121,10 +122,10 @@ impl Applied {
     }
 }
 
-impl AppliedGroups {
+impl AppliedTxnBatches {
     /// Marks a transaction batch as applied. Returns false if it was already applied, or abandoned by its
     /// sender.
-    fn mark_applied(&mut self, origin: &Origin) -> bool {
+    fn mark_applied(&mut self, origin: &TxnBatchId) -> bool {
         if origin.session > self.session {
             *self =
                 Self { session: origin.session, below: origin.oldest, out_of_order: Vec::new() };
@@ -143,7 +144,7 @@ impl AppliedGroups {
         true
     }
 
-    fn is_new(&self, origin: &Origin) -> bool {
+    fn is_new(&self, origin: &TxnBatchId) -> bool {
         let existing = origin.group < self.below || self.out_of_order.contains(&origin.group);
         origin.session == self.session && !existing
     }
@@ -193,15 +194,15 @@ impl KeyspaceState {
 
     /// Fails if a revision is compacted or in the future.
     pub(crate) fn check_revision(&self, requested: u64) -> Result<(), Error> {
-        self.check_bounds(requested, self.compacted)
+        self.check_revision_bounds(requested, self.compacted)
     }
 
     /// Like [`Self::check_revision`], but gives the same result on all members, as transactions require.
     pub(crate) fn check_txn_revision(&self, requested: u64) -> Result<(), Error> {
-        self.check_bounds(requested, self.logical_compacted)
+        self.check_revision_bounds(requested, self.logical_compacted)
     }
 
-    fn check_bounds(&self, requested: u64, oldest: u64) -> Result<(), Error> {
+    fn check_revision_bounds(&self, requested: u64, oldest: u64) -> Result<(), Error> {
         let current = self.revision;
         match requested {
             _ if requested > current => Err(Error::Future { requested, current }),
@@ -211,7 +212,7 @@ impl KeyspaceState {
     }
 
     /// Iterates over the current entries in a range.
-    pub(crate) fn in_range<'a>(
+    pub(crate) fn entries_in_range<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Entry>)> {
@@ -221,7 +222,7 @@ impl KeyspaceState {
     }
 
     /// Returns the entries as of `revision`, which must not be compacted, by undoing all later events.
-    pub(crate) fn map_at(&self, revision: u64) -> OrdMap<Bytes, Arc<Entry>> {
+    pub(crate) fn entries_at_revision(&self, revision: u64) -> OrdMap<Bytes, Arc<Entry>> {
         let mut map = self.map.clone();
         for (_, event) in self.history.range((revision + 1, 0)..).rev() {
             match &event.prev {
@@ -249,11 +250,11 @@ impl Default for State {
 }
 
 impl State {
-    pub(crate) fn space(&self, keyspace: Keyspace) -> &KeyspaceState {
+    pub(crate) fn keyspace_state(&self, keyspace: Keyspace) -> &KeyspaceState {
         &self.spaces[keyspace.index()]
     }
 
-    pub(crate) fn space_mut(&mut self, keyspace: Keyspace) -> &mut KeyspaceState {
+    pub(crate) fn keyspace_state_mut(&mut self, keyspace: Keyspace) -> &mut KeyspaceState {
         &mut self.spaces[keyspace.index()]
     }
 
@@ -276,7 +277,7 @@ impl State {
         }
     }
 
-    fn record_request(&mut self, id: u128, reply: &TxnReply, applied: &mut Applied) {
+    fn record_request_outcome(&mut self, id: u128, reply: &TxnReply, applied: &mut AppliedEffects) {
         let order = self.requests_by_order.get_max().map_or(0, |(order, _)| order + 1);
         let outcome =
             RequestOutcome { order, succeeded: reply.succeeded, revision: reply.revision };
@@ -297,8 +298,8 @@ impl State {
 /// be skipped.
 pub(crate) fn mark_group_applied(
     state: &mut State,
-    origin: &Origin,
-    applied: &mut Applied,
+    origin: &TxnBatchId,
+    applied: &mut AppliedEffects,
 ) -> bool {
     let mut groups = state.applied_groups.get(&origin.member).cloned().unwrap_or_default();
     let first = groups.mark_applied(origin);
@@ -315,12 +316,12 @@ pub(crate) fn apply(
     state: &mut State,
     (index, term): (u64, u64),
     command: Option<Command>,
-    applied: &mut Applied,
+    applied: &mut AppliedEffects,
 ) {
     (state.index, state.term) = (index, term);
     let Some(command) = command else { return };
     for (keyspace, revision) in command.compact {
-        let space = state.space_mut(keyspace);
+        let space = state.keyspace_state_mut(keyspace);
         if space.compact(revision) {
             let compacted = space.compacted;
             applied.compacted.push((keyspace, compacted));
@@ -335,14 +336,14 @@ pub(crate) fn apply(
 /// Evaluates a transaction on a state that the caller discards afterwards.
 pub(crate) fn dry_run(state: &mut State, txn: Txn) -> Result<TxnReply, Error> {
     let term = state.term;
-    apply_txn(state, term, txn, &mut Applied::default())
+    apply_txn(state, term, txn, &mut AppliedEffects::default())
 }
 
 fn apply_txn(
     state: &mut State,
     term: u64,
     txn: Txn,
-    applied: &mut Applied,
+    applied: &mut AppliedEffects,
 ) -> Result<TxnReply, Error> {
     if let Some(expected) = txn.term.filter(|expected| *expected != term) {
         return Err(Error::Fenced { expected, current: term });
@@ -357,13 +358,13 @@ fn apply_txn(
         });
     }
     // The proposing member has validated the transaction too, but may run a release with other limits.
-    txn.check().map_err(Error::Invalid)?;
+    txn.validate_limits().map_err(Error::Invalid)?;
     let (index, leases) = (state.index, &mut state.leases);
     let space = &mut state.spaces[txn.keyspace.index()];
     let mut conflicts = Vec::new();
     let mut succeeded = true;
     for compare in &txn.compares {
-        succeeded &= holds(space, compare, &mut conflicts);
+        succeeded &= evaluate_compare(space, compare, &mut conflicts);
     }
     let branch = if succeeded { txn.success } else { txn.failure };
     let mut nested = VecDeque::new();
@@ -371,16 +372,16 @@ fn apply_txn(
     let (keyspace, base) = (txn.keyspace, space.revision);
     let mut executor =
         TxnExecutor { keyspace, base, sub: 0, index, nested, space, leases, applied };
-    let results = branch.into_iter().map(|op| executor.op(op)).collect();
+    let results = branch.into_iter().map(|op| executor.execute_op(op)).collect();
     let revision = executor.space.revision;
     let reply = TxnReply { succeeded, revision, results, conflicts, repeated: false };
     if let Some(id) = txn.request_id {
-        state.record_request(id, &reply, applied);
+        state.record_request_outcome(id, &reply, applied);
     }
     Ok(reply)
 }
 
-pub(crate) fn holds(
+pub(crate) fn evaluate_compare(
     space: &KeyspaceState,
     compare: &Compare,
     conflicts: &mut Vec<(Bytes, Option<Arc<Entry>>)>,
@@ -396,12 +397,14 @@ pub(crate) fn holds(
             (key, space.map.get(key).is_some_and(|entry| entry.value == *equals))
         }
         Compare::RangeEmpty { range } => {
-            let Some((key, entry)) = space.in_range(range).next() else { return true };
+            let Some((key, entry)) = space.entries_in_range(range).next() else { return true };
             conflicts.push((key.clone(), Some(entry.clone())));
             return false;
         }
         Compare::Each { range, field, relation } => {
-            let Some(key) = first_mismatch(space, range, field, *relation) else { return true };
+            let Some(key) = first_key_failing_compare(space, range, field, *relation) else {
+                return true;
+            };
             let entry = space.map.get(&key).cloned();
             conflicts.push((key, entry));
             return false;
@@ -427,11 +430,11 @@ struct TxnExecutor<'a> {
     nested: VecDeque<bool>,
     space: &'a mut KeyspaceState,
     leases: &'a mut Leases,
-    applied: &'a mut Applied,
+    applied: &'a mut AppliedEffects,
 }
 
 impl TxnExecutor<'_> {
-    fn op(&mut self, op: Op) -> OpResult {
+    fn execute_op(&mut self, op: Op) -> OpResult {
         match op {
             Op::Put { key, value, slot, expires_at_ms } => {
                 let (entry, prev) = self.put(key, value, slot, expires_at_ms, 0);
@@ -449,7 +452,7 @@ impl TxnExecutor<'_> {
             Op::Nested(nested) => {
                 let succeeded = self.nested.pop_front().unwrap_or_default();
                 let branch = if succeeded { nested.success } else { nested.failure };
-                let results = branch.into_iter().map(|op| self.op(op)).collect();
+                let results = branch.into_iter().map(|op| self.execute_op(op)).collect();
                 OpResult::Nested { succeeded, results }
             }
             Op::Look { .. } => {
@@ -462,10 +465,10 @@ impl TxnExecutor<'_> {
                 }
                 OpResult::Compact
             }
-            Op::Lease(op) => OpResult::Lease(self.lease(&op)),
+            Op::Lease(op) => OpResult::Lease(self.execute_lease_op(&op)),
             Op::Delete { key } => OpResult::Delete { prev: self.delete(&key) },
             Op::DeleteRange { range } => {
-                let found = self.space.in_range(&range);
+                let found = self.space.entries_in_range(&range);
                 let keys: Vec<Bytes> = found.map(|(key, _)| key.clone()).collect();
                 OpResult::DeleteRange {
                     prev: keys.iter().filter_map(|key| self.delete(key)).collect(),
@@ -500,7 +503,7 @@ impl TxnExecutor<'_> {
             None => (value, None),
             Some(offset) => {
                 let (before, after) = value.split_at(offset as usize);
-                let (value, digits) = splice(before, after, revision);
+                let (value, digits) = concat_with_revision(before, after, revision);
                 (value, Some(Slot { offset, digits }))
             }
         };
@@ -518,19 +521,19 @@ impl TxnExecutor<'_> {
             lease,
         });
         self.space.map.insert(key, entry.clone());
-        self.record(event_id, EventKind::Put, entry.clone(), prev.clone());
+        self.record_event(event_id, EventKind::Put, entry.clone(), prev.clone());
         (entry, prev)
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<Arc<Entry>> {
         let prev = self.space.map.remove(key)?;
         let event_id = self.next_event_id();
-        self.record(event_id, EventKind::Delete, prev.clone(), Some(prev.clone()));
+        self.record_event(event_id, EventKind::Delete, prev.clone(), Some(prev.clone()));
         Some(prev)
     }
 
     /// Applies a lease operation. A revocation also deletes the lease's keys, all in one revision.
-    fn lease(&mut self, op: &LeaseOp) -> Option<Lease> {
+    fn execute_lease_op(&mut self, op: &LeaseOp) -> Option<Lease> {
         let (LeaseOp::Grant { id, .. } | LeaseOp::Renew { id } | LeaseOp::Revoke { id, .. }) = op;
         let existing = self.leases.get(*id);
         let next = match op {
@@ -546,7 +549,7 @@ impl TxnExecutor<'_> {
                     return None;
                 }
                 existing?;
-                for key in self.leases.keys(*id) {
+                for key in self.leases.attached_keys(*id) {
                     self.delete(&key);
                 }
                 None
@@ -560,7 +563,7 @@ impl TxnExecutor<'_> {
         next.or(existing)
     }
 
-    fn record(
+    fn record_event(
         &mut self,
         event_id: EventId,
         kind: EventKind,
@@ -568,7 +571,7 @@ impl TxnExecutor<'_> {
         prev: Option<Arc<Entry>>,
     ) {
         let event = Event { revision: event_id.0, kind, entry, prev };
-        self.leases.update(&event);
+        self.leases.update_attached_keys(&event);
         self.space.push_event(event_id, event.clone());
         self.applied.events.push((self.keyspace, event_id, event));
     }

@@ -35,7 +35,7 @@ impl Retention {
     }
 
     /// Records the current revisions at the monotonic time `now`.
-    pub(crate) fn sample(&mut self, now: Duration, state: &State) {
+    pub(crate) fn record_revision_sample(&mut self, now: Duration, state: &State) {
         let step = self.age_max / SAMPLES;
         if self.samples.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= step) {
             self.samples.push_back((now, state.spaces.each_ref().map(|space| space.revision)));
@@ -48,18 +48,18 @@ impl Retention {
         }
     }
 
-    /// Returns whether [`Self::due`] would return any compaction.
-    pub(crate) fn is_due(&self, state: &State) -> bool {
+    /// Returns whether [`Self::take_due_compactions`] would return any compaction.
+    pub(crate) fn is_compaction_due(&self, state: &State) -> bool {
         Keyspace::ALL.into_iter().any(|keyspace| self.compaction_target(state, keyspace).is_some())
     }
 
     /// Forgets the proposed compactions, which may have been lost with leadership.
-    pub(crate) fn forget_proposed(&mut self) {
+    pub(crate) fn clear_proposed_compactions(&mut self) {
         self.proposed = [0; 3];
     }
 
     /// Returns the compactions to propose now. Each is returned only once.
-    pub(crate) fn due(&mut self, state: &State) -> Vec<(Keyspace, u64)> {
+    pub(crate) fn take_due_compactions(&mut self, state: &State) -> Vec<(Keyspace, u64)> {
         let mut due = Vec::new();
         for keyspace in Keyspace::ALL {
             if let Some(revision) = self.compaction_target(state, keyspace) {
@@ -71,7 +71,7 @@ impl Retention {
     }
 
     fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
-        let space = state.space(keyspace);
+        let space = state.keyspace_state(keyspace);
         let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
         // etcd clients read at the last revision they saw and then watch from it. In the etcd keyspace,
         // compaction therefore stops one revision short, and always keeps the latest event.
@@ -109,7 +109,7 @@ fn compaction_for_size(space: &KeyspaceState, bytes: usize) -> u64 {
 mod tests {
     use super::*;
     use crate::store::encoding::command::Command;
-    use crate::store::state::machine::{Applied, apply};
+    use crate::store::state::machine::{AppliedEffects, apply};
     use crate::store::txn::{Op, Txn};
 
     const AGE: Duration = Duration::from_secs(300);
@@ -119,7 +119,7 @@ mod tests {
         let write = |keyspace| Txn::new(keyspace).then(Op::put("k", "v"));
         let txns = Keyspace::ALL.repeat(writes).into_iter().map(write).collect();
         let position = (state.index + 1, 1);
-        apply(state, position, Some(Command { compact, txns }), &mut Applied::default());
+        apply(state, position, Some(Command { compact, txns }), &mut AppliedEffects::default());
     }
 
     #[test]
@@ -128,20 +128,23 @@ mod tests {
         let mut by_size = Retention::new(AGE, 0);
         let mut state = State::default();
         run(&mut state, Vec::new(), 3);
-        aged.sample(Duration::ZERO, &state);
-        aged.sample(AGE, &state);
+        aged.record_revision_sample(Duration::ZERO, &state);
+        aged.record_revision_sample(AGE, &state);
         let due = [(Keyspace::Kubernetes, 4), (Keyspace::Etcd, 3), (Keyspace::Internal, 4)];
-        assert_eq!(aged.due(&state), due);
-        assert_eq!(by_size.due(&state), due);
+        assert_eq!(aged.take_due_compactions(&state), due);
+        assert_eq!(by_size.take_due_compactions(&state), due);
         run(&mut state, due.to_vec(), 0);
         assert!(
-            !aged.is_due(&state) && !by_size.is_due(&state),
+            !aged.is_compaction_due(&state) && !by_size.is_compaction_due(&state),
             "a compaction is proposed only once"
         );
         run(&mut state, Vec::new(), 1);
-        assert!(!aged.is_due(&state), "the previous latest event is retained for the full period");
+        assert!(
+            !aged.is_compaction_due(&state),
+            "the previous latest event is retained for the full period"
+        );
         assert_eq!(
-            by_size.due(&state)[1],
+            by_size.take_due_compactions(&state)[1],
             (Keyspace::Etcd, 4),
             "the size limit applies immediately"
         );

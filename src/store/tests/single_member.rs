@@ -10,22 +10,22 @@ use crate::store::*;
 const SPACE: Keyspace = Keyspace::Kubernetes;
 
 /// An open store and its task supervisor.
-struct Running {
+struct RunningStore {
     store: Store,
     tasks: Tasks,
 }
 
-fn config(dir: &std::path::Path) -> Config {
+fn test_store_config(dir: &std::path::Path) -> Config {
     Config { ballast_bytes: 0, tick: Duration::from_millis(20), ..Config::new(dir) }
 }
 
-async fn open(config: Config) -> Running {
+async fn open_test_store(config: Config) -> RunningStore {
     let tasks = Tasks::new();
     let store = Store::open(config, &tasks).await.expect("open");
-    Running { store, tasks }
+    RunningStore { store, tasks }
 }
 
-impl Running {
+impl RunningStore {
     async fn close(self) {
         self.tasks.shutdown().await;
         assert_eq!(self.tasks.failure(), None);
@@ -41,14 +41,14 @@ async fn put(store: &Store, key: &str, value: &str) -> u64 {
     store.txn(Txn::new(SPACE).then(op)).await.expect("put").revision
 }
 
-fn key(text: &str) -> Bytes {
+fn key_bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 #[tokio::test]
 async fn data_and_revisions_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let cluster = running.store.cluster_id().to_owned();
     assert_eq!(running.store.view(SPACE).revision(), 1);
     assert_eq!(running.put("a", "1").await, 2);
@@ -57,12 +57,12 @@ async fn data_and_revisions_survive_reopening() {
     assert_eq!(reply.revision, 4);
     running.close().await;
 
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     assert_eq!(running.store.cluster_id(), cluster);
     let view = running.store.linearizable_view(SPACE).await.unwrap();
     assert_eq!(view.revision(), 4);
     assert!(view.get(b"a").is_none());
-    assert_eq!(view.get(b"b").unwrap().value, key("2"));
+    assert_eq!(view.get(b"b").unwrap().value, key_bytes("2"));
     let mut watcher = running.store.watch(SPACE, KeyRange::all(), 1).unwrap();
     let events = watcher.next().await.unwrap().unwrap();
     let revisions: Vec<u64> = events.iter().map(|event| event.revision).collect();
@@ -73,7 +73,7 @@ async fn data_and_revisions_survive_reopening() {
 }
 
 /// Collects events up to and including `revision`.
-async fn events_until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
+async fn collect_events_until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision < revision) {
         events.extend(watcher.next().await.expect("open").expect("events"));
@@ -84,7 +84,7 @@ async fn events_until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
 #[tokio::test]
 async fn watch_delivers_its_range_in_order_with_previous_values() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let mut pods = running.store.watch(SPACE, KeyRange::prefix("pods/"), 0).unwrap();
     let mut one = running.store.watch(SPACE, KeyRange::key("pods/a"), 0).unwrap();
     running.put("pods/a", "1").await;
@@ -92,7 +92,7 @@ async fn watch_delivers_its_range_in_order_with_previous_values() {
     running.put("pods/a", "2").await;
     running.put("pods/b", "1").await;
     let deleted = running.store.txn(Txn::new(SPACE).then(Op::delete("pods/a"))).await.unwrap();
-    let events = events_until(&mut pods, deleted.revision).await;
+    let events = collect_events_until(&mut pods, deleted.revision).await;
     let seen: Vec<_> = events
         .iter()
         .map(|event| (event.revision, event.kind, event.entry.value.clone(), event.prev.is_some()))
@@ -101,19 +101,19 @@ async fn watch_delivers_its_range_in_order_with_previous_values() {
     assert_eq!(
         seen,
         [
-            (2, put, key("1"), false),
-            (4, put, key("2"), true),
-            (5, put, key("1"), false),
-            (6, delete, key("2"), true),
+            (2, put, key_bytes("1"), false),
+            (4, put, key_bytes("2"), true),
+            (5, put, key_bytes("1"), false),
+            (6, delete, key_bytes("2"), true),
         ]
     );
-    assert_eq!(events_until(&mut one, 6).await.len(), 3);
+    assert_eq!(collect_events_until(&mut one, 6).await.len(), 3);
     running.put("nodes/b", "1").await;
     assert_eq!(pods.take().unwrap(), []);
     assert_eq!(pods.progress(), 7);
     running.put("pods/c", "1").await;
     assert_eq!(pods.progress(), 7, "an event is still undelivered");
-    assert_eq!(events_until(&mut pods, 8).await.len(), 1);
+    assert_eq!(collect_events_until(&mut pods, 8).await.len(), 1);
     running.close().await;
     assert!(pods.next().await.is_none());
 }
@@ -121,15 +121,15 @@ async fn watch_delivers_its_range_in_order_with_previous_values() {
 #[tokio::test]
 async fn watcher_behind_compaction_gets_one_error_and_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let bounded = Config { history_bytes_max: 20_000, ..config(dir.path()) };
-    let running = open(bounded).await;
+    let bounded = Config { history_bytes_max: 20_000, ..test_store_config(dir.path()) };
+    let running = open_test_store(bounded).await;
     let mut slow = running.store.watch(SPACE, KeyRange::all(), 1).unwrap();
     let mut quick = running.store.watch(SPACE, KeyRange::all(), 1).unwrap();
     let mut last = 1;
     let large = "x".repeat(1_000);
     while running.store.oldest_revision(SPACE) == 1 {
         last = running.put("a", &large).await;
-        if let Some(event) = events_until(&mut quick, last).await.first() {
+        if let Some(event) = collect_events_until(&mut quick, last).await.first() {
             assert_eq!(event.revision, last);
         }
     }
@@ -145,7 +145,7 @@ async fn watcher_behind_compaction_gets_one_error_and_ends() {
     assert_eq!(edge.next().await.unwrap().unwrap()[0].revision, oldest + 1);
     running.close().await;
     // Compaction survives a restart.
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     assert_eq!(running.store.oldest_revision(SPACE), oldest);
     running.close().await;
 }
@@ -153,8 +153,8 @@ async fn watcher_behind_compaction_gets_one_error_and_ends() {
 #[tokio::test]
 async fn compaction_does_not_end_watches_of_unchanged_ranges() {
     let dir = tempfile::tempdir().unwrap();
-    let bounded = Config { history_bytes_max: 20_000, ..config(dir.path()) };
-    let running = open(bounded).await;
+    let bounded = Config { history_bytes_max: 20_000, ..test_store_config(dir.path()) };
+    let running = open_test_store(bounded).await;
     let store = &running.store;
     let mut quiet = store.watch(SPACE, KeyRange::prefix("quiet/"), 0).unwrap();
     let large = "x".repeat(1_000);
@@ -162,7 +162,7 @@ async fn compaction_does_not_end_watches_of_unchanged_ranges() {
     for round in 0..3 {
         // Write twice, so that the watcher also has to find an event that is not the latest.
         let count = if round == 0 { 1 } else { 2 };
-        assert_eq!(events_until(&mut quiet, last).await.len(), count);
+        assert_eq!(collect_events_until(&mut quiet, last).await.len(), count);
         while store.oldest_revision(SPACE) <= last {
             running.put("other", &large).await;
         }
@@ -185,8 +185,9 @@ async fn compaction_does_not_end_watches_of_unchanged_ranges() {
 #[tokio::test]
 async fn old_history_is_compacted_without_traffic() {
     let dir = tempfile::tempdir().unwrap();
-    let aging = Config { history_age_max: Duration::from_millis(60), ..config(dir.path()) };
-    let running = open(aging).await;
+    let aging =
+        Config { history_age_max: Duration::from_millis(60), ..test_store_config(dir.path()) };
+    let running = open_test_store(aging).await;
     let revision = running.put("a", "1").await;
     let mut applied = running.store.shared.applied.subscribe();
     let compacted = applied.wait_for(|_| running.store.oldest_revision(SPACE) == revision);
@@ -202,7 +203,7 @@ async fn old_history_is_compacted_without_traffic() {
 #[tokio::test]
 async fn past_revisions_are_readable_and_future_ones_can_be_awaited() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     for number in 0..20 {
         running.put(&format!("k{:02}", number % 10), &format!("{number}")).await;
     }
@@ -234,7 +235,7 @@ async fn past_revisions_are_readable_and_future_ones_can_be_awaited() {
 #[tokio::test]
 async fn concurrent_writes_share_fsyncs() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let before = running.store.stats();
     for number in 0..10 {
         running.put("a", &format!("{number}")).await;
@@ -252,7 +253,11 @@ async fn concurrent_writes_share_fsyncs() {
 #[tokio::test]
 async fn deferrable_write_shares_the_next_fsync() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(Config { tick: Duration::from_secs(3_600), ..config(dir.path()) }).await;
+    let running = open_test_store(Config {
+        tick: Duration::from_secs(3_600),
+        ..test_store_config(dir.path())
+    })
+    .await;
     let before = running.store.stats().syncs;
     let deferrable = Txn::new(SPACE).then(Op::put("lease", "renewed")).deferrable();
     let mut waits = Box::pin(running.store.txn(deferrable));
@@ -268,10 +273,15 @@ async fn deferrable_write_shares_the_next_fsync() {
 async fn keys_expire_by_the_wall_clock_unless_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let clock = crate::stdx::clock::ManualClock::at(jiff::Timestamp::from_second(1_000).unwrap());
-    let timed = Config { clock: clock.clone(), ..config(dir.path()) };
-    let running = open(timed.clone()).await;
+    let timed = Config { clock: clock.clone(), ..test_store_config(dir.path()) };
+    let running = open_test_store(timed.clone()).await;
     let expiring = |name: &str, at: u64| {
-        let op = Op::Put { key: key(name), value: key("v"), slot: None, expires_at_ms: Some(at) };
+        let op = Op::Put {
+            key: key_bytes(name),
+            value: key_bytes("v"),
+            slot: None,
+            expires_at_ms: Some(at),
+        };
         running.store.txn(Txn::new(SPACE).then(op))
     };
     expiring("stays", 1_000_500).await.unwrap();
@@ -281,15 +291,15 @@ async fn keys_expire_by_the_wall_clock_unless_renewed() {
     clock.advance(Duration::from_secs(10));
     // This key is already expired, which wakes the expiry task to read the clock.
     expiring("soon", 1_005_000).await.unwrap();
-    let events = events_until(&mut watcher, 6).await;
+    let events = collect_events_until(&mut watcher, 6).await;
     assert_eq!((events[1].kind, &events[1].entry.key[..]), (EventKind::Delete, &b"soon"[..]));
     assert_eq!(running.store.view(SPACE).count(&KeyRange::all(), None), 2);
     running.close().await;
     // The expiry index is rebuilt at the next start.
     clock.advance(Duration::from_secs(1_500));
-    let running = open(timed).await;
+    let running = open_test_store(timed).await;
     let mut watcher = running.store.watch(SPACE, KeyRange::all(), 6).unwrap();
-    assert_eq!(events_until(&mut watcher, 7).await[0].entry.key, "later");
+    assert_eq!(collect_events_until(&mut watcher, 7).await[0].entry.key, "later");
     assert!(running.store.view(SPACE).get(b"stays").is_some());
     running.close().await;
 }
@@ -297,8 +307,8 @@ async fn keys_expire_by_the_wall_clock_unless_renewed() {
 #[tokio::test]
 async fn log_is_truncated_only_up_to_the_flushed_index() {
     let dir = tempfile::tempdir().unwrap();
-    let short = Config { log_entries_max: 50, ..config(dir.path()) };
-    let running = open(short.clone()).await;
+    let short = Config { log_entries_max: 50, ..test_store_config(dir.path()) };
+    let running = open_test_store(short.clone()).await;
     while running.store.stats().log_first_index < 100 {
         running.put("a", "some value").await;
         let stats = running.store.stats();
@@ -306,7 +316,7 @@ async fn log_is_truncated_only_up_to_the_flushed_index() {
     }
     let revision = running.put("b", "2").await;
     running.close().await;
-    let running = open(short).await;
+    let running = open_test_store(short).await;
     assert_eq!(running.store.view(SPACE).revision(), revision);
     running.close().await;
 }
@@ -314,8 +324,8 @@ async fn log_is_truncated_only_up_to_the_flushed_index() {
 #[tokio::test]
 async fn locked_or_foreign_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = Config { cluster_id: "ours".to_owned(), ..config(dir.path()) };
-    let running = open(ours.clone()).await;
+    let ours = Config { cluster_id: "ours".to_owned(), ..test_store_config(dir.path()) };
+    let running = open_test_store(ours.clone()).await;
     let open_error = async |config: Config| {
         let tasks = Tasks::new();
         let error = Store::open(config, &tasks).await.map(|_| ()).unwrap_err();
@@ -330,24 +340,24 @@ async fn locked_or_foreign_directory_is_rejected() {
     assert!(text.contains("\"ours\"") && text.contains("\"theirs\""), "{text}");
     let other = Config { node_id: 2, ..ours.clone() };
     assert!(matches!(open_error(other).await, Error::Foreign { what: "member", .. }));
-    open(ours).await.close().await;
+    open_test_store(ours).await.close().await;
 }
 
 #[tokio::test]
 async fn full_disk_rejects_puts_but_allows_deletes_and_reads() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     running.put("a", "1").await;
     running.close().await;
-    let full = Config { disk_free_bytes_min: u64::MAX / 2, ..config(dir.path()) };
-    let running = open(full).await;
+    let full = Config { disk_free_bytes_min: u64::MAX / 2, ..test_store_config(dir.path()) };
+    let running = open_test_store(full).await;
     let rejected = running.store.txn(Txn::new(SPACE).then(Op::put("b", "1"))).await;
     assert!(matches!(rejected, Err(Error::DiskFull { .. })), "{rejected:?}");
     assert!(running.store.stats().disk_full);
     assert!(running.store.linearizable_view(SPACE).await.unwrap().get(b"a").is_some());
     running.store.txn(Txn::new(SPACE).then(Op::delete("a"))).await.unwrap();
     running.close().await;
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     assert_eq!(running.put("b", "1").await, 4);
     running.close().await;
 }
@@ -355,13 +365,13 @@ async fn full_disk_rejects_puts_but_allows_deletes_and_reads() {
 #[tokio::test]
 async fn write_fenced_to_an_old_term_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let leadership = *running.store.leadership().borrow();
     assert!(leadership.is_self && leadership.leader_id == Some(1));
     let fenced = |term| Txn::new(SPACE).then(Op::put("a", "1")).in_term(term);
     running.store.txn(fenced(leadership.term)).await.unwrap();
     running.close().await;
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let rejected = running.store.txn(fenced(leadership.term)).await;
     assert!(matches!(rejected, Err(Error::Fenced { .. })), "{rejected:?}");
     running.close().await;
@@ -370,7 +380,7 @@ async fn write_fenced_to_an_old_term_is_rejected() {
 }
 
 async fn write_after_close(dir: &std::path::Path) -> Result<TxnReply, Error> {
-    let running = open(config(dir)).await;
+    let running = open_test_store(test_store_config(dir)).await;
     let store = running.store.clone();
     running.close().await;
     assert!(!store.leadership().borrow().is_self);
@@ -378,7 +388,7 @@ async fn write_after_close(dir: &std::path::Path) -> Result<TxnReply, Error> {
 }
 
 /// Copies a running store's directory, which gives what a crash would leave.
-fn crash_copy(dir: &std::path::Path) -> tempfile::TempDir {
+fn copy_dir_as_if_crashed(dir: &std::path::Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     std::fs::copy(dir.join("keys"), copy.path().join("keys")).unwrap();
     for part in ["journal", "state"] {
@@ -405,11 +415,11 @@ fn corrupt_log(dir: &std::path::Path, change: impl FnOnce(&mut [u8])) {
 #[tokio::test]
 async fn torn_log_tail_is_discarded_and_a_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     for number in 0..50 {
         running.put("a", &format!("{number}")).await;
     }
-    let [complete, torn, flipped] = [(); 3].map(|()| crash_copy(dir.path()));
+    let [complete, torn, flipped] = [(); 3].map(|()| copy_dir_as_if_crashed(dir.path()));
     running.close().await;
 
     corrupt_log(torn.path(), |log| log.iter_mut().rev().take(3).for_each(|byte| *byte = 0));
@@ -419,14 +429,14 @@ async fn torn_log_tail_is_discarded_and_a_gap_is_rejected() {
         log[middle..middle + 64].iter_mut().for_each(|byte| *byte ^= 1);
     });
     for (copy, min) in [(&complete, 51), (&torn, 50)] {
-        let running = open(config(copy.path())).await;
+        let running = open_test_store(test_store_config(copy.path())).await;
         let revision = running.store.view(SPACE).revision();
         assert!(revision >= min, "{revision} of {min}");
         assert_eq!(running.put("a", "more").await, revision + 1);
         running.close().await;
     }
     let tasks = Tasks::new();
-    let rejected = Store::open(config(flipped.path()), &tasks).await.map(|_| ());
+    let rejected = Store::open(test_store_config(flipped.path()), &tasks).await.map(|_| ());
     assert!(rejected.is_err(), "acknowledged entries after the gap would be silently lost");
     tasks.shutdown().await;
 }
@@ -434,18 +444,19 @@ async fn torn_log_tail_is_discarded_and_a_gap_is_rejected() {
 #[tokio::test]
 async fn corrupt_row_prevents_startup() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     running.put("a", "1").await;
     running.close().await;
     let disk = disk::Disk::open(dir.path()).unwrap();
     let mut batch = disk::Batch::default();
-    let row = rows::Row::Put(rows::Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec());
-    disk.add(&mut batch, row);
+    let row =
+        rows::RowChange::Put(rows::Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec());
+    disk.add_state_row(&mut batch, row);
     disk.write_state(batch).unwrap();
     disk.flush_state().unwrap();
     drop(disk);
     let tasks = Tasks::new();
-    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    let rejected = Store::open(test_store_config(dir.path()), &tasks).await.map(|_| ());
     assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 }
@@ -456,7 +467,7 @@ async fn single_member_survives_corrupt_history() {
     let offsets: [fn(usize) -> usize; 2] = [|length| length / 2, |length| length - 1];
     for offset in offsets {
         let dir = tempfile::tempdir().unwrap();
-        let running = open(config(dir.path())).await;
+        let running = open_test_store(test_store_config(dir.path())).await;
         for _ in 0..50 {
             running.put("a", &"x".repeat(10_000)).await;
         }
@@ -473,14 +484,14 @@ async fn single_member_survives_corrupt_history() {
         bytes[at] ^= 1;
         std::fs::write(&history, bytes).unwrap();
         for more in 1..=2 {
-            let running = open(config(dir.path())).await;
+            let running = open_test_store(test_store_config(dir.path())).await;
             let store = &running.store;
             assert!(!history.exists());
             assert_eq!(store.view(SPACE).count(&KeyRange::all(), None), 2);
             assert_eq!(store.oldest_revision(SPACE), last);
             assert_eq!(running.put("b", "2").await, last + more);
             let mut watcher = store.watch(SPACE, KeyRange::all(), last).unwrap();
-            assert_eq!(events_until(&mut watcher, last + more).await.len() as u64, more);
+            assert_eq!(collect_events_until(&mut watcher, last + more).await.len() as u64, more);
             running.close().await;
         }
     }
@@ -489,14 +500,14 @@ async fn single_member_survives_corrupt_history() {
 #[tokio::test]
 async fn member_without_a_log_recovers_as_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     let cluster = running.store.cluster_id().to_owned();
     running.put("a", "1").await;
-    let young = crash_copy(dir.path());
+    let young = copy_dir_as_if_crashed(dir.path());
     running.close().await;
     // Increase the session number, which is stored in the log.
     for _ in 0..3 {
-        let running = open(config(dir.path())).await;
+        let running = open_test_store(test_store_config(dir.path())).await;
         running.put("a", "1").await;
         running.close().await;
     }
@@ -506,7 +517,7 @@ async fn member_without_a_log_recovers_as_a_new_cluster() {
     assert!(matches!(force_new_cluster(dir.path()), Err(Error::Corrupt(_))));
     let id = recover_without_log(dir.path(), 1).unwrap();
     assert_ne!(id, cluster);
-    let running = open(Config { cluster_id: id, ..config(dir.path()) }).await;
+    let running = open_test_store(Config { cluster_id: id, ..test_store_config(dir.path()) }).await;
     assert_eq!(running.store.view(SPACE).get(b"a").unwrap().value, "1");
     running.put("a", "2").await;
     running.close().await;
@@ -516,22 +527,22 @@ async fn member_without_a_log_recovers_as_a_new_cluster() {
     std::fs::write(young.path().join("lock"), "").unwrap();
     let rejected = recover_without_log(young.path(), 1).unwrap_err().to_string();
     assert!(rejected.contains("no data was ever flushed"), "{rejected}");
-    let running = open(config(young.path())).await;
+    let running = open_test_store(test_store_config(young.path())).await;
     assert!(running.store.view(SPACE).get(b"a").is_some());
     running.close().await;
 }
 
 /// Moves a closed store's state ahead of its log, like the first step of a snapshot installation.
-fn install_ahead(dir: &std::path::Path, announce: bool) {
+fn move_state_ahead_of_log(dir: &std::path::Path, announce: bool) {
     let disk = Arc::new(disk::Disk::open(dir).unwrap());
-    let lifecycle::Recovery { disk, log, mut state, .. } =
-        lifecycle::recover(&config(dir), disk, 0).unwrap();
+    let lifecycle::RecoveredStore { disk, log, mut state, .. } =
+        lifecycle::recover(&test_store_config(dir), disk, 0).unwrap();
     state.index += 1_000;
     if announce {
-        log.mark_installing((state.index, state.term)).unwrap();
+        log.mark_snapshot_installing((state.index, state.term)).unwrap();
     }
     let mut batch = disk::Batch::default();
-    rows::all(&state, |row| disk.add(&mut batch, row));
+    rows::emit_all_rows(&state, |row| disk.add_state_row(&mut batch, row));
     disk.write_state(batch).unwrap();
     disk.flush_state().unwrap();
 }
@@ -539,22 +550,22 @@ fn install_ahead(dir: &std::path::Path, announce: bool) {
 #[tokio::test]
 async fn interrupted_snapshot_is_completed_and_a_missing_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let running = open(config(dir.path())).await;
+    let running = open_test_store(test_store_config(dir.path())).await;
     running.put("a", "1").await;
     running.close().await;
-    install_ahead(dir.path(), true);
+    move_state_ahead_of_log(dir.path(), true);
     for expected in [3, 4] {
-        let running = open(config(dir.path())).await;
+        let running = open_test_store(test_store_config(dir.path())).await;
         assert!(running.store.stats().applied_index > 1_000);
         assert_eq!(running.put("a", "2").await, expected);
         running.close().await;
     }
-    install_ahead(dir.path(), false);
+    move_state_ahead_of_log(dir.path(), false);
     let tasks = Tasks::new();
-    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    let rejected = Store::open(test_store_config(dir.path()), &tasks).await.map(|_| ());
     assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     std::fs::remove_dir_all(dir.path().join("journal")).unwrap();
-    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    let rejected = Store::open(test_store_config(dir.path()), &tasks).await.map(|_| ());
     assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 }

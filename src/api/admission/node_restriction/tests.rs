@@ -9,16 +9,16 @@ use crate::api::authz::node::NODES;
 use crate::api::authz::tests::user;
 use crate::api::objects::MemoryObjects;
 
-struct NoOpinion;
+struct NoOpinionAuthorizer;
 
 #[async_trait]
-impl Authorizer for NoOpinion {
+impl Authorizer for NoOpinionAuthorizer {
     async fn authorize(&self, _what: &Attributes) -> Decision {
         Decision::NoOpinion(String::new())
     }
 }
 
-fn plugin() -> NodeRestriction {
+fn test_plugin() -> NodeRestriction {
     let pod = |name: &str, node: &str| {
         let token = json!({"serviceAccountToken": {"audience": "vault"}});
         json!({"metadata": {"namespace": "ns", "name": name, "uid": format!("{name}-uid")},
@@ -30,13 +30,13 @@ fn plugin() -> NodeRestriction {
             ("pods", "", pod("other", "n2")),
             ("nodes", "", json!({"metadata": {"name": "n1", "uid": "n1-uid"}})),
         ])),
-        Arc::new(NoOpinion),
+        Arc::new(NoOpinionAuthorizer),
     )
 }
 
-async fn rejection(mut request: Request) -> Option<String> {
+async fn rejection_message(mut request: Request) -> Option<String> {
     request.attributes.user = Arc::new(user("system:node:n1", &[NODES]));
-    plugin().admit(&mut request).await.err().map(|status| status.message)
+    test_plugin().admit(&mut request).await.err().map(|status| status.message)
 }
 
 fn assert_rejected(rejection: Option<String>, text: &str) {
@@ -50,28 +50,28 @@ async fn node_may_modify_only_itself_and_allowed_labels() {
     let plain = || node("n1", json!({}));
     let own = json!({"kubernetes.io/hostname": "x", "example.com/a": "b",
         "kubelet.kubernetes.io/x": "y"});
-    assert_eq!(rejection(request("nodes", "", "", node("n1", own.clone()))).await, None);
-    assert_eq!(rejection(update("nodes", "", "", node("n1", own), plain())).await, None);
+    assert_eq!(rejection_message(request("nodes", "", "", node("n1", own.clone()))).await, None);
+    assert_eq!(rejection_message(update("nodes", "", "", node("n1", own), plain())).await, None);
     assert_rejected(
-        rejection(request("nodes", "", "", node("n2", json!({})))).await,
+        rejection_message(request("nodes", "", "", node("n2", json!({})))).await,
         "node \"n1\" is not allowed to modify node \"n2\"",
     );
     let escalating = json!({"node-restriction.kubernetes.io/a": "b",
         "node-role.kubernetes.io/control-plane": ""});
     assert_rejected(
-        rejection(request("nodes", "", "", node("n1", escalating.clone()))).await,
+        rejection_message(request("nodes", "", "", node("n1", escalating.clone()))).await,
         "node \"n1\" is not allowed to set the following labels: \
          node-restriction.kubernetes.io/a, node-role.kubernetes.io/control-plane",
     );
     assert_rejected(
-        rejection(update("nodes", "", "", plain(), node("n1", escalating))).await,
+        rejection_message(update("nodes", "", "", plain(), node("n1", escalating))).await,
         "is not allowed to modify labels: node-restriction.kubernetes.io/a, \
          node-role.kubernetes.io/control-plane",
     );
     let mut tainted = plain();
     tainted["spec"] = json!({"taints": [{"key": "a"}]});
     assert_rejected(
-        rejection(update("nodes", "", "", plain(), tainted)).await,
+        rejection_message(update("nodes", "", "", plain(), tainted)).await,
         "node \"n1\" is not allowed to modify taints",
     );
 }
@@ -83,7 +83,7 @@ async fn node_may_create_mirror_pods_and_delete_only_its_own_pods() {
             "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "n1",
                 "uid": "n1-uid", "controller": true}]}, "spec": {"nodeName": "n1"}})
     };
-    assert_eq!(rejection(request("pods", "", "ns", mirror())).await, None);
+    assert_eq!(rejection_message(request("pods", "", "ns", mirror())).await, None);
     for (path, value, text) in [
         (
             vec!["metadata", "annotations"],
@@ -100,22 +100,22 @@ async fn node_may_create_mirror_pods_and_delete_only_its_own_pods() {
     ] {
         let mut pod = mirror();
         meta::set(&mut pod, &path, value);
-        assert_rejected(rejection(request("pods", "", "ns", pod)).await, text);
+        assert_rejected(rejection_message(request("pods", "", "ns", pod)).await, text);
     }
     for (name, allowed) in [("mine", true), ("other", false)] {
         let mut delete = request("pods", "", "ns", json!({"metadata": {"name": name}}));
         delete.operation = Operation::Delete;
         delete.object = None;
-        assert_eq!(rejection(delete).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection_message(delete).await.is_none(), allowed, "{name}");
         let body = json!({"metadata": {"name": name}});
         let mut eviction = request("pods", "", "ns", body);
         eviction.attributes.subresource = "eviction".to_owned();
         eviction.attributes.name = name.to_owned();
-        assert_eq!(rejection(eviction).await.is_none(), allowed, "{name}");
-        let pod = plugin().objects.get("pods", "", "ns", name).unwrap();
+        assert_eq!(rejection_message(eviction).await.is_none(), allowed, "{name}");
+        let pod = test_plugin().objects.get("pods", "", "ns", name).unwrap();
         let mut status = update("pods", "", "ns", (*pod).clone(), (*pod).clone());
         status.attributes.subresource = "status".to_owned();
-        assert_eq!(rejection(status).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection_message(status).await.is_none(), allowed, "{name}");
     }
 }
 
@@ -152,8 +152,8 @@ async fn a_node_gets_tokens_for_its_own_pods_and_their_audiences() {
         let mut token = request("serviceaccounts", "", "ns", body);
         token.attributes.subresource = "token".to_owned();
         match expected {
-            None => assert_eq!(rejection(token).await, None),
-            Some(text) => assert_rejected(rejection(token).await, text),
+            None => assert_eq!(rejection_message(token).await, None),
+            Some(text) => assert_rejected(rejection_message(token).await, text),
         }
     }
 }
@@ -162,13 +162,18 @@ async fn a_node_gets_tokens_for_its_own_pods_and_their_audiences() {
 async fn node_may_write_only_its_own_lease_and_csr() {
     let lease = |name: &str| json!({"metadata": {"name": name}});
     let group = "coordination.k8s.io";
-    assert_eq!(rejection(request("leases", group, LEASE_NAMESPACE, lease("n1"))).await, None);
-    assert!(rejection(request("leases", group, LEASE_NAMESPACE, lease("n2"))).await.is_some());
-    assert!(rejection(request("leases", group, "default", lease("n1"))).await.is_some());
+    assert_eq!(
+        rejection_message(request("leases", group, LEASE_NAMESPACE, lease("n1"))).await,
+        None
+    );
+    assert!(
+        rejection_message(request("leases", group, LEASE_NAMESPACE, lease("n2"))).await.is_some()
+    );
+    assert!(rejection_message(request("leases", group, "default", lease("n1"))).await.is_some());
     let signer = "kubernetes.io/kubelet-serving";
     for (name, allowed) in [("system:node:n1", true), ("system:node:n2", false)] {
         let csr = signing_request(signer, name, "system:nodes");
         let request = request("certificatesigningrequests", "certificates.k8s.io", "", csr);
-        assert_eq!(rejection(request).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection_message(request).await.is_none(), allowed, "{name}");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::super::list;
+use super::super::list_at_path;
 use super::policy::Level;
 use crate::object::{Value, meta};
 
@@ -33,11 +33,14 @@ pub(super) struct Check {
     pub(super) replaces: Option<&'static str>,
 }
 
-const fn baseline(id: &'static str, versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)]) -> Check {
+const fn baseline_check(
+    id: &'static str,
+    versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
+) -> Check {
     Check { id, level: Level::Baseline, versions, replaces: None }
 }
 
-const fn restricted(
+const fn restricted_check(
     id: &'static str,
     versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
     replaces: Option<&'static str>,
@@ -47,32 +50,36 @@ const fn restricted(
 
 /// All checks in upstream's order: baseline checks by name, then restricted checks by name.
 pub(super) const CHECKS: &[Check] = &[
-    baseline("appArmorProfile", &[(0, app_armor)]),
-    baseline("capabilities_baseline", &[(0, capabilities_baseline)]),
-    baseline("hostNamespaces", &[(0, host_namespaces)]),
-    baseline("hostPathVolumes", &[(0, host_path)]),
-    baseline("hostPorts", &[(0, host_ports)]),
-    baseline("hostProbesAndHostLifecycle", &[(34, probe_hosts)]),
-    baseline("privileged", &[(0, privileged)]),
-    baseline("procMount", &[(0, proc_mount), (35, proc_mount_1_35)]),
-    baseline("seLinuxOptions", &[(0, se_linux_1_0), (31, se_linux_1_31)]),
-    baseline("seccompProfile_baseline", &[(0, seccomp_1_0), (19, seccomp_1_19)]),
-    baseline(
+    baseline_check("appArmorProfile", &[(0, check_app_armor)]),
+    baseline_check("capabilities_baseline", &[(0, check_baseline_capabilities)]),
+    baseline_check("hostNamespaces", &[(0, check_host_namespaces)]),
+    baseline_check("hostPathVolumes", &[(0, check_host_path_volumes)]),
+    baseline_check("hostPorts", &[(0, check_host_ports)]),
+    baseline_check("hostProbesAndHostLifecycle", &[(34, check_probe_hosts)]),
+    baseline_check("privileged", &[(0, check_privileged)]),
+    baseline_check("procMount", &[(0, check_proc_mount), (35, proc_mount_1_35)]),
+    baseline_check("seLinuxOptions", &[(0, se_linux_1_0), (31, se_linux_1_31)]),
+    baseline_check("seccompProfile_baseline", &[(0, seccomp_1_0), (19, seccomp_1_19)]),
+    baseline_check(
         "sysctls",
         &[(0, sysctls_1_0), (27, sysctls_1_27), (29, sysctls_1_29), (32, sysctls_1_32)],
     ),
-    baseline("windowsHostProcess", &[(0, host_process)]),
-    restricted("allowPrivilegeEscalation", &[(8, escalation_1_8), (25, escalation_1_25)], None),
-    restricted(
+    baseline_check("windowsHostProcess", &[(0, check_host_process)]),
+    restricted_check(
+        "allowPrivilegeEscalation",
+        &[(8, escalation_1_8), (25, escalation_1_25)],
+        None,
+    ),
+    restricted_check(
         "capabilities_restricted",
         &[(22, capabilities_1_22), (25, capabilities_1_25)],
         Some("capabilities_baseline"),
     ),
-    restricted("procMount_restricted", &[(35, proc_mount)], Some("procMount")),
-    restricted("restrictedVolumes", &[(0, volumes)], Some("hostPathVolumes")),
-    restricted("runAsNonRoot", &[(0, non_root_1_0), (35, non_root_1_35)], None),
-    restricted("runAsUser", &[(23, user_1_23), (35, user_1_35)], None),
-    restricted(
+    restricted_check("procMount_restricted", &[(35, check_proc_mount)], Some("procMount")),
+    restricted_check("restrictedVolumes", &[(0, check_volume_types)], Some("hostPathVolumes")),
+    restricted_check("runAsNonRoot", &[(0, non_root_1_0), (35, non_root_1_35)], None),
+    restricted_check("runAsUser", &[(23, user_1_23), (35, user_1_35)], None),
+    restricted_check(
         "seccompProfile_restricted",
         &[(19, seccomp_set_1_19), (25, seccomp_set_1_25)],
         Some("seccompProfile_baseline"),
@@ -87,39 +94,42 @@ fn containers<'a>(pod: &Pod<'a>) -> impl Iterator<Item = &'a Value> + use<'a> {
     let spec = pod.spec;
     ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
-        .flat_map(move |field| list(spec, &[field]))
+        .flat_map(move |field| list_at_path(spec, &[field]))
 }
 
 /// Returns the names of the containers for which `fails` is true.
-fn offenders<'a>(pod: &Pod<'a>, mut fails: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
+fn violating_containers<'a>(
+    pod: &Pod<'a>,
+    mut fails: impl FnMut(&'a Value) -> bool,
+) -> Vec<&'a str> {
     containers(pod)
         .filter(|container| fails(container))
         .map(|container| meta::text(container, &["name"]))
         .collect()
 }
 
-fn quoted<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> String {
+fn join_quoted<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<String> = texts.into_iter().map(|text| format!("{:?}", text.as_ref())).collect();
     texts.join(", ")
 }
 
-fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
+fn pluralize<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
     if count == 1 { one } else { many }
 }
 
 fn container_list(names: &[&str]) -> String {
-    format!("{} {}", plural("container", "containers", names.len()), quoted(names))
+    format!("{} {}", pluralize("container", "containers", names.len()), join_quoted(names))
 }
 
 /// Describes where a forbidden value is set: on the pod, on containers, or both.
-fn offender_list(pod_violates: bool, names: &[&str]) -> Option<String> {
+fn describe_violators(pod_violates: bool, names: &[&str]) -> Option<String> {
     let containers = (!names.is_empty()).then(|| container_list(names));
     let parts: Vec<String> =
         pod_violates.then(|| "pod".to_owned()).into_iter().chain(containers).collect();
     (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
-fn is_true(value: &Value, path: &[&str]) -> bool {
+fn is_true_at_path(value: &Value, path: &[&str]) -> bool {
     meta::at(value, path) == Some(&Value::Bool(true))
 }
 
@@ -132,7 +142,7 @@ fn has_user_namespace(pod: &Pod<'_>) -> bool {
     pod.spec.get("hostUsers") == Some(&Value::Bool(false))
 }
 
-fn app_armor(pod: &Pod<'_>) -> Outcome {
+fn check_app_armor(pod: &Pod<'_>) -> Outcome {
     const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
     let path = ["securityContext", "appArmorProfile", "type"];
     let mut values = BTreeSet::new();
@@ -146,8 +156,8 @@ fn app_armor(pod: &Pod<'_>) -> Outcome {
         banned
     };
     let pod_violates = violates(pod.spec);
-    let names = offenders(pod, &mut violates);
-    let mut subject: Vec<String> = offender_list(pod_violates, &names).into_iter().collect();
+    let names = violating_containers(pod, &mut violates);
+    let mut subject: Vec<String> = describe_violators(pod_violates, &names).into_iter().collect();
     let mut annotations = BTreeSet::new();
     for (key, value) in pod.annotations.into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
@@ -158,22 +168,29 @@ fn app_armor(pod: &Pod<'_>) -> Outcome {
         }
     }
     if !annotations.is_empty() {
-        subject.push(plural("annotation", "annotations", annotations.len()).to_owned());
+        subject.push(pluralize("annotation", "annotations", annotations.len()).to_owned());
     }
     if subject.is_empty() {
         return None;
     }
     let values: Vec<String> = values.into_iter().chain(annotations).collect();
-    let reason = plural("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len());
+    let reason =
+        pluralize("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len());
     let subject = subject.join(" and ");
-    violation(reason, format!("{subject} must not set AppArmor profile type to {}", quoted(values)))
+    violation(
+        reason,
+        format!("{subject} must not set AppArmor profile type to {}", join_quoted(values)),
+    )
 }
 
 /// Returns the containers that add capabilities outside `allowed`, and those capabilities.
-fn disallowed_adds<'a>(pod: &Pod<'a>, allowed: &[&str]) -> (Vec<&'a str>, BTreeSet<&'a str>) {
+fn disallowed_capabilities<'a>(
+    pod: &Pod<'a>,
+    allowed: &[&str],
+) -> (Vec<&'a str>, BTreeSet<&'a str>) {
     let mut banned = BTreeSet::new();
-    let names = offenders(pod, |container| {
-        let added = list(container, &["securityContext", "capabilities", "add"]);
+    let names = violating_containers(pod, |container| {
+        let added = list_at_path(container, &["securityContext", "capabilities", "add"]);
         let bad: Vec<&str> =
             added.iter().filter_map(Value::as_str).filter(|name| !allowed.contains(name)).collect();
         banned.extend(bad.iter().copied());
@@ -182,7 +199,7 @@ fn disallowed_adds<'a>(pod: &Pod<'a>, allowed: &[&str]) -> (Vec<&'a str>, BTreeS
     (names, banned)
 }
 
-fn capabilities_baseline(pod: &Pod<'_>) -> Outcome {
+fn check_baseline_capabilities(pod: &Pod<'_>) -> Outcome {
     const ALLOWED: [&str; 13] = [
         "AUDIT_WRITE",
         "CHOWN",
@@ -198,28 +215,28 @@ fn capabilities_baseline(pod: &Pod<'_>) -> Outcome {
         "SETUID",
         "SYS_CHROOT",
     ];
-    let (names, banned) = disallowed_adds(pod, &ALLOWED);
+    let (names, banned) = disallowed_capabilities(pod, &ALLOWED);
     if names.is_empty() {
         return None;
     }
-    let (subject, banned) = (container_list(&names), quoted(banned));
+    let (subject, banned) = (container_list(&names), join_quoted(banned));
     let detail = format!("{subject} must not include {banned} in securityContext.capabilities.add");
     violation("non-default capabilities", detail)
 }
 
 fn capabilities_1_22(pod: &Pod<'_>) -> Outcome {
-    let missing_drop_all = offenders(pod, |container| {
-        let dropped = list(container, &["securityContext", "capabilities", "drop"]);
+    let missing_drop_all = violating_containers(pod, |container| {
+        let dropped = list_at_path(container, &["securityContext", "capabilities", "drop"]);
         !dropped.iter().any(|name| name == "ALL")
     });
-    let (names, banned) = disallowed_adds(pod, &["NET_BIND_SERVICE"]);
+    let (names, banned) = disallowed_capabilities(pod, &["NET_BIND_SERVICE"]);
     let mut details = Vec::new();
     if !missing_drop_all.is_empty() {
         let subject = container_list(&missing_drop_all);
         details.push(format!("{subject} must set securityContext.capabilities.drop=[\"ALL\"]"));
     }
     if !names.is_empty() {
-        let (subject, banned) = (container_list(&names), quoted(banned));
+        let (subject, banned) = (container_list(&names), join_quoted(banned));
         details.push(format!(
             "{subject} must not include {banned} in securityContext.capabilities.add"
         ));
@@ -235,17 +252,17 @@ fn capabilities_1_25(pod: &Pod<'_>) -> Outcome {
     if is_windows(pod) { None } else { capabilities_1_22(pod) }
 }
 
-fn host_namespaces(pod: &Pod<'_>) -> Outcome {
+fn check_host_namespaces(pod: &Pod<'_>) -> Outcome {
     let shared: Vec<String> = ["hostNetwork", "hostPID", "hostIPC"]
         .into_iter()
-        .filter(|field| is_true(pod.spec, &[field]))
+        .filter(|field| is_true_at_path(pod.spec, &[field]))
         .map(|field| format!("{field}=true"))
         .collect();
     if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
 }
 
-fn host_path(pod: &Pod<'_>) -> Outcome {
-    let names: Vec<&str> = list(pod.spec, &["volumes"])
+fn check_host_path_volumes(pod: &Pod<'_>) -> Outcome {
+    let names: Vec<&str> = list_at_path(pod.spec, &["volumes"])
         .iter()
         .filter(|volume| volume.get("hostPath").is_some_and(Value::is_object))
         .map(|volume| meta::text(volume, &["name"]))
@@ -253,14 +270,14 @@ fn host_path(pod: &Pod<'_>) -> Outcome {
     if names.is_empty() {
         return None;
     }
-    let what = plural("volume", "volumes", names.len());
-    violation("hostPath volumes", format!("{what} {}", quoted(names)))
+    let what = pluralize("volume", "volumes", names.len());
+    violation("hostPath volumes", format!("{what} {}", join_quoted(names)))
 }
 
-fn host_ports(pod: &Pod<'_>) -> Outcome {
+fn check_host_ports(pod: &Pod<'_>) -> Outcome {
     let mut ports = BTreeSet::new();
-    let names = offenders(pod, |container| {
-        let own: Vec<String> = list(container, &["ports"])
+    let names = violating_containers(pod, |container| {
+        let own: Vec<String> = list_at_path(container, &["ports"])
             .iter()
             .filter_map(|port| port.get("hostPort").and_then(Value::as_i64))
             .filter(|port| *port != 0)
@@ -273,13 +290,13 @@ fn host_ports(pod: &Pod<'_>) -> Outcome {
     if names.is_empty() {
         return None;
     }
-    let uses = plural("uses", "use", names.len());
-    let what = plural("hostPort", "hostPorts", ports.len());
+    let uses = pluralize("uses", "use", names.len());
+    let what = pluralize("hostPort", "hostPorts", ports.len());
     let ports: Vec<String> = ports.into_iter().collect();
     violation("hostPort", format!("{} {uses} {what} {}", container_list(&names), ports.join(", ")))
 }
 
-fn probe_hosts(pod: &Pod<'_>) -> Outcome {
+fn check_probe_hosts(pod: &Pod<'_>) -> Outcome {
     const HANDLERS: [&[&str]; 5] = [
         &["livenessProbe"],
         &["readinessProbe"],
@@ -288,7 +305,7 @@ fn probe_hosts(pod: &Pod<'_>) -> Outcome {
         &["lifecycle", "preStop"],
     ];
     let mut hosts = BTreeSet::new();
-    let mut names = offenders(pod, |container| {
+    let mut names = violating_containers(pod, |container| {
         let mut any = false;
         for handler in HANDLERS.iter().filter_map(|path| meta::at(container, path)) {
             for action in ["httpGet", "tcpSocket"] {
@@ -306,14 +323,16 @@ fn probe_hosts(pod: &Pod<'_>) -> Outcome {
     }
     names.sort_unstable();
     names.dedup();
-    let uses = plural("uses", "use", names.len());
-    let what = plural("probe or lifecycle host", "probe or lifecycle hosts", hosts.len());
-    let detail = format!("{} {uses} {what} {}", container_list(&names), quoted(hosts));
+    let uses = pluralize("uses", "use", names.len());
+    let what = pluralize("probe or lifecycle host", "probe or lifecycle hosts", hosts.len());
+    let detail = format!("{} {uses} {what} {}", container_list(&names), join_quoted(hosts));
     violation("probe or lifecycle host", detail)
 }
 
-fn privileged(pod: &Pod<'_>) -> Outcome {
-    let names = offenders(pod, |container| is_true(container, &["securityContext", "privileged"]));
+fn check_privileged(pod: &Pod<'_>) -> Outcome {
+    let names = violating_containers(pod, |container| {
+        is_true_at_path(container, &["securityContext", "privileged"])
+    });
     if names.is_empty() {
         return None;
     }
@@ -321,9 +340,9 @@ fn privileged(pod: &Pod<'_>) -> Outcome {
     violation("privileged", format!("{subject} must not set securityContext.privileged=true"))
 }
 
-fn proc_mount(pod: &Pod<'_>) -> Outcome {
+fn check_proc_mount(pod: &Pod<'_>) -> Outcome {
     let mut kinds = BTreeSet::new();
-    let names = offenders(pod, |container| {
+    let names = violating_containers(pod, |container| {
         let kind = meta::at(container, &["securityContext", "procMount"]).and_then(Value::as_str);
         let banned = kind.filter(|kind| *kind != "Default");
         kinds.extend(banned);
@@ -333,15 +352,15 @@ fn proc_mount(pod: &Pod<'_>) -> Outcome {
         return None;
     }
     let subject = container_list(&names);
-    let kinds = quoted(kinds);
+    let kinds = join_quoted(kinds);
     violation("procMount", format!("{subject} must not set securityContext.procMount to {kinds}"))
 }
 
 fn proc_mount_1_35(pod: &Pod<'_>) -> Outcome {
-    if has_user_namespace(pod) { None } else { proc_mount(pod) }
+    if has_user_namespace(pod) { None } else { check_proc_mount(pod) }
 }
 
-fn se_linux(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
+fn check_se_linux_options(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
     let (mut kinds, mut user, mut role) = (BTreeSet::new(), false, false);
     let mut violates = |value: &Value| {
         let Some(options) = meta::at(value, &["securityContext", "seLinuxOptions"]) else {
@@ -359,11 +378,11 @@ fn se_linux(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
         !allowed || !text("user").is_empty() || !text("role").is_empty()
     };
     let pod_violates = violates(pod.spec);
-    let names = offenders(pod, &mut violates);
-    let subject = offender_list(pod_violates, &names)?;
+    let names = violating_containers(pod, &mut violates);
+    let subject = describe_violators(pod_violates, &names)?;
     let mut what = Vec::new();
     if !kinds.is_empty() {
-        what.push(format!("{} {}", plural("type", "types", kinds.len()), quoted(kinds)));
+        what.push(format!("{} {}", pluralize("type", "types", kinds.len()), join_quoted(kinds)));
     }
     if user {
         what.push("user may not be set".to_owned());
@@ -377,11 +396,11 @@ fn se_linux(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
 }
 
 fn se_linux_1_0(pod: &Pod<'_>) -> Outcome {
-    se_linux(pod, &[])
+    check_se_linux_options(pod, &[])
 }
 
 fn se_linux_1_31(pod: &Pod<'_>) -> Outcome {
-    se_linux(pod, &["container_engine_t"])
+    check_se_linux_options(pod, &["container_engine_t"])
 }
 
 fn seccomp_1_0(pod: &Pod<'_>) -> Outcome {
@@ -402,13 +421,13 @@ fn seccomp_1_0(pod: &Pod<'_>) -> Outcome {
     if banned.is_empty() {
         return None;
     }
-    let what = plural("annotation", "annotations", banned.len());
+    let what = pluralize("annotation", "annotations", banned.len());
     let banned: Vec<String> = banned.into_iter().collect();
     violation("seccompProfile", format!("forbidden {what} {}", banned.join(", ")))
 }
 
 /// Returns the seccomp profile type of a pod spec or container, if it sets a profile.
-fn seccomp_of(value: &Value) -> Option<&str> {
+fn seccomp_profile_type(value: &Value) -> Option<&str> {
     let profile = meta::at(value, &["securityContext", "seccompProfile"])?;
     profile.is_object().then(|| meta::text(profile, &["type"]))
 }
@@ -420,14 +439,14 @@ fn is_allowed_seccomp(kind: &str) -> bool {
 fn seccomp_1_19(pod: &Pod<'_>) -> Outcome {
     let mut values = BTreeSet::new();
     let mut violates = |value: &Value| {
-        let banned = seccomp_of(value).filter(|kind| !is_allowed_seccomp(kind));
+        let banned = seccomp_profile_type(value).filter(|kind| !is_allowed_seccomp(kind));
         values.extend(banned.map(str::to_owned));
         banned.is_some()
     };
     let pod_violates = violates(pod.spec);
-    let names = offenders(pod, &mut violates);
-    let subject = offender_list(pod_violates, &names)?;
-    let values = quoted(values);
+    let names = violating_containers(pod, &mut violates);
+    let subject = describe_violators(pod_violates, &names)?;
+    let values = join_quoted(values);
     let detail = format!("{subject} must not set securityContext.seccompProfile.type to {values}");
     violation("seccompProfile", detail)
 }
@@ -436,8 +455,10 @@ fn seccomp_set_1_19(pod: &Pod<'_>) -> Outcome {
     if let Some(found) = seccomp_1_19(pod) {
         return Some(found);
     }
-    let pod_is_set = seccomp_of(pod.spec).is_some();
-    let names = offenders(pod, |container| !pod_is_set && seccomp_of(container).is_none());
+    let pod_is_set = seccomp_profile_type(pod.spec).is_some();
+    let names = violating_containers(pod, |container| {
+        !pod_is_set && seccomp_profile_type(container).is_none()
+    });
     if names.is_empty() {
         return None;
     }
@@ -470,8 +491,8 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-fn sysctls(pod: &Pod<'_>, allowed: &[&str]) -> Outcome {
-    let banned: Vec<&str> = list(pod.spec, &["securityContext", "sysctls"])
+fn check_sysctls(pod: &Pod<'_>, allowed: &[&str]) -> Outcome {
+    let banned: Vec<&str> = list_at_path(pod.spec, &["securityContext", "sysctls"])
         .iter()
         .map(|sysctl| meta::text(sysctl, &["name"]))
         .filter(|name| !allowed.contains(name))
@@ -480,32 +501,34 @@ fn sysctls(pod: &Pod<'_>, allowed: &[&str]) -> Outcome {
 }
 
 fn sysctls_1_0(pod: &Pod<'_>) -> Outcome {
-    sysctls(pod, &SAFE_SYSCTLS[..5])
+    check_sysctls(pod, &SAFE_SYSCTLS[..5])
 }
 
 fn sysctls_1_27(pod: &Pod<'_>) -> Outcome {
-    sysctls(pod, &SAFE_SYSCTLS[..6])
+    check_sysctls(pod, &SAFE_SYSCTLS[..6])
 }
 
 fn sysctls_1_29(pod: &Pod<'_>) -> Outcome {
-    sysctls(pod, &SAFE_SYSCTLS[..10])
+    check_sysctls(pod, &SAFE_SYSCTLS[..10])
 }
 
 fn sysctls_1_32(pod: &Pod<'_>) -> Outcome {
-    sysctls(pod, &SAFE_SYSCTLS)
+    check_sysctls(pod, &SAFE_SYSCTLS)
 }
 
-fn host_process(pod: &Pod<'_>) -> Outcome {
+fn check_host_process(pod: &Pod<'_>) -> Outcome {
     let path = ["securityContext", "windowsOptions", "hostProcess"];
-    let names = offenders(pod, |container| is_true(container, &path));
-    let subject = offender_list(is_true(pod.spec, &path), &names)?;
+    let names = violating_containers(pod, |container| is_true_at_path(container, &path));
+    let subject = describe_violators(is_true_at_path(pod.spec, &path), &names)?;
     let detail = format!("{subject} must not set securityContext.windowsOptions.hostProcess=true");
     violation("hostProcess", detail)
 }
 
 fn escalation_1_8(pod: &Pod<'_>) -> Outcome {
     let path = ["securityContext", "allowPrivilegeEscalation"];
-    let names = offenders(pod, |container| meta::at(container, &path) != Some(&Value::Bool(false)));
+    let names = violating_containers(pod, |container| {
+        meta::at(container, &path) != Some(&Value::Bool(false))
+    });
     if names.is_empty() {
         return None;
     }
@@ -520,7 +543,7 @@ fn escalation_1_25(pod: &Pod<'_>) -> Outcome {
     if is_windows(pod) { None } else { escalation_1_8(pod) }
 }
 
-fn volumes(pod: &Pod<'_>) -> Outcome {
+fn check_volume_types(pod: &Pod<'_>) -> Outcome {
     const ALLOWED: [&str; 9] = [
         "configMap",
         "csi",
@@ -533,7 +556,7 @@ fn volumes(pod: &Pod<'_>) -> Outcome {
         "secret",
     ];
     let (mut names, mut kinds) = (Vec::new(), BTreeSet::new());
-    for volume in list(pod.spec, &["volumes"]) {
+    for volume in list_at_path(pod.spec, &["volumes"]) {
         let sources: Vec<&str> = volume
             .as_object()
             .into_iter()
@@ -552,11 +575,11 @@ fn volumes(pod: &Pod<'_>) -> Outcome {
     }
     let detail = format!(
         "{} {} {} {} {}",
-        plural("volume", "volumes", names.len()),
-        quoted(&names),
-        plural("uses", "use", names.len()),
-        plural("restricted volume type", "restricted volume types", kinds.len()),
-        quoted(kinds)
+        pluralize("volume", "volumes", names.len()),
+        join_quoted(&names),
+        pluralize("uses", "use", names.len()),
+        pluralize("restricted volume type", "restricted volume types", kinds.len()),
+        join_quoted(kinds)
     );
     violation("restricted volume types", detail)
 }
@@ -566,13 +589,14 @@ fn non_root_1_0(pod: &Pod<'_>) -> Outcome {
     let run_as_non_root = |value: &Value| {
         meta::at(value, &["securityContext", "runAsNonRoot"]).and_then(Value::as_bool)
     };
-    let names = offenders(pod, |container| run_as_non_root(container) == Some(false));
-    if let Some(subject) = offender_list(run_as_non_root(pod.spec) == Some(false), &names) {
+    let names = violating_containers(pod, |container| run_as_non_root(container) == Some(false));
+    if let Some(subject) = describe_violators(run_as_non_root(pod.spec) == Some(false), &names) {
         let detail = format!("{subject} must not set securityContext.runAsNonRoot=false");
         return violation(REASON, detail);
     }
     let pod_is_set = run_as_non_root(pod.spec) == Some(true);
-    let names = offenders(pod, |container| !pod_is_set && run_as_non_root(container).is_none());
+    let names =
+        violating_containers(pod, |container| !pod_is_set && run_as_non_root(container).is_none());
     if names.is_empty() {
         return None;
     }
@@ -588,7 +612,7 @@ fn user_1_23(pod: &Pod<'_>) -> Outcome {
     let is_root = |value: &Value| {
         meta::at(value, &["securityContext", "runAsUser"]).and_then(Value::as_i64) == Some(0)
     };
-    let subject = offender_list(is_root(pod.spec), &offenders(pod, is_root))?;
+    let subject = describe_violators(is_root(pod.spec), &violating_containers(pod, is_root))?;
     violation("runAsUser=0", format!("{subject} must not set runAsUser=0"))
 }
 

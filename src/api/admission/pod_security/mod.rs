@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 
 use self::checks::Pod;
-use self::policy::{Policy, Standard, details, evaluate, is_stricter};
-use super::{Operation, Plugin, Request, list};
+use self::policy::{Policy, VersionedLevel, evaluate, format_violations, is_stricter};
+use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
@@ -45,17 +45,17 @@ impl PodSecurity {
         Self { objects }
     }
 
-    fn policy(&self, namespace: &str) -> Policy {
+    fn namespace_policy(&self, namespace: &str) -> Policy {
         let object = self.objects.get("namespaces", "", "", namespace);
-        policy::read(object.as_deref().and_then(meta::labels)).0
+        policy::parse_namespace_labels(object.as_deref().and_then(meta::labels)).0
     }
 
     /// Returns warnings for existing pods that violate a namespace's new enforce level.
-    fn existing_pod_warnings(&self, namespace: &str, standard: Standard) -> Vec<String> {
+    fn existing_pod_warnings(&self, namespace: &str, standard: VersionedLevel) -> Vec<String> {
         let pods = self.objects.list("pods", "", namespace);
         let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
         for pod in pods.iter().take(PODS_CHECKED_MAX) {
-            let violations = evaluate(standard, &check_input(pod));
+            let violations = evaluate(standard, &to_check_input(pod));
             if violations.is_empty() {
                 continue;
             }
@@ -93,12 +93,12 @@ impl PodSecurity {
     }
 }
 
-fn check_input(pod: &Value) -> Pod<'_> {
+fn to_check_input(pod: &Value) -> Pod<'_> {
     Pod { annotations: meta::annotations(pod), spec: pod.get("spec").unwrap_or(&Value::Null) }
 }
 
 /// Returns the pod or pod template in a write, and whether it is a pod.
-fn pod_of(request: &Request) -> Option<(&Value, bool)> {
+fn pod_or_template(request: &Request) -> Option<(&Value, bool)> {
     let gvr = request.attributes.gvr.as_ref()?;
     let object = request.object.as_ref()?;
     let is_write = matches!(request.operation, Operation::Create | Operation::Update);
@@ -117,10 +117,10 @@ fn pod_of(request: &Request) -> Option<(&Value, bool)> {
 }
 
 /// Returns whether a pod update changes containers or images, and so must be evaluated again.
-fn is_significant(new: &Value, old: &Value) -> bool {
+fn is_significant_update(new: &Value, old: &Value) -> bool {
     let images = |pod: &Value, field: &str| -> Vec<(String, String)> {
         let text = |container: &Value, field: &str| meta::text(container, &[field]).to_owned();
-        list(pod, &["spec", field])
+        list_at_path(pod, &["spec", field])
             .iter()
             .map(|container| (text(container, "name"), text(container, "image")))
             .collect()
@@ -139,7 +139,8 @@ impl Plugin for PodSecurity {
     /// Only adds warnings, which upstream's PodSecurity plug-in returns in the validating phase.
     async fn admit(&self, request: &mut Request) -> Result<()> {
         if request.is("", "namespaces") && request.operation == Operation::Update {
-            let enforced = |object: &Value| policy::read(meta::labels(object)).0.enforce;
+            let enforced =
+                |object: &Value| policy::parse_namespace_labels(meta::labels(object)).0.enforce;
             if let (Some(new), Some(old)) = (&request.object, request.old.as_deref())
                 && is_stricter(enforced(new), enforced(old))
             {
@@ -148,13 +149,14 @@ impl Plugin for PodSecurity {
             }
             return Ok(());
         }
-        let Some((pod, is_pod)) = pod_of(request) else { return Ok(()) };
-        let Policy { enforce, warn: standard } = self.policy(&request.attributes.namespace);
+        let Some((pod, is_pod)) = pod_or_template(request) else { return Ok(()) };
+        let Policy { enforce, warn: standard } =
+            self.namespace_policy(&request.attributes.namespace);
         // Skip the warning if the pod is about to be rejected.
-        let will_be_rejected = is_pod && !evaluate(enforce, &check_input(pod)).is_empty();
-        let violations = evaluate(standard, &check_input(pod));
+        let will_be_rejected = is_pod && !evaluate(enforce, &to_check_input(pod)).is_empty();
+        let violations = evaluate(standard, &to_check_input(pod));
         if !violations.is_empty() && !will_be_rejected {
-            let (standard, details) = (standard.to_string(), details(&violations));
+            let (standard, details) = (standard.to_string(), format_violations(&violations));
             let text = format!("would violate PodSecurity {standard:?}: {details}");
             request.warnings.push(text);
         }
@@ -165,17 +167,18 @@ impl Plugin for PodSecurity {
         if request.is("", "namespaces") {
             return check_labels(request);
         }
-        let Some((pod, true)) = pod_of(request) else { return Ok(()) };
-        if request.old.as_deref().is_some_and(|old| !is_significant(pod, old)) {
+        let Some((pod, true)) = pod_or_template(request) else { return Ok(()) };
+        if request.old.as_deref().is_some_and(|old| !is_significant_update(pod, old)) {
             return Ok(());
         }
-        let standard = self.policy(&request.attributes.namespace).enforce;
-        let violations = evaluate(standard, &check_input(pod));
+        let standard = self.namespace_policy(&request.attributes.namespace).enforce;
+        let violations = evaluate(standard, &to_check_input(pod));
         if violations.is_empty() {
             return Ok(());
         }
         let standard = standard.to_string();
-        let message = format!("violates PodSecurity {standard:?}: {}", details(&violations));
+        let message =
+            format!("violates PodSecurity {standard:?}: {}", format_violations(&violations));
         Err(request.forbidden(message))
     }
 }
@@ -183,8 +186,9 @@ impl Plugin for PodSecurity {
 /// Rejects invalid pod security labels on a namespace, unless it already had the same errors.
 fn check_labels(request: &Request) -> Result<()> {
     let Some(new) = &request.object else { return Ok(()) };
-    let (_, errors) = policy::read(meta::labels(new));
-    let before = request.old.as_deref().map(|old| policy::read(meta::labels(old)).1);
+    let (_, errors) = policy::parse_namespace_labels(meta::labels(new));
+    let before =
+        request.old.as_deref().map(|old| policy::parse_namespace_labels(meta::labels(old)).1);
     if errors.is_empty() || before.as_ref() == Some(&errors) {
         return Ok(());
     }

@@ -19,15 +19,15 @@ pub(super) enum Level {
 
 /// A level pinned to a Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Standard {
+pub(super) struct VersionedLevel {
     pub(super) level: Level,
     /// The minor version; `None` for the latest.
     pub(super) minor: Option<u32>,
 }
 
-const PRIVILEGED: Standard = Standard { level: Level::Privileged, minor: None };
+const PRIVILEGED: VersionedLevel = VersionedLevel { level: Level::Privileged, minor: None };
 
-impl fmt::Display for Standard {
+impl fmt::Display for VersionedLevel {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = match self.level {
             Level::Privileged => "privileged",
@@ -45,12 +45,12 @@ impl fmt::Display for Standard {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     /// Violations are rejected.
-    pub(super) enforce: Standard,
+    pub(super) enforce: VersionedLevel,
     /// Violations produce a warning.
-    pub(super) warn: Standard,
+    pub(super) warn: VersionedLevel,
 }
 
-fn level(text: &str) -> Option<Level> {
+fn parse_level(text: &str) -> Option<Level> {
     Some(match text {
         "privileged" => Level::Privileged,
         "baseline" => Level::Baseline,
@@ -60,7 +60,7 @@ fn level(text: &str) -> Option<Level> {
 }
 
 /// Parses a version label. Returns `Some(None)` for "latest" and `None` if it is invalid.
-fn minor(text: &str) -> Option<Option<u32>> {
+fn parse_minor_version(text: &str) -> Option<Option<u32>> {
     if text == "latest" {
         return Some(None);
     }
@@ -71,7 +71,7 @@ fn minor(text: &str) -> Option<Option<u32>> {
 }
 
 /// Parses namespace labels into a policy and their validation errors.
-pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
+pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     let mut errors = Vec::new();
     let text = |mode: &str| {
         let value = labels?.get(&format!("{PREFIX}{mode}"))?;
@@ -84,14 +84,14 @@ pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     let mut standard = |mode: &str, on_error: Level| {
         let mut standard = PRIVILEGED;
         if let Some(value) = text(mode) {
-            standard.level = level(value).unwrap_or_else(|| {
+            standard.level = parse_level(value).unwrap_or_else(|| {
                 report_invalid(mode, value, "must be one of privileged, baseline, restricted");
                 on_error
             });
         }
         let mode = format!("{mode}-version");
         if let Some(value) = text(&mode) {
-            standard.minor = minor(value).unwrap_or_else(|| {
+            standard.minor = parse_minor_version(value).unwrap_or_else(|| {
                 report_invalid(&mode, value, "must be \"latest\" or \"v1.x\"");
                 None
             });
@@ -103,7 +103,7 @@ pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     // Audit annotations are not recorded yet, but the label is still validated.
     standard("audit", Level::Privileged);
     let mut warn = standard("warn", Level::Privileged);
-    let enforced = text("enforce").and_then(level).is_some();
+    let enforced = text("enforce").and_then(parse_level).is_some();
     if text("warn").is_none() && enforced && enforce.level > warn.level {
         warn.level = enforce.level;
         if text("warn-version").is_none() {
@@ -114,7 +114,7 @@ pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
 }
 
 /// Returns the pod's violations of `standard`.
-pub(super) fn evaluate(standard: Standard, pod: &Pod<'_>) -> Vec<Violation> {
+pub(super) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
     }
@@ -143,7 +143,7 @@ pub(super) fn evaluate(standard: Standard, pod: &Pod<'_>) -> Vec<Violation> {
 }
 
 /// Formats violations as `reason (detail)`, separated by commas.
-pub(super) fn details(violations: &[Violation]) -> String {
+pub(super) fn format_violations(violations: &[Violation]) -> String {
     let texts: Vec<String> = violations
         .iter()
         .map(|violation| match violation.detail.as_str() {
@@ -155,7 +155,7 @@ pub(super) fn details(violations: &[Violation]) -> String {
 }
 
 /// Returns whether `new` may be stricter than `old`, so that existing pods should be checked.
-pub(super) fn is_stricter(new: Standard, old: Standard) -> bool {
+pub(super) fn is_stricter(new: VersionedLevel, old: VersionedLevel) -> bool {
     new != old
         && new.level != Level::Privileged
         && (new.minor != old.minor || new.level.cmp(&old.level) == Ordering::Greater)

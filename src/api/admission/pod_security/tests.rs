@@ -8,13 +8,13 @@ use super::super::tests::{request, update};
 use super::*;
 use crate::api::objects::MemoryObjects;
 
-fn plugin(labels: Value) -> PodSecurity {
+fn plugin_with_labels(labels: Value) -> PodSecurity {
     let namespace = json!({"metadata": {"name": "ns", "labels": labels}});
     PodSecurity::new(Arc::new(MemoryObjects::with([("namespaces", "", namespace)])))
 }
 
-fn labelled(level: &str) -> PodSecurity {
-    plugin(json!({"pod-security.kubernetes.io/enforce": level}))
+fn plugin_with_level(level: &str) -> PodSecurity {
+    plugin_with_labels(json!({"pod-security.kubernetes.io/enforce": level}))
 }
 
 /// A pod that the restricted standard accepts.
@@ -25,7 +25,7 @@ fn restricted_pod() -> Value {
         "containers": [{"name": "c", "image": "i", "securityContext": context}]}})
 }
 
-async fn rejection(plugin: &PodSecurity, pod: Value) -> Option<String> {
+async fn rejection_message(plugin: &PodSecurity, pod: Value) -> Option<String> {
     let request = request("pods", "", "ns", pod);
     plugin.validate(&request).await.err().map(|status| status.message)
 }
@@ -91,23 +91,23 @@ async fn each_level_rejects_its_violations() {
     ] {
         let mut pod = restricted_pod();
         meta::set(&mut pod, &path, value);
-        assert_eq!(rejection(&labelled("privileged"), pod.clone()).await, None);
-        let at_baseline = rejection(&labelled("baseline"), pod.clone()).await;
+        assert_eq!(rejection_message(&plugin_with_level("privileged"), pod.clone()).await, None);
+        let at_baseline = rejection_message(&plugin_with_level("baseline"), pod.clone()).await;
         assert_eq!(at_baseline.is_some(), baseline, "{pod}");
-        let message = rejection(&labelled("restricted"), pod).await.unwrap();
+        let message = rejection_message(&plugin_with_level("restricted"), pod).await.unwrap();
         let head = "pods \"p\" is forbidden: violates PodSecurity \"restricted:latest\": ";
         assert!(message.starts_with(head) && message.ends_with(text), "{message}");
     }
-    assert_eq!(rejection(&labelled("restricted"), restricted_pod()).await, None);
+    assert_eq!(rejection_message(&plugin_with_level("restricted"), restricted_pod()).await, None);
 }
 
 #[tokio::test]
 async fn rejection_lists_every_restricted_violation() {
     let plain = json!({"metadata": {"name": "p"},
         "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
-    assert_eq!(rejection(&labelled("baseline"), plain.clone()).await, None);
+    assert_eq!(rejection_message(&plugin_with_level("baseline"), plain.clone()).await, None);
     assert_eq!(
-        rejection(&labelled("restricted"), plain).await.unwrap(),
+        rejection_message(&plugin_with_level("restricted"), plain).await.unwrap(),
         "pods \"p\" is forbidden: violates PodSecurity \"restricted:latest\": \
          allowPrivilegeEscalation != false (containers \"a\", \"b\" must set \
          securityContext.allowPrivilegeEscalation=false), unrestricted capabilities (containers \
@@ -124,17 +124,17 @@ async fn pinned_version_uses_the_checks_of_that_version() {
     pod["spec"]["hostUsers"] = json!(false);
     pod["spec"]["securityContext"]["runAsUser"] = json!(0);
     let at = |version: &str| {
-        plugin(json!({"pod-security.kubernetes.io/enforce": "restricted",
+        plugin_with_labels(json!({"pod-security.kubernetes.io/enforce": "restricted",
             "pod-security.kubernetes.io/enforce-version": version}))
     };
-    assert_eq!(rejection(&at("latest"), pod.clone()).await, None);
-    let old = rejection(&at("v1.34"), pod).await.unwrap();
+    assert_eq!(rejection_message(&at("latest"), pod.clone()).await, None);
+    let old = rejection_message(&at("v1.34"), pod).await.unwrap();
     assert!(old.contains("violates PodSecurity \"restricted:v1.34\": runAsUser=0"), "{old}");
 }
 
 #[tokio::test]
 async fn workloads_get_warnings_and_insignificant_pod_updates_pass() {
-    let plugin = labelled("restricted");
+    let plugin = plugin_with_level("restricted");
     let template = json!({"spec": {"containers": [{"name": "c"}]}});
     let object = json!({"metadata": {"name": "d"}, "spec": {"template": template}});
     let mut deployment = request("deployments", "apps", "ns", object);

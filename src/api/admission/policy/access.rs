@@ -10,13 +10,17 @@ use crate::api::context::Attributes;
 use crate::api::state::Api;
 use crate::api::{object_store, storage};
 use crate::client::User;
-use crate::object::cel::{Access, Verdict};
+use crate::object::cel::{AuthorizationAttributes, AuthorizationDecision};
 use crate::object::selector::{Selector, parse_fields};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvr, Status, Value, meta};
 
-pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verdict {
-    let Access {
+pub(super) async fn authorize_access(
+    api: &Api,
+    user: &Arc<User>,
+    access: &AuthorizationAttributes,
+) -> AuthorizationDecision {
+    let AuthorizationAttributes {
         service_account,
         verb,
         path,
@@ -50,12 +54,12 @@ pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verd
     let mut reasons = Vec::new();
     for authorizer in &api.authorizers {
         match authorizer.authorize(&attributes).await {
-            Decision::Allow(reason) => return Verdict { allowed: true, reason },
-            Decision::Deny(reason) => return Verdict { allowed: false, reason },
+            Decision::Allow(reason) => return AuthorizationDecision { allowed: true, reason },
+            Decision::Deny(reason) => return AuthorizationDecision { allowed: false, reason },
             Decision::NoOpinion(reason) => reasons.extend(Some(reason).filter(|it| !it.is_empty())),
         }
     }
-    Verdict { allowed: false, reason: reasons.join("\n") }
+    AuthorizationDecision { allowed: false, reason: reasons.join("\n") }
 }
 
 /// Requires the author of a policy or binding to have read access to its parameter object (`paramKind`,
@@ -69,14 +73,14 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
             && spec["paramKind"].is_object()
             && changed("paramKind")
         {
-            let access = read_access(api, spec, "*", "*");
+            let access = param_read_access(api, spec, "*", "*");
             let text = |field| meta::text(spec, &["paramKind", field]);
             let cause = format!(
                 "must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
                 text("kind"),
                 text("apiVersion")
             );
-            return require(api, request, &access, "spec.paramKind", &cause).await;
+            return require_access(api, request, &access, "spec.paramKind", &cause).await;
         }
         if request.is(GROUP, resources.bindings)
             && spec["paramRef"].is_object()
@@ -88,7 +92,7 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
             let policy =
                 entry.map_or(Ok(Value::Null), |entry| object_store::decode(&entry.value))?;
             let text = |field| meta::text(spec, &["paramRef", field]);
-            let access = read_access(api, &policy["spec"], text("namespace"), text("name"));
+            let access = param_read_access(api, &policy["spec"], text("namespace"), text("name"));
             let target = match access.resource.as_str() {
                 "*" => {
                     "for all resources, which is required while the policy or its paramKind is unknown"
@@ -96,7 +100,7 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
                 _ => "on the object referenced by paramRef",
             };
             let cause = format!("does not have {:?} permission {target}", access.verb);
-            return require(api, request, &access, "spec.paramRef", &cause).await;
+            return require_access(api, request, &access, "spec.paramRef", &cause).await;
         }
     }
     Ok(())
@@ -104,27 +108,32 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
 
 /// Builds the authorization check for reading a parameter object. Parts of `paramKind` that cannot be
 /// resolved become `*`.
-fn read_access(api: &Api, policy_spec: &Value, namespace: &str, name: &str) -> Access {
-    let kind = params::kind(api, policy_spec).ok().flatten();
-    Access {
+fn param_read_access(
+    api: &Api,
+    policy_spec: &Value,
+    namespace: &str,
+    name: &str,
+) -> AuthorizationAttributes {
+    let kind = params::resolve_param_kind(api, policy_spec).ok().flatten();
+    AuthorizationAttributes {
         verb: if name.is_empty() { "list" } else { "get" }.to_owned(),
         group: meta::gvk(&policy_spec["paramKind"]).map_or("*".to_owned(), |gvk| gvk.group),
         resource: kind.map_or("*".to_owned(), |kind| kind.resource.clone()),
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        ..Access::default()
+        ..AuthorizationAttributes::default()
     }
 }
 
-async fn require(
+async fn require_access(
     api: &Api,
     request: &Request,
-    access: &Access,
+    access: &AuthorizationAttributes,
     field: &str,
     cause: &str,
 ) -> Result<()> {
     let user = &request.attributes.user;
-    if decide(api, user, access).await.allowed {
+    if authorize_access(api, user, access).await.allowed {
         return Ok(());
     }
     let error = FieldError::forbidden(field, format!("user {:?} {cause}", user.name));

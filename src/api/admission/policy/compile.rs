@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use crate::api::admission::list;
+use crate::api::admission::list_at_path;
 use crate::object::cel::{AUTHORIZER, Env, Expression, RESOURCE_CHECK, Type, Variables};
 use crate::object::{Value, meta};
 
@@ -13,7 +13,7 @@ const NAMESPACE: usize = 4;
 
 /// The purpose of an expression, which determines its result type.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Role {
+pub(crate) enum ExpressionPurpose {
     Variable,
     /// A validation or a match condition.
     Condition,
@@ -24,9 +24,9 @@ pub(crate) enum Role {
 }
 
 /// A compiled CEL expression of a stored policy or webhook, or its compile error.
-pub(super) struct Program {
+pub(super) struct CompiledExpression {
     pub source: String,
-    pub role: Role,
+    pub role: ExpressionPurpose,
     pub compiled: Result<Expression, String>,
 }
 
@@ -53,27 +53,33 @@ impl Compiler {
 
     /// Creates a compiler with the policy's `spec.variables` declared. A variable that does not compile
     /// causes an error only when an expression reads it.
-    pub(super) fn of_policy(spec: &Value, object: Type, params: Type) -> Self {
+    pub(super) fn for_policy(spec: &Value, object: Type, params: Type) -> Self {
         let params = spec["paramKind"].is_object().then_some(params);
         let mut compiler = Self { object, params, ..Self::new(false) };
-        for variable in list(spec, &["variables"]) {
-            compiler
-                .declare(meta::text(variable, &["name"]), meta::text(variable, &["expression"]));
+        for variable in list_at_path(spec, &["variables"]) {
+            compiler.declare_variable(
+                meta::text(variable, &["name"]),
+                meta::text(variable, &["expression"]),
+            );
         }
         compiler
     }
 
     /// Declares `variables.NAME`. Returns its compile error, if any.
-    pub(crate) fn declare(&mut self, name: &str, source: &str) -> Option<String> {
-        let compiled = self.compile(source, Role::Variable);
+    pub(crate) fn declare_variable(&mut self, name: &str, source: &str) -> Option<String> {
+        let compiled = self.compile(source, ExpressionPurpose::Variable);
         let error = compiled.as_ref().err().cloned();
         self.variables.insert(name.to_owned(), compiled);
         error
     }
 
     /// Parses and type-checks an expression without checking its result type.
-    pub(super) fn check(&self, source: &str, role: Role) -> Result<Expression, String> {
-        let authorizer = |name| (role != Role::Message).then_some(Type::Opaque(name));
+    pub(super) fn parse_and_type_check(
+        &self,
+        source: &str,
+        role: ExpressionPurpose,
+    ) -> Result<Expression, String> {
+        let authorizer = |name| (role != ExpressionPurpose::Message).then_some(Type::Opaque(name));
         let globals = [
             ("object", Some(self.object.clone())),
             ("oldObject", Some(self.object.clone())),
@@ -84,49 +90,61 @@ impl Compiler {
             ("authorizer.requestResource", authorizer(RESOURCE_CHECK)),
         ];
         let variables = Some(&self.variables).filter(|variables| !variables.is_empty());
-        let patch_types = matches!(role, Role::JsonPatch | Role::ApplyConfiguration);
+        let patch_types =
+            matches!(role, ExpressionPurpose::JsonPatch | ExpressionPurpose::ApplyConfiguration);
         Expression::compile(source, Env { globals: &globals, variables, patch_types })
     }
 
-    pub(crate) fn compile(&mut self, source: &str, role: Role) -> Result<Expression, String> {
-        let expression =
-            self.check(source, role).map_err(|issues| format!("compilation failed: {issues}"))?;
-        self.uses_request |= expression.uses(REQUEST);
-        self.uses_namespace |= expression.uses(NAMESPACE);
+    pub(crate) fn compile(
+        &mut self,
+        source: &str,
+        role: ExpressionPurpose,
+    ) -> Result<Expression, String> {
+        let expression = self
+            .parse_and_type_check(source, role)
+            .map_err(|issues| format!("compilation failed: {issues}"))?;
+        self.uses_request |= expression.reads_global_variable(REQUEST);
+        self.uses_namespace |= expression.reads_global_variable(NAMESPACE);
         let found = expression.result_type();
         let wanted = match role {
-            Role::Variable => return Ok(expression),
-            Role::AuditValue if found.is(&Type::STRING) || found.is(&Type::Null) => {
+            ExpressionPurpose::Variable => return Ok(expression),
+            ExpressionPurpose::AuditValue
+                if found.is_same_type(&Type::STRING) || found.is_same_type(&Type::Null) =>
+            {
                 return Ok(expression);
             }
-            Role::AuditValue => {
+            ExpressionPurpose::AuditValue => {
                 return Err(format!("must evaluate to one of [string null_type] but got {found}"));
             }
-            Role::Condition => Type::Bool,
-            Role::Message => Type::STRING,
-            Role::JsonPatch => Type::object("JSONPatch", Vec::new()).list(),
-            Role::ApplyConfiguration => Type::object("Object", Vec::new()),
+            ExpressionPurpose::Condition => Type::Bool,
+            ExpressionPurpose::Message => Type::STRING,
+            ExpressionPurpose::JsonPatch => Type::object("JSONPatch", Vec::new()).list(),
+            ExpressionPurpose::ApplyConfiguration => Type::object("Object", Vec::new()),
         };
-        if !found.is(&wanted) {
+        if !found.is_same_type(&wanted) {
             return Err(format!("must evaluate to {wanted} but got {found}"));
         }
         Ok(expression)
     }
 
-    pub(super) fn program(&mut self, source: &str, role: Role) -> Program {
-        Program { source: source.to_owned(), role, compiled: self.compile(source, role) }
+    pub(super) fn compile_or_keep_error(
+        &mut self,
+        source: &str,
+        role: ExpressionPurpose,
+    ) -> CompiledExpression {
+        CompiledExpression { source: source.to_owned(), role, compiled: self.compile(source, role) }
     }
 }
 
 /// An object type with the string fields `strings` and the fields `others`.
-fn object(name: &str, strings: &str, others: &[(&str, Type)]) -> Type {
+fn cel_object_type(name: &str, strings: &str, others: &[(&str, Type)]) -> Type {
     let strings = strings.split_whitespace().map(|field| (field, Type::STRING));
     Type::object(&format!("kubernetes.{name}"), strings.chain(others.iter().cloned()).collect())
 }
 
 static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
-    let kind = object("GroupVersionKind", "group version kind", &[]);
-    let resource = object("GroupVersionResource", "group version resource", &[]);
+    let kind = cel_object_type("GroupVersionKind", "group version kind", &[]);
+    let resource = cel_object_type("GroupVersionResource", "group version resource", &[]);
     let user =
         [("groups", Type::STRING.list()), ("extra", Type::map(Type::STRING, Type::STRING.list()))];
     let others = [
@@ -134,11 +152,15 @@ static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
         ("requestKind", kind),
         ("resource", resource.clone()),
         ("requestResource", resource),
-        ("userInfo", object("UserInfo", "username uid", &user)),
+        ("userInfo", cel_object_type("UserInfo", "username uid", &user)),
         ("dryRun", Type::Bool),
         ("options", Type::DYN),
     ];
-    object("AdmissionRequest", "subResource requestSubResource name namespace operation", &others)
+    cel_object_type(
+        "AdmissionRequest",
+        "subResource requestSubResource name namespace operation",
+        &others,
+    )
 });
 
 static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
@@ -153,11 +175,12 @@ static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
     ];
     let names = "name generateName namespace UID resourceVersion";
     let time = [("lastTransitionTime", Type::TIMESTAMP)];
-    let conditions = object("NamespaceCondition", "status type message reason", &time).list();
+    let conditions =
+        cel_object_type("NamespaceCondition", "status type message reason", &time).list();
     let parts = [
-        ("metadata", object("NamespaceMetadata", names, &metadata)),
-        ("spec", object("NamespaceSpec", "", &[("finalizers", Type::STRING.list())])),
-        ("status", object("NamespaceStatus", "phase", &[("conditions", conditions)])),
+        ("metadata", cel_object_type("NamespaceMetadata", names, &metadata)),
+        ("spec", cel_object_type("NamespaceSpec", "", &[("finalizers", Type::STRING.list())])),
+        ("status", cel_object_type("NamespaceStatus", "phase", &[("conditions", conditions)])),
     ];
-    object("Namespace", "", &parts)
+    cel_object_type("Namespace", "", &parts)
 });

@@ -1,11 +1,11 @@
 //! The `matchConditions` of policies and webhooks.
 
-use super::compile::{Compiler, Program, Role};
-use super::evaluate::{Input, Scope};
-use crate::api::admission::chain::Context;
-use crate::api::admission::matching::Match;
-use crate::api::admission::review::Versioned;
-use crate::api::admission::{Request, list};
+use super::compile::{CompiledExpression, Compiler, ExpressionPurpose};
+use super::evaluate::{CelDeclarations, CelInput};
+use crate::api::admission::chain::AdmissionContext;
+use crate::api::admission::matching::MatchedResource;
+use crate::api::admission::review::VersionedObjects;
+use crate::api::admission::{Request, list_at_path};
 use crate::object::cel::{EvalError, Evaluator, Val};
 use crate::object::{Value, meta};
 
@@ -14,19 +14,24 @@ const BUDGET: u64 = 2_500_000;
 
 /// Compiled `matchConditions`. A condition that does not compile causes an error when it is evaluated.
 pub(crate) struct MatchConditions {
-    programs: Vec<Program>,
+    programs: Vec<CompiledExpression>,
     uses_request: bool,
 }
 
 impl MatchConditions {
     /// Compiles a webhook's `matchConditions`, which may be null.
     pub(crate) fn compile(conditions: &Value) -> Self {
-        Self::with(&mut Compiler::new(false), conditions)
+        Self::compile_with(&mut Compiler::new(false), conditions)
     }
 
-    pub(super) fn with(compiler: &mut Compiler, conditions: &Value) -> Self {
-        let programs = (list(conditions, &[]).iter())
-            .map(|it| compiler.program(meta::text(it, &["expression"]), Role::Condition))
+    pub(super) fn compile_with(compiler: &mut Compiler, conditions: &Value) -> Self {
+        let programs = (list_at_path(conditions, &[]).iter())
+            .map(|it| {
+                compiler.compile_or_keep_error(
+                    meta::text(it, &["expression"]),
+                    ExpressionPurpose::Condition,
+                )
+            })
             .collect();
         Self { programs, uses_request: compiler.uses_request }
     }
@@ -39,19 +44,20 @@ impl MatchConditions {
     /// evaluated.
     pub(crate) async fn evaluate(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &Request,
-        at: &Match,
-        objects: &Versioned<'_>,
+        at: &MatchedResource,
+        objects: &VersionedObjects<'_>,
     ) -> Result<bool, String> {
-        let input = Input { cx, request, at, objects, param: None, namespace: None };
-        self.all_match(&input, Scope { variables: None, uses_request: self.uses_request }).await
+        let input = CelInput { cx, request, at, objects, param: None, namespace: None };
+        self.all_match(&input, CelDeclarations { variables: None, uses_request: self.uses_request })
+            .await
     }
 
     pub(super) async fn all_match(
         &self,
-        input: &Input<'_>,
-        scope: Scope<'_>,
+        input: &CelInput<'_>,
+        scope: CelDeclarations<'_>,
     ) -> Result<bool, String> {
         if self.is_empty() {
             return Ok(true);

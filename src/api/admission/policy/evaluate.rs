@@ -3,41 +3,43 @@
 use std::cell::OnceCell;
 
 use super::access;
-use super::compile::{Compiler, Program};
+use super::compile::{CompiledExpression, Compiler};
 use crate::api::admission::Request;
-use crate::api::admission::chain::Context;
-use crate::api::admission::matching::Match;
-use crate::api::admission::review::{self, Versioned};
+use crate::api::admission::chain::AdmissionContext;
+use crate::api::admission::matching::MatchedResource;
+use crate::api::admission::review::{self, VersionedObjects};
 use crate::api::offload;
 use crate::object::Value;
-use crate::object::cel::{Access, EvalError, Evaluator, Val, Variables, Verdict};
+use crate::object::cel::{
+    AuthorizationAttributes, AuthorizationDecision, EvalError, Evaluator, Val, Variables,
+};
 
 static NULL: Value = Value::Null;
 
 /// The values of the CEL variables, such as `object`, `oldObject` and `params`.
-pub(super) struct Input<'a> {
-    pub cx: &'a Context<'a>,
+pub(super) struct CelInput<'a> {
+    pub cx: &'a AdmissionContext<'a>,
     pub request: &'a Request,
-    pub at: &'a Match,
-    pub objects: &'a Versioned<'a>,
+    pub at: &'a MatchedResource,
+    pub objects: &'a VersionedObjects<'a>,
     pub param: Option<&'a Value>,
     pub namespace: Option<&'a Value>,
 }
 
 /// The compile-time declarations that evaluation needs.
 #[derive(Clone, Copy)]
-pub(super) struct Scope<'a> {
+pub(super) struct CelDeclarations<'a> {
     pub variables: Option<&'a Variables>,
     pub uses_request: bool,
 }
 
 impl Compiler {
-    pub(super) fn scope(&self) -> Scope<'_> {
-        Scope { variables: Some(&self.variables), uses_request: self.uses_request }
+    pub(super) fn cel_declarations(&self) -> CelDeclarations<'_> {
+        CelDeclarations { variables: Some(&self.variables), uses_request: self.uses_request }
     }
 }
 
-impl Input<'_> {
+impl CelInput<'_> {
     /// Calls `run`, which must have no side effects, with `subject` and a CEL evaluator.
     ///
     /// Authorizers are asynchronous and the CEL interpreter is not. When an expression makes a new
@@ -45,49 +47,53 @@ impl Input<'_> {
     /// the CEL cost budget, which keeps the number of reruns small.
     pub(super) async fn evaluate<S, T>(
         &self,
-        scope: Scope<'_>,
+        scope: CelDeclarations<'_>,
         budget: u64,
         subject: &S,
         run: for<'e> fn(&'e S, &mut Evaluator<'e>) -> T,
     ) -> T {
         let request =
             scope.uses_request.then(|| review::admission_request(self.cx, self.request, self.at));
-        let mut decided: Vec<(Access, Verdict)> = Vec::new();
+        let mut decided: Vec<(AuthorizationAttributes, AuthorizationDecision)> = Vec::new();
         loop {
             let (result, undecided, work) = {
                 let undecided = OnceCell::new();
-                let authorize = |access: Access| match decided.iter().find(|it| it.0 == access) {
+                let authorize = |access: AuthorizationAttributes| match decided
+                    .iter()
+                    .find(|it| it.0 == access)
+                {
                     Some((_, verdict)) => verdict.clone(),
                     None => {
                         undecided.get_or_init(|| access);
-                        Verdict::default()
+                        AuthorizationDecision::default()
                     }
                 };
-                let mut evaluator = Evaluator::new(self.globals(request.as_ref()), budget);
+                let mut evaluator = Evaluator::new(self.global_variables(request.as_ref()), budget);
                 evaluator.variables = scope.variables;
                 evaluator.authorize = Some(&authorize);
                 let result = run(subject, &mut evaluator);
-                (result, undecided.get().cloned(), evaluator.work())
+                (result, undecided.get().cloned(), evaluator.bytes_processed())
             };
             // After one expensive evaluation, this request's remaining evaluations run off the async
             // worker threads.
-            offload::if_large(work / 16).await;
+            offload::offload_if_large(work / 16).await;
             let Some(undecided) = undecided else { return result };
             let verdict =
-                access::decide(self.cx.api, &self.request.attributes.user, &undecided).await;
+                access::authorize_access(self.cx.api, &self.request.attributes.user, &undecided)
+                    .await;
             decided.push((undecided, verdict));
         }
     }
 
     /// Returns the global variables, in the order in which the compiler declares them.
-    fn globals<'e>(&'e self, request: Option<&'e Value>) -> Vec<Val<'e>> {
-        let own = Access {
+    fn global_variables<'e>(&'e self, request: Option<&'e Value>) -> Vec<Val<'e>> {
+        let own = AuthorizationAttributes {
             group: self.at.gvr.group.clone(),
             resource: self.at.gvr.resource.clone(),
             subresource: self.request.attributes.subresource.clone(),
             namespace: self.request.attributes.namespace.clone(),
             name: self.request.name.clone(),
-            ..Access::default()
+            ..AuthorizationAttributes::default()
         };
         let json = [
             Some(&*self.objects.object),
@@ -96,12 +102,15 @@ impl Input<'_> {
             request,
             self.namespace,
         ];
-        let json = json.into_iter().map(|value| Val::json(value.unwrap_or(&NULL)));
-        json.chain([Access::default(), own].map(|access| Val::Access(access.into()))).collect()
+        let json = json.into_iter().map(|value| Val::from_untyped_json(value.unwrap_or(&NULL)));
+        json.chain(
+            [AuthorizationAttributes::default(), own].map(|access| Val::Access(access.into())),
+        )
+        .collect()
     }
 }
 
-impl Program {
+impl CompiledExpression {
     /// Evaluates one expression. Every error except [`EvalError::Budget`] quotes the expression.
     pub(super) fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<Val<'e>, EvalError> {
         let cause = match self.compiled.as_ref().map(|expression| evaluator.run(expression)) {

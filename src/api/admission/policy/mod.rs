@@ -19,28 +19,28 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use mutating::mutate;
 pub(crate) use validating::validate;
 
-use self::compile::{Compiler, Program, Role};
+use self::compile::{CompiledExpression, Compiler, ExpressionPurpose};
 use self::conditions::MatchConditions;
-use super::chain::Context;
-use super::matching::{self, Match, Matcher};
-use super::{Request, list};
-use crate::api::compiled::Compiled;
+use super::chain::AdmissionContext;
+use super::matching::{self, MatchedResource, Matcher};
+use super::{Request, list_at_path};
+use crate::api::compiled::CompileCache;
 use crate::object::cel::Type;
 use crate::object::status::{Cause, Result};
 use crate::object::{Status, Value, meta};
 
 const GROUP: &str = "admissionregistration.k8s.io";
-const VALIDATING: Resources = Resources {
+const VALIDATING: PolicyResourceNames = PolicyResourceNames {
     policies: "validatingadmissionpolicies",
     bindings: "validatingadmissionpolicybindings",
 };
-const MUTATING: Resources = Resources {
+const MUTATING: PolicyResourceNames = PolicyResourceNames {
     policies: "mutatingadmissionpolicies",
     bindings: "mutatingadmissionpolicybindings",
 };
 
 #[derive(Clone, Copy)]
-struct Resources {
+struct PolicyResourceNames {
     policies: &'static str,
     bindings: &'static str,
 }
@@ -48,31 +48,31 @@ struct Resources {
 /// The stored policies and bindings of one API server.
 #[derive(Default)]
 pub(crate) struct Policies {
-    validating: Phase,
-    mutating: Phase,
+    validating: PhasePolicies,
+    mutating: PhasePolicies,
 }
 
 #[derive(Default)]
-struct Phase {
-    policies: Compiled<Policy>,
-    bindings: Compiled<Binding>,
+struct PhasePolicies {
+    policies: CompileCache<Policy>,
+    bindings: CompileCache<Binding>,
 }
 
 struct Policy {
     name: String,
     spec: Value,
     matcher: Matcher,
-    programs: OnceLock<Programs>,
+    programs: OnceLock<PolicyExpressions>,
 }
 
 /// A policy's expressions, in the order of its spec.
-struct Programs {
+struct PolicyExpressions {
     compiler: Compiler,
     conditions: MatchConditions,
     /// Each validation with its `messageExpression`.
-    validations: Vec<(Program, Option<Program>)>,
-    audit_annotations: Vec<Program>,
-    mutations: Vec<Program>,
+    validations: Vec<(CompiledExpression, Option<CompiledExpression>)>,
+    audit_annotations: Vec<CompiledExpression>,
+    mutations: Vec<CompiledExpression>,
 }
 
 struct Binding {
@@ -87,7 +87,7 @@ struct Binding {
 struct Invocation {
     policy: Arc<Policy>,
     binding: Arc<Binding>,
-    at: Match,
+    at: MatchedResource,
     /// The parameter object, or null if there is none.
     param: Arc<Value>,
 }
@@ -104,7 +104,7 @@ struct Denial {
 impl Policy {
     fn new(object: &Value) -> Self {
         let spec = object["spec"].clone();
-        let matcher = Matcher::of_constraints(&spec["matchConstraints"]);
+        let matcher = Matcher::from_constraints(&spec["matchConstraints"]);
         Self { name: meta::name(object).to_owned(), spec, matcher, programs: OnceLock::new() }
     }
 
@@ -113,7 +113,12 @@ impl Policy {
     }
 
     /// Applies the failure policy to an error.
-    fn fail(&self, binding: Option<&Binding>, message: String, reason: &str) -> Option<Denial> {
+    fn apply_failure_policy(
+        &self,
+        binding: Option<&Binding>,
+        message: String,
+        reason: &str,
+    ) -> Option<Denial> {
         if self.ignores_failures() {
             tracing::debug!(policy = self.name, "ignored a failed admission policy");
             return None;
@@ -126,43 +131,55 @@ impl Policy {
         Denial { policy: self.name.clone(), binding, message, reason: reason.to_owned() }
     }
 
-    fn programs(&self) -> &Programs {
-        self.programs.get_or_init(|| Programs::new(&self.spec))
+    fn compiled_expressions(&self) -> &PolicyExpressions {
+        self.programs.get_or_init(|| PolicyExpressions::new(&self.spec))
     }
 }
 
-impl Programs {
+impl PolicyExpressions {
     fn new(spec: &Value) -> Self {
-        let mut compiler = Compiler::of_policy(spec, Type::DYN, Type::DYN);
-        let conditions = MatchConditions::with(&mut compiler, &spec["matchConditions"]);
-        let mut compile =
-            |of: &Value, path: &[&str], role| compiler.program(meta::text(of, path), role);
-        let validations = list(spec, &["validations"]).iter().map(|it| {
-            let message =
-                it.get("messageExpression").map(|source| compile(source, &[], Role::Message));
-            (compile(it, &["expression"], Role::Condition), message)
+        let mut compiler = Compiler::for_policy(spec, Type::DYN, Type::DYN);
+        let conditions = MatchConditions::compile_with(&mut compiler, &spec["matchConditions"]);
+        let mut compile = |of: &Value, path: &[&str], role| {
+            compiler.compile_or_keep_error(meta::text(of, path), role)
+        };
+        let validations = list_at_path(spec, &["validations"]).iter().map(|it| {
+            let message = it
+                .get("messageExpression")
+                .map(|source| compile(source, &[], ExpressionPurpose::Message));
+            (compile(it, &["expression"], ExpressionPurpose::Condition), message)
         });
         let validations = validations.collect();
-        let audit_annotations = (list(spec, &["auditAnnotations"]).iter())
-            .map(|it| compile(it, &["valueExpression"], Role::AuditValue))
+        let audit_annotations = (list_at_path(spec, &["auditAnnotations"]).iter())
+            .map(|it| compile(it, &["valueExpression"], ExpressionPurpose::AuditValue))
             .collect();
         let mutations =
-            list(spec, &["mutations"]).iter().map(|it| match it["patchType"].as_str() {
-                Some("JSONPatch") => compile(it, &["jsonPatch", "expression"], Role::JsonPatch),
-                _ => compile(it, &["applyConfiguration", "expression"], Role::ApplyConfiguration),
+            list_at_path(spec, &["mutations"]).iter().map(|it| match it["patchType"].as_str() {
+                Some("JSONPatch") => {
+                    compile(it, &["jsonPatch", "expression"], ExpressionPurpose::JsonPatch)
+                }
+                _ => compile(
+                    it,
+                    &["applyConfiguration", "expression"],
+                    ExpressionPurpose::ApplyConfiguration,
+                ),
             });
         let mutations = mutations.collect();
         Self { compiler, conditions, validations, audit_annotations, mutations }
     }
 
     /// Loads `namespaceObject`, if an expression reads it.
-    async fn namespace(&self, cx: &Context<'_>, request: &Request) -> Result<Option<Arc<Value>>> {
+    async fn load_namespace_object(
+        &self,
+        cx: &AdmissionContext<'_>,
+        request: &Request,
+    ) -> Result<Option<Arc<Value>>> {
         let name = &request.attributes.namespace;
         let is_namespace = request.gvk.group.is_empty() && request.gvk.kind == "Namespace";
         if !self.compiler.uses_namespace || name.is_empty() || is_namespace {
             return Ok(None);
         }
-        matching::namespace(cx, name).await.map(Some)
+        matching::get_namespace(cx, name).await.map(Some)
     }
 }
 
@@ -172,20 +189,22 @@ impl Binding {
             name: meta::name(object).to_owned(),
             policy: meta::text(object, &["spec", "policyName"]).to_owned(),
             spec: object["spec"].clone(),
-            matcher: Matcher::of_constraints(&object["spec"]["matchResources"]),
+            matcher: Matcher::from_constraints(&object["spec"]["matchResources"]),
             params: params::Cache::default(),
         }
     }
 
     /// Returns the parameters to run `policy` with, or none if this binding does not match.
-    async fn params(
+    async fn resolve_params(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &Request,
         policy: &Policy,
     ) -> std::result::Result<Vec<Arc<Value>>, String> {
         match self.matcher.matches(cx, request).await.map_err(|status| status.message)? {
-            Some(_) => params::collect(cx.api, policy, self, &request.attributes.namespace).await,
+            Some(_) => {
+                params::collect_params(cx.api, policy, self, &request.attributes.namespace).await
+            }
             None => Ok(Vec::new()),
         }
     }
@@ -203,13 +222,13 @@ fn is_exempt(request: &Request) -> bool {
     })
 }
 
-impl Phase {
+impl PhasePolicies {
     /// Returns the invocations for a request, sorted by policy, binding and parameter name. Also returns
     /// the first policy or binding that failed before it could run.
-    async fn select(
+    async fn select_invocations(
         &self,
-        resources: Resources,
-        cx: &Context<'_>,
+        resources: PolicyResourceNames,
+        cx: &AdmissionContext<'_>,
         request: &Request,
     ) -> (Vec<Invocation>, Option<Denial>) {
         let view = cx.api.data.cached();
@@ -223,15 +242,17 @@ impl Phase {
                 continue;
             };
             let at = (at.map_err(|status| status.message))
-                .and_then(|at| params::kind(cx.api, &policy.spec).map(|_| at));
+                .and_then(|at| params::resolve_param_kind(cx.api, &policy.spec).map(|_| at));
             for binding in bindings.iter() {
                 let failure = match &at {
                     _ if binding.policy != policy.name => continue,
-                    Err(cause) => {
-                        policy.fail(None, format!("failed to configure policy: {cause}"), "")
-                    }
-                    Ok(at) => match Box::pin(binding.params(cx, request, policy)).await {
-                        Err(cause) => policy.fail(
+                    Err(cause) => policy.apply_failure_policy(
+                        None,
+                        format!("failed to configure policy: {cause}"),
+                        "",
+                    ),
+                    Ok(at) => match Box::pin(binding.resolve_params(cx, request, policy)).await {
+                        Err(cause) => policy.apply_failure_policy(
                             Some(binding),
                             format!("failed to configure binding: {cause}"),
                             "",
@@ -255,7 +276,7 @@ impl Phase {
 }
 
 impl Denial {
-    fn text(&self, subject: &str) -> String {
+    fn format_message(&self, subject: &str) -> String {
         let binding = self.binding.as_ref().map(|name| format!(" with binding '{name}'"));
         let (policy, binding) = (&self.policy, binding.unwrap_or_default());
         format!("{subject} '{policy}'{binding} denied request: {}", self.message)

@@ -19,10 +19,10 @@ const CACHED_BYTES_MAX: usize = 4 << 20;
 
 /// Caches the parameter objects of one binding, so that each revision is decoded and converted only once.
 #[derive(Default)]
-pub(super) struct Cache(Mutex<Decoded>);
+pub(super) struct Cache(Mutex<DecodedParams>);
 
 #[derive(Default)]
-struct Decoded {
+struct DecodedParams {
     kind: Weak<Kind>,
     /// The revision of each key, with the object if the binding selects it.
     objects: HashMap<Bytes, (u64, Option<Arc<Value>>)>,
@@ -30,13 +30,16 @@ struct Decoded {
 }
 
 /// Resolves a policy's `paramKind` to a served kind.
-pub(super) fn kind(api: &Api, policy_spec: &Value) -> Result<Option<Arc<Kind>>, String> {
+pub(super) fn resolve_param_kind(
+    api: &Api,
+    policy_spec: &Value,
+) -> Result<Option<Arc<Kind>>, String> {
     let Some(named) = policy_spec.get("paramKind").filter(|it| it.is_object()) else {
         return Ok(None);
     };
     let kind = meta::gvk(named).and_then(|gvk| {
         let known = api.registry.load().kind(&gvk).cloned();
-        known.or_else(|| custom::refresh(api).kind(&gvk).cloned())
+        known.or_else(|| custom::refresh_registry(api).kind(&gvk).cloned())
     });
     kind.map(Some).ok_or_else(|| {
         let (version, kind) = (meta::text(named, &["apiVersion"]), meta::text(named, &["kind"]));
@@ -46,14 +49,15 @@ pub(super) fn kind(api: &Api, policy_spec: &Value) -> Result<Option<Arc<Kind>>, 
 
 /// Returns the parameters for a request in `namespace`, or a single null if the policy or binding uses
 /// none.
-pub(super) async fn collect(
+pub(super) async fn collect_params(
     api: &Api,
     policy: &Policy,
     binding: &Binding,
     namespace: &str,
 ) -> Result<Vec<Arc<Value>>, String> {
     let reference = &binding.spec["paramRef"];
-    let Some(kind) = kind(api, &policy.spec)?.filter(|_| reference.is_object()) else {
+    let Some(kind) = resolve_param_kind(api, &policy.spec)?.filter(|_| reference.is_object())
+    else {
         return Ok(vec![Arc::default()]);
     };
     let namespace = match (kind.namespaced, meta::text(reference, &["namespace"]), namespace) {
@@ -68,8 +72,8 @@ pub(super) async fn collect(
         _ => Selector::everything(),
     };
     let mut params = Vec::new();
-    for entry in candidates(api, &kind, namespace, name) {
-        let param = binding.params.read(api, &kind, &entry, &selector).await;
+    for entry in candidate_entries(api, &kind, namespace, name) {
+        let param = binding.params.get_or_decode(api, &kind, &entry, &selector).await;
         params.extend(param.map_err(|status| status.message)?);
     }
     if params.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
@@ -78,7 +82,7 @@ pub(super) async fn collect(
     Ok(params)
 }
 
-fn candidates(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec<Arc<Entry>> {
+fn candidate_entries(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec<Arc<Entry>> {
     let (view, (resource, group)) = (api.data.cached(), &kind.storage);
     let range = KeyRange::prefix(match (namespace, name) {
         ("", "") => storage::prefix(resource, group),
@@ -91,7 +95,7 @@ fn candidates(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec<Arc<En
 }
 
 impl Cache {
-    async fn read(
+    async fn get_or_decode(
         &self,
         api: &Api,
         kind: &Arc<Kind>,
@@ -103,10 +107,11 @@ impl Cache {
         {
             return Ok(param.clone());
         }
-        let object = match kind.custom() {
+        let object = match kind.crd_version() {
             Some(version) => {
-                let mut read =
-                    version.read(api, vec![(entry.value.clone(), entry.mod_revision)]).await?;
+                let mut read = version
+                    .convert_stored_objects(api, vec![(entry.value.clone(), entry.mod_revision)])
+                    .await?;
                 object_store::decode(&read.pop().unwrap_or_default())?
             }
             None if kind.is_stored() => object_store::decode(&entry.value)?,
@@ -122,10 +127,10 @@ impl Cache {
     }
 
     /// Returns the cache, after clearing it if it is full or holds objects of another kind or schema.
-    fn lock_for_kind(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, Decoded> {
+    fn lock_for_kind(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, DecodedParams> {
         let mut decoded = self.0.lock();
         if decoded.bytes > CACHED_BYTES_MAX || decoded.kind.as_ptr() != Arc::as_ptr(kind) {
-            *decoded = Decoded { kind: Arc::downgrade(kind), ..Decoded::default() };
+            *decoded = DecodedParams { kind: Arc::downgrade(kind), ..DecodedParams::default() };
         }
         decoded
     }

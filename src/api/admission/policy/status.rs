@@ -55,7 +55,9 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
         for entry in entries {
             let version = (entry.key.clone(), entry.mod_revision);
             if !before.contains(&version)
-                && let Err(error) = update(api, &client, object_store::decode(&entry.value)?).await
+                && let Err(error) =
+                    update_type_check_status(api, &client, object_store::decode(&entry.value)?)
+                        .await
                 && !error.is_conflict()
                 && !error.is_not_found()
             {
@@ -76,13 +78,18 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
     }
 }
 
-async fn update(api: &Api, client: &LocalClient, mut policy: Value) -> Result<()> {
+async fn update_type_check_status(
+    api: &Api,
+    client: &LocalClient,
+    mut policy: Value,
+) -> Result<()> {
     let generation = meta::generation(&policy);
     if policy["status"]["observedGeneration"].as_i64().unwrap_or(0) >= generation {
         return Ok(());
     }
-    let (registry, spec) = (custom::refresh(api), policy["spec"].take());
-    let warnings = tokio::task::spawn_blocking(move || typecheck::warnings(&registry, &spec));
+    let (registry, spec) = (custom::refresh_registry(api), policy["spec"].take());
+    let warnings =
+        tokio::task::spawn_blocking(move || typecheck::expression_warnings(&registry, &spec));
     let warnings = Some(warnings.await.map_err(Status::internal)?).filter(|all| !all.is_empty());
     let patch = json!({
         "metadata": {"resourceVersion": meta::resource_version(&policy)},

@@ -1,10 +1,10 @@
 //! Runs ValidatingAdmissionPolicies and applies the `validationActions` of their bindings.
 
-use super::compile::Program;
-use super::evaluate::Input;
+use super::compile::CompiledExpression;
+use super::evaluate::CelInput;
 use super::{Denial, GROUP, Invocation, Policy, VALIDATING, access, forbidden};
-use crate::api::admission::chain::Context;
-use crate::api::admission::{Request, list, review};
+use crate::api::admission::chain::AdmissionContext;
+use crate::api::admission::{Request, list_at_path, review};
 use crate::object::cel::{COST_BUDGET, EvalError, Evaluator, Val};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -14,7 +14,7 @@ const AUDIT_VALUE_MAX: usize = 10 * 1024;
 
 /// The result of evaluating a policy with one binding and parameter object.
 #[derive(Default)]
-struct Outcome {
+struct ValidationOutcome {
     /// The message and Status reason of each failed validation. The binding's `validationActions` apply
     /// to them.
     violations: Vec<(String, String)>,
@@ -27,19 +27,19 @@ struct Outcome {
 
 /// Runs the matching validating policies. All of them run, so that a denied request gets its warnings
 /// too.
-pub(crate) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
+pub(crate) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -> Result<()> {
     if request.gvk.group == GROUP {
         Box::pin(access::check_param_access(cx.api, request)).await?;
     }
     let (invocations, mut denial) =
-        cx.api.policies.validating.select(VALIDATING, cx, request).await;
+        cx.api.policies.validating.select_invocations(VALIDATING, cx, request).await;
     for invocation in &invocations {
-        let outcome = Box::pin(invoke(cx, request, invocation)).await?;
+        let outcome = Box::pin(invoke_policy(cx, request, invocation)).await?;
         denial = denial.or(apply_actions(request, invocation, outcome));
         tokio::task::coop::consume_budget().await;
     }
     let Some(denial) = denial else { return Ok(()) };
-    let mut status = forbidden(request, denial.text("ValidatingAdmissionPolicy"));
+    let mut status = forbidden(request, denial.format_message("ValidatingAdmissionPolicy"));
     (status.code, status.reason) = match denial.reason.as_str() {
         "Forbidden" => (403, denial.reason),
         "RequestEntityTooLarge" => (413, denial.reason),
@@ -48,21 +48,25 @@ pub(crate) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<
     Err(status)
 }
 
-async fn invoke(cx: &Context<'_>, request: &Request, invocation: &Invocation) -> Result<Outcome> {
+async fn invoke_policy(
+    cx: &AdmissionContext<'_>,
+    request: &Request,
+    invocation: &Invocation,
+) -> Result<ValidationOutcome> {
     let Invocation { policy, at, param, .. } = invocation;
-    let programs = policy.programs();
-    let objects = match review::versioned(cx, request, at).await {
+    let programs = policy.compiled_expressions();
+    let objects = match review::convert_request_objects(cx, request, at).await {
         Ok(objects) => objects,
         Err(status) => {
             let cause = format!(
                 "failed to configure binding: failed to convert object version: {}",
                 status.message
             );
-            return Ok(Outcome { failure: Some(cause), ..Outcome::default() });
+            return Ok(ValidationOutcome { failure: Some(cause), ..ValidationOutcome::default() });
         }
     };
-    let namespace = programs.namespace(cx, request).await?;
-    let input = Input {
+    let namespace = programs.load_namespace_object(cx, request).await?;
+    let input = CelInput {
         cx,
         request,
         at,
@@ -70,42 +74,45 @@ async fn invoke(cx: &Context<'_>, request: &Request, invocation: &Invocation) ->
         param: Some(param),
         namespace: namespace.as_deref(),
     };
-    let (scope, mut outcome) = (programs.compiler.scope(), Outcome::default());
+    let (scope, mut outcome) = (programs.compiler.cel_declarations(), ValidationOutcome::default());
     match programs.conditions.all_match(&input, scope).await {
         Ok(true) => outcome = input.evaluate(scope, COST_BUDGET, &**policy, run).await,
         Ok(false) => {}
-        Err(cause) => outcome.error(policy, cause),
+        Err(cause) => outcome.record_error(policy, cause),
     }
     Ok(outcome)
 }
 
-impl Outcome {
-    fn error(&mut self, policy: &Policy, cause: String) {
-        self.violations.extend(policy.fail(None, cause, "").map(|it| (it.message, it.reason)));
+impl ValidationOutcome {
+    fn record_error(&mut self, policy: &Policy, cause: String) {
+        self.violations
+            .extend(policy.apply_failure_policy(None, cause, "").map(|it| (it.message, it.reason)));
     }
 }
 
-fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
-    let (programs, mut outcome) = (policy.programs(), Outcome::default());
+fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutcome {
+    let (programs, mut outcome) = (policy.compiled_expressions(), ValidationOutcome::default());
     for ((test, text), spec) in
-        programs.validations.iter().zip(list(&policy.spec, &["validations"]))
+        programs.validations.iter().zip(list_at_path(&policy.spec, &["validations"]))
     {
         match test.run(evaluator) {
             Ok(Val::Bool(true)) => {}
             Ok(_) => {
                 let reason = meta::text(spec, &["reason"]).to_owned();
-                outcome.violations.push((message(spec, text.as_ref(), evaluator), reason));
+                outcome
+                    .violations
+                    .push((violation_message(spec, text.as_ref(), evaluator), reason));
             }
-            Err(EvalError::Failed(cause)) => outcome.error(policy, cause),
+            Err(EvalError::Failed(cause)) => outcome.record_error(policy, cause),
             Err(error) => {
-                outcome.error(policy, error.to_string());
+                outcome.record_error(policy, error.to_string());
                 return outcome;
             }
         }
     }
     evaluator.budget = COST_BUDGET;
     for (program, spec) in
-        programs.audit_annotations.iter().zip(list(&policy.spec, &["auditAnnotations"]))
+        programs.audit_annotations.iter().zip(list_at_path(&policy.spec, &["auditAnnotations"]))
     {
         match program.run(evaluator) {
             Ok(Val::Str(value)) if !value.trim().is_empty() => {
@@ -115,7 +122,7 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
             Ok(_) => {}
             Err(EvalError::Failed(cause)) => outcome.failure = outcome.failure.or(Some(cause)),
             Err(error) => {
-                outcome.error(policy, error.to_string());
+                outcome.record_error(policy, error.to_string());
                 break;
             }
         }
@@ -125,9 +132,9 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
 
 /// Returns the result of `messageExpression` if it is one short line, else `message`, else the
 /// expression.
-fn message<'e>(
+fn violation_message<'e>(
     validation: &Value,
-    program: Option<&'e Program>,
+    program: Option<&'e CompiledExpression>,
     evaluator: &mut Evaluator<'e>,
 ) -> String {
     if let Some(Ok(Val::Str(text))) = program.map(|program| program.run(evaluator))
@@ -145,15 +152,16 @@ fn message<'e>(
 fn apply_actions(
     request: &mut Request,
     invocation: &Invocation,
-    outcome: Outcome,
+    outcome: ValidationOutcome,
 ) -> Option<Denial> {
     let Invocation { policy, binding, .. } = invocation;
-    let takes =
-        |action: &str| list(&binding.spec, &["validationActions"]).iter().any(|it| it == action);
+    let takes = |action: &str| {
+        list_at_path(&binding.spec, &["validationActions"]).iter().any(|it| it == action)
+    };
     let mut denial = None;
     for (message, reason) in outcome.violations {
         if takes("Audit") {
-            audit(request, invocation, "validation_failure", &message);
+            log_audit_annotation(request, invocation, "validation_failure", &message);
         }
         if takes("Warn") {
             request.warnings.push(format!(
@@ -168,13 +176,13 @@ fn apply_actions(
         }
     }
     for (key, value) in &outcome.annotations {
-        audit(request, invocation, key, value);
+        log_audit_annotation(request, invocation, key, value);
     }
-    denial.or_else(|| policy.fail(Some(binding), outcome.failure?, ""))
+    denial.or_else(|| policy.apply_failure_policy(Some(binding), outcome.failure?, ""))
 }
 
 /// There is no audit log, so audit annotations go to the server's log.
-fn audit(request: &Request, invocation: &Invocation, key: &str, value: &str) {
+fn log_audit_annotation(request: &Request, invocation: &Invocation, key: &str, value: &str) {
     // An evaluation error can quote the object, and the data of a Secret must not be logged.
     let secret = request.is("", "secrets") || invocation.param["kind"] == "Secret";
     tracing::info!(
@@ -198,10 +206,10 @@ mod tests {
 
     use super::*;
 
-    fn violations(spec: Value) -> Vec<(String, String)> {
+    fn evaluate_policy_spec(spec: Value) -> Vec<(String, String)> {
         let policy = Policy::new(&json!({"spec": spec}));
         let mut evaluator = Evaluator::new(Vec::new(), COST_BUDGET);
-        evaluator.variables = policy.programs().compiler.scope().variables;
+        evaluator.variables = policy.compiled_expressions().compiler.cel_declarations().variables;
         run(&policy, &mut evaluator).violations
     }
 
@@ -215,15 +223,15 @@ mod tests {
                 "variables": [{"name": "a", "expression": "variables.a"}],
                 "validations": [{"expression": expression}],
             });
-            assert!(violations(spec.clone())[0].0.contains(text));
+            assert!(evaluate_policy_spec(spec.clone())[0].0.contains(text));
             spec["failurePolicy"] = "Ignore".into();
-            assert!(violations(spec).is_empty());
+            assert!(evaluate_policy_spec(spec).is_empty());
         }
     }
 
     #[test]
     fn a_cycle_of_variables_is_an_error() {
-        let found = violations(json!({
+        let found = evaluate_policy_spec(json!({
             "variables": [
                 {"name": "a", "expression": "1"},
                 {"name": "a", "expression": "variables.a"},

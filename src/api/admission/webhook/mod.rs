@@ -10,13 +10,13 @@ use futures::future::join_all;
 use serde::Serialize;
 
 use self::response::Response;
-use super::chain::{Context, Reinvocation};
-use super::matching::{Match, Matcher};
+use super::chain::{AdmissionContext, Reinvocation};
+use super::matching::{MatchedResource, Matcher};
 use super::policy::conditions::MatchConditions;
-use super::review::{self, Versioned};
-use super::{Request, list};
+use super::review::{self, VersionedObjects};
+use super::{Request, list_at_path};
 use crate::api::backend::{self, ClientConfig};
-use crate::api::compiled::Compiled;
+use crate::api::compiled::CompileCache;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, patch};
 use crate::stdx::ids;
@@ -29,8 +29,8 @@ const CONCURRENT_CALLS_MAX: usize = 64;
 /// The webhook configurations of the cluster.
 #[derive(Default)]
 pub(crate) struct Webhooks {
-    mutating: Compiled<Vec<Webhook>>,
-    validating: Compiled<Vec<Webhook>>,
+    mutating: CompileCache<Vec<Webhook>>,
+    validating: CompileCache<Vec<Webhook>>,
 }
 
 struct Webhook {
@@ -71,7 +71,7 @@ struct AdmissionRequest<'a> {
 /// Returns the configurations that may apply to `request`. Admission configuration itself is exempt, so
 /// that a broken webhook can always be removed.
 fn webhook_configurations(
-    cx: &Context<'_>,
+    cx: &AdmissionContext<'_>,
     request: &Request,
     mutating: bool,
 ) -> Arc<[Arc<Vec<Webhook>>]> {
@@ -84,13 +84,13 @@ fn webhook_configurations(
     };
     cache.get(&cx.api.data.cached(), resource, GROUP, &|configuration| {
         let compile = |webhook| Webhook::compile(meta::name(configuration), webhook, mutating);
-        list(configuration, &["webhooks"]).iter().map(compile).collect()
+        list_at_path(configuration, &["webhooks"]).iter().map(compile).collect()
     })
 }
 
 /// Runs one pass over the mutating webhooks.
 pub(super) async fn mutate(
-    cx: &Context<'_>,
+    cx: &AdmissionContext<'_>,
     request: &mut Request,
     state: &mut Reinvocation,
 ) -> Result<()> {
@@ -101,7 +101,7 @@ pub(super) async fn mutate(
                 && let Some(at) = webhook.matcher.matches(cx, request).await?
                 && let Some(changed) = Box::pin(webhook.mutate(cx, request, &at)).await?
             {
-                state.record(&webhook.id, webhook.reinvoke, changed);
+                state.record_invocation(&webhook.id, webhook.reinvoke, changed);
             }
         }
     }
@@ -109,13 +109,13 @@ pub(super) async fn mutate(
 }
 
 /// Calls the validating webhooks. Of several denials, the first in configuration order is returned.
-pub(super) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
+pub(super) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -> Result<()> {
     let configurations = webhook_configurations(cx, request, false);
     let mut calls = Vec::new();
     for configuration in configurations.iter() {
         for webhook in configuration.iter() {
             if let Some(at) = webhook.matcher.matches(cx, request).await?
-                && let Some(objects) = Box::pin(webhook.select(cx, request, &at)).await?
+                && let Some(objects) = Box::pin(webhook.objects_to_send(cx, request, &at)).await?
             {
                 calls.push((webhook, at, objects));
             }
@@ -141,19 +141,20 @@ pub(super) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<
 impl Webhook {
     fn compile(configuration: &str, webhook: &Value, mutating: bool) -> Self {
         let name = meta::text(webhook, &["name"]);
-        let review_version = list(webhook, &["admissionReviewVersions"]).iter().find_map(|it| {
-            match it.as_str()? {
-                "v1" => Some(response::V1),
-                "v1beta1" => Some(response::V1BETA1),
-                _ => None,
-            }
-        });
+        let review_version =
+            list_at_path(webhook, &["admissionReviewVersions"]).iter().find_map(|it| {
+                match it.as_str()? {
+                    "v1" => Some(response::V1),
+                    "v1beta1" => Some(response::V1BETA1),
+                    _ => None,
+                }
+            });
         let timeout = webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
         Self {
             name: name.to_owned(),
             id: format!("webhook:{configuration}/{name}"),
             mutating,
-            matcher: Matcher::of_webhook(webhook),
+            matcher: Matcher::from_webhook(webhook),
             conditions: MatchConditions::compile(&webhook["matchConditions"]),
             client: ClientConfig::parse(&webhook["clientConfig"]),
             review_version: review_version.unwrap_or(response::V1),
@@ -165,13 +166,13 @@ impl Webhook {
     }
 
     /// Returns the objects to send, unless a match condition excludes the request.
-    async fn select<'a>(
+    async fn objects_to_send<'a>(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &'a Request,
-        at: &Match,
-    ) -> Result<Option<Versioned<'a>>> {
-        let objects = review::versioned(cx, request, at).await?;
+        at: &MatchedResource,
+    ) -> Result<Option<VersionedObjects<'a>>> {
+        let objects = review::convert_request_objects(cx, request, at).await?;
         if self.conditions.is_empty() {
             return Ok(Some(objects));
         }
@@ -185,13 +186,13 @@ impl Webhook {
     /// Returns whether the object changed, or `None` if the webhook was not called.
     async fn mutate(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &mut Request,
-        at: &Match,
+        at: &MatchedResource,
     ) -> Result<Option<bool>> {
-        let Some(objects) = self.select(cx, request, at).await? else { return Ok(None) };
+        let Some(objects) = self.objects_to_send(cx, request, at).await? else { return Ok(None) };
         let response = self.call(cx, request, at, &objects).await;
-        let patched = response.patch.map(|patch| self.apply(&objects.object, &patch));
+        let patched = response.patch.map(|patch| self.apply_patch(&objects.object, &patch));
         drop(objects);
         request.warnings.extend(response.warnings);
         if let Some(denial) = response.denial {
@@ -204,7 +205,7 @@ impl Webhook {
         })
     }
 
-    fn apply(&self, object: &Value, patch: &Value) -> Result<Value> {
+    fn apply_patch(&self, object: &Value, patch: &Value) -> Result<Value> {
         let name = &self.name;
         if object.is_null() {
             return Err(Status::internal(format!(
@@ -223,10 +224,10 @@ impl Webhook {
     /// validation accepts only the `sideEffects` values that are safe in a dry run.
     async fn call(
         &self,
-        cx: &Context<'_>,
+        cx: &AdmissionContext<'_>,
         request: &Request,
-        at: &Match,
-        objects: &Versioned<'_>,
+        at: &MatchedResource,
+        objects: &VersionedObjects<'_>,
     ) -> Response {
         let uid = ids::uid();
         let review = AdmissionReview {

@@ -43,13 +43,13 @@ impl Response {
             serde_json::from_value(response).map_err(|error| error.to_string())?;
         let patch = patch_bytes(response.patch.take())?;
         if webhook.review_version == V1 {
-            check_v1(&review, &response, uid)?;
+            validate_v1_response(&review, &response, uid)?;
             check_patch_type(webhook.mutating, !patch.is_empty(), response.patch_type.as_deref())?;
         }
-        let warnings = truncated(response.warnings.unwrap_or_default());
+        let warnings = truncate_warnings(response.warnings.unwrap_or_default());
         let mut decision = Self { warnings, ..Self::default() };
         if response.allowed != Some(true) {
-            decision.denial = Some(denial(&webhook.name, &response.status));
+            decision.denial = Some(denial_status(&webhook.name, &response.status));
         } else if webhook.mutating && !patch.is_empty() {
             let operations: Option<Vec<Value>> = serde_json::from_slice(&patch)
                 .map_err(|error| format!("undecodable patch: {error}"))?;
@@ -70,7 +70,11 @@ fn patch_bytes(patch: Value) -> Result<Vec<u8>, String> {
     }
 }
 
-fn check_v1(review: &Value, response: &AdmissionResponse, uid: &str) -> Result<(), String> {
+fn validate_v1_response(
+    review: &Value,
+    response: &AdmissionResponse,
+    uid: &str,
+) -> Result<(), String> {
     let returned = response.uid.as_deref().unwrap_or("");
     if returned != uid {
         return Err(format!("expected response.uid={uid:?}, got {returned:?}"));
@@ -94,7 +98,7 @@ fn check_patch_type(mutating: bool, has_patch: bool, kind: Option<&str>) -> Resu
     })
 }
 
-fn denial(webhook: &str, result: &Value) -> Status {
+fn denial_status(webhook: &str, result: &Value) -> Status {
     let denied = format!("admission webhook {webhook:?} denied the request");
     let reason = meta::text(result, &["reason"]);
     let message = match (meta::text(result, &["message"]), reason) {
@@ -108,7 +112,7 @@ fn denial(webhook: &str, result: &Value) -> Status {
     status
 }
 
-fn truncated(mut warnings: Vec<String>) -> Vec<String> {
+fn truncate_warnings(mut warnings: Vec<String>) -> Vec<String> {
     warnings.retain(|text| !text.is_empty());
     if warnings.iter().map(|text| text.chars().count()).sum::<usize>() > WARNINGS_CHARS_MAX {
         let mut total = 0;
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn warnings_are_bounded() {
-        assert_eq!(truncated(vec!["é".repeat(4000)]), ["é".repeat(4000)]);
-        assert_eq!(truncated(vec!["é".repeat(300); 100]), vec!["é".repeat(256); 16]);
+        assert_eq!(truncate_warnings(vec!["é".repeat(4000)]), ["é".repeat(4000)]);
+        assert_eq!(truncate_warnings(vec!["é".repeat(300); 100]), vec!["é".repeat(256); 16]);
     }
 }

@@ -37,19 +37,19 @@ type NamespacedName = (String, String);
 
 /// A pod's node and the objects that the pod refers to.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Pod {
+struct PodReferences {
     node: String,
     needs: HashSet<(ReferenceKind, String)>,
 }
 
 /// An index of pods by node.
 #[derive(Clone, Default)]
-struct Index {
-    pods: HashMap<NamespacedName, Arc<Pod>>,
-    by_node: HashMap<String, OrdMap<NamespacedName, Arc<Pod>>>,
+struct PodsByNode {
+    pods: HashMap<NamespacedName, Arc<PodReferences>>,
+    by_node: HashMap<String, OrdMap<NamespacedName, Arc<PodReferences>>>,
 }
 
-impl Index {
+impl PodsByNode {
     fn remove(&mut self, names: &NamespacedName) {
         let Some(pod) = self.pods.remove(names) else { return };
         if let Some(pods) = self.by_node.get_mut(&pod.node) {
@@ -60,9 +60,9 @@ impl Index {
         }
     }
 
-    fn put(&mut self, object: &Value) {
+    fn upsert_pod(&mut self, object: &Value) {
         let names = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
-        let pod = read(object);
+        let pod = extract_pod_references(object);
         if self.pods.get(&names).is_some_and(|old| **old == pod) {
             return;
         }
@@ -75,15 +75,15 @@ impl Index {
         self.pods.insert(names, pod);
     }
 
-    fn apply(&mut self, change: Change) {
+    fn apply_change(&mut self, change: Change) {
         match change {
             Change::Reset(all) => {
                 *self = Self::default();
                 for object in all {
-                    self.put(&object);
+                    self.upsert_pod(&object);
                 }
             }
-            Change::Put(object) => self.put(&object),
+            Change::Put(object) => self.upsert_pod(&object),
             Change::Gone { namespace, name } => self.remove(&(namespace, name)),
         }
     }
@@ -91,15 +91,15 @@ impl Index {
 
 /// Tracks which objects the pods of each node refer to.
 pub struct Graph {
-    index: ArcSwap<Index>,
+    index: ArcSwap<PodsByNode>,
     objects: SharedObjects,
 }
 
 impl Graph {
     /// Builds the graph once from the current pods.
     pub fn load(objects: SharedObjects) -> Self {
-        let mut index = Index::default();
-        index.apply(Change::Reset(objects.list("pods", "", "")));
+        let mut index = PodsByNode::default();
+        index.apply_change(Change::Reset(objects.list("pods", "", "")));
         Self { index: ArcSwap::from_pointee(index), objects }
     }
 
@@ -118,9 +118,9 @@ impl Graph {
                         () = stop.cancelled() => return Ok(()),
                     };
                     let Some(batch) = batch else { anyhow::bail!("the pod watch ended") };
-                    let mut index = Index::clone(&graph.index.load());
+                    let mut index = PodsByNode::clone(&graph.index.load());
                     for change in batch {
-                        index.apply(change);
+                        index.apply_change(change);
                     }
                     graph.index.store(Arc::new(index));
                 }
@@ -157,11 +157,11 @@ impl Graph {
         &self,
         node: &str,
         namespace: &str,
-        predicate: impl Fn(&Pod) -> bool,
+        predicate: impl Fn(&PodReferences) -> bool,
     ) -> bool {
         let pods = self.objects.list("pods", "", namespace);
         let is_on_node = |pod: &&Arc<Value>| meta::text(pod, &["spec", "nodeName"]) == node;
-        pods.iter().filter(is_on_node).any(|pod| predicate(&read(pod)))
+        pods.iter().filter(is_on_node).any(|pod| predicate(&extract_pod_references(pod)))
     }
 
     /// Returns whether a pod on `node` uses the claim that the PersistentVolume is bound to.
@@ -178,7 +178,7 @@ impl Graph {
     fn volumes_use_secret(
         &self,
         node: &str,
-        pods: &OrdMap<NamespacedName, Arc<Pod>>,
+        pods: &OrdMap<NamespacedName, Arc<PodReferences>>,
         namespace: &str,
         name: &str,
     ) -> bool {
@@ -215,7 +215,7 @@ impl Graph {
     }
 }
 
-fn list<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
+fn items_at_path<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
     meta::at(object, path).and_then(Value::as_array).into_iter().flatten()
 }
 
@@ -250,13 +250,13 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
 }
 
 /// Extracts a pod's node and references.
-fn read(object: &Value) -> Pod {
+fn extract_pod_references(object: &Value) -> PodReferences {
     let node = meta::text(object, &["spec", "nodeName"]).to_owned();
     let is_mirror = meta::annotations(object)
         .is_some_and(|annotations| annotations.contains_key("kubernetes.io/config.mirror"));
     // A mirror pod is written by its node, which could refer to any object, so it grants nothing.
     let needs = if is_mirror { HashSet::new() } else { references(object) };
-    Pod { node, needs }
+    PodReferences { node, needs }
 }
 
 /// Returns the objects that a pod refers to.
@@ -268,21 +268,21 @@ pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
         }
     };
     add(ReferenceKind::ServiceAccount, meta::text(pod, &["spec", "serviceAccountName"]));
-    for secret in list(pod, &["spec", "imagePullSecrets"]) {
+    for secret in items_at_path(pod, &["spec", "imagePullSecrets"]) {
         add(ReferenceKind::Secret, meta::text(secret, &["name"]));
     }
     for containers in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in list(pod, &["spec", containers]) {
+        for container in items_at_path(pod, &["spec", containers]) {
             add_container_references(container, &mut add);
         }
     }
-    for volume in list(pod, &["spec", "volumes"]) {
+    for volume in items_at_path(pod, &["spec", "volumes"]) {
         add_volume_references(meta::name(pod), volume, &mut add);
     }
-    for claim in list(pod, &["spec", "resourceClaims"]) {
+    for claim in items_at_path(pod, &["spec", "resourceClaims"]) {
         add(ReferenceKind::ResourceClaim, meta::text(claim, &["resourceClaimName"]));
     }
-    for status in list(pod, &["status", "resourceClaimStatuses"]) {
+    for status in items_at_path(pod, &["status", "resourceClaimStatuses"]) {
         add(ReferenceKind::ResourceClaim, meta::text(status, &["resourceClaimName"]));
     }
     let extended = ["status", "extendedResourceClaimStatus", "resourceClaimName"];
@@ -291,11 +291,11 @@ pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
 }
 
 fn add_container_references(container: &Value, add: &mut impl FnMut(ReferenceKind, &str)) {
-    for source in list(container, &["envFrom"]) {
+    for source in items_at_path(container, &["envFrom"]) {
         add(ReferenceKind::Secret, meta::text(source, &["secretRef", "name"]));
         add(ReferenceKind::ConfigMap, meta::text(source, &["configMapRef", "name"]));
     }
-    for variable in list(container, &["env"]) {
+    for variable in items_at_path(container, &["env"]) {
         add(ReferenceKind::Secret, meta::text(variable, &["valueFrom", "secretKeyRef", "name"]));
         add(
             ReferenceKind::ConfigMap,
@@ -322,7 +322,7 @@ fn add_volume_references(pod: &str, volume: &Value, add: &mut impl FnMut(Referen
     }
     add(ReferenceKind::Secret, meta::text(volume, &["csi", "nodePublishSecretRef", "name"]));
     add(ReferenceKind::ConfigMap, meta::text(volume, &["configMap", "name"]));
-    for source in list(volume, &["projected", "sources"]) {
+    for source in items_at_path(volume, &["projected", "sources"]) {
         add(ReferenceKind::Secret, meta::text(source, &["secret", "name"]));
         add(ReferenceKind::ConfigMap, meta::text(source, &["configMap", "name"]));
     }

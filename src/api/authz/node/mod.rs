@@ -48,13 +48,17 @@ impl NodeAuthorizer {
         Self { graph, rules }
     }
 
-    fn decide(&self, node: &str, attrs: &Attributes) -> CheckResult {
+    fn authorize_node_request(&self, node: &str, attrs: &Attributes) -> CheckResult {
         if let Some(gvr) = &attrs.gvr {
             match (gvr.group.as_str(), gvr.resource.as_str()) {
-                ("", "secrets") => return self.read(node, ReferenceKind::Secret, attrs),
-                ("", "configmaps") => return self.read(node, ReferenceKind::ConfigMap, attrs),
+                ("", "secrets") => {
+                    return self.authorize_referenced_read(node, ReferenceKind::Secret, attrs);
+                }
+                ("", "configmaps") => {
+                    return self.authorize_referenced_read(node, ReferenceKind::ConfigMap, attrs);
+                }
                 ("", "persistentvolumeclaims") if attrs.subresource == "status" => {
-                    return self.claim_status(node, attrs);
+                    return self.authorize_claim_status(node, attrs);
                 }
                 ("", "persistentvolumeclaims") => {
                     return self.get(node, attrs, |graph| {
@@ -85,19 +89,21 @@ impl NodeAuthorizer {
                         graph.names_node(node, &gvr.resource, &gvr.group, "", &attrs.name)
                     });
                 }
-                ("", "serviceaccounts") => return self.account(node, attrs),
-                ("coordination.k8s.io", "leases") => return lease(node, attrs),
-                ("storage.k8s.io", "csinodes") => return csi_node(node, attrs),
-                ("resource.k8s.io", "resourceslices") => return self.slice(node, attrs),
+                ("", "serviceaccounts") => return self.authorize_service_account(node, attrs),
+                ("coordination.k8s.io", "leases") => return authorize_lease(node, attrs),
+                ("storage.k8s.io", "csinodes") => return authorize_csi_node(node, attrs),
+                ("resource.k8s.io", "resourceslices") => {
+                    return self.authorize_resource_slice(node, attrs);
+                }
                 ("", "nodes") => return check_own_node(node, attrs),
-                ("", "pods") => return self.pod(node, attrs),
+                ("", "pods") => return self.authorize_pod(node, attrs),
                 _ => {}
             }
         }
         if self.rules.iter().any(|rule| rule.allows(attrs)) { Ok(()) } else { deny("") }
     }
 
-    fn check_related(
+    fn authorize_if_related(
         &self,
         node: &str,
         attrs: &Attributes,
@@ -112,7 +118,12 @@ impl NodeAuthorizer {
         Err(format!("no relationship found between node '{node}' and this object"))
     }
 
-    fn read(&self, node: &str, needs: ReferenceKind, attrs: &Attributes) -> CheckResult {
+    fn authorize_referenced_read(
+        &self,
+        node: &str,
+        needs: ReferenceKind,
+        attrs: &Attributes,
+    ) -> CheckResult {
         if !["get", "list", "watch"].contains(&attrs.verb.as_str()) {
             return deny("can only read resources of this type");
         }
@@ -122,7 +133,7 @@ impl NodeAuthorizer {
         if attrs.namespace.is_empty() {
             return deny("can only read namespaced object of this type");
         }
-        self.check_related(node, attrs, |graph| {
+        self.authorize_if_related(node, attrs, |graph| {
             graph.needs(node, needs, &attrs.namespace, &attrs.name)
         })
     }
@@ -143,21 +154,21 @@ impl NodeAuthorizer {
         if !attrs.subresource.is_empty() {
             return deny("cannot get subresource");
         }
-        self.check_related(node, attrs, is_related)
+        self.authorize_if_related(node, attrs, is_related)
     }
 
-    fn claim_status(&self, node: &str, attrs: &Attributes) -> CheckResult {
+    fn authorize_claim_status(&self, node: &str, attrs: &Attributes) -> CheckResult {
         if !["update", "patch"].contains(&attrs.verb.as_str()) {
             return deny("can only get/update/patch this type");
         }
-        self.check_related(node, attrs, |graph| {
+        self.authorize_if_related(node, attrs, |graph| {
             graph.needs(node, ReferenceKind::Claim, &attrs.namespace, &attrs.name)
         })
     }
 
-    fn account(&self, node: &str, attrs: &Attributes) -> CheckResult {
+    fn authorize_service_account(&self, node: &str, attrs: &Attributes) -> CheckResult {
         if attrs.verb == "get" && attrs.subresource.is_empty() {
-            return self.read(node, ReferenceKind::ServiceAccount, attrs);
+            return self.authorize_referenced_read(node, ReferenceKind::ServiceAccount, attrs);
         }
         if attrs.verb != "create" || attrs.name.is_empty() {
             return deny("can only create tokens for individual service accounts");
@@ -165,21 +176,25 @@ impl NodeAuthorizer {
         if attrs.subresource != "token" {
             return deny("can only create token subresource of serviceaccount");
         }
-        self.check_related(node, attrs, |graph| {
+        self.authorize_if_related(node, attrs, |graph| {
             graph.needs(node, ReferenceKind::ServiceAccount, &attrs.namespace, &attrs.name)
         })
     }
 
-    fn slice(&self, node: &str, attrs: &Attributes) -> CheckResult {
+    fn authorize_resource_slice(&self, node: &str, attrs: &Attributes) -> CheckResult {
         if !attrs.subresource.is_empty() {
             return deny("cannot authorize ResourceSlice subresources");
         }
         match attrs.verb.as_str() {
             "create" => Ok(()),
-            "get" | "update" | "patch" | "delete" => self.check_related(node, attrs, |graph| {
-                graph.names_node(node, "resourceslices", "resource.k8s.io", "", &attrs.name)
-            }),
-            "watch" | "list" | "deletecollection" if selects(attrs, "spec.nodeName", node) => {
+            "get" | "update" | "patch" | "delete" => {
+                self.authorize_if_related(node, attrs, |graph| {
+                    graph.names_node(node, "resourceslices", "resource.k8s.io", "", &attrs.name)
+                })
+            }
+            "watch" | "list" | "deletecollection"
+                if has_field_selector(attrs, "spec.nodeName", node) =>
+            {
                 Ok(())
             }
             "watch" | "list" | "deletecollection" => deny(
@@ -192,13 +207,13 @@ impl NodeAuthorizer {
         }
     }
 
-    fn pod(&self, node: &str, attrs: &Attributes) -> CheckResult {
+    fn authorize_pod(&self, node: &str, attrs: &Attributes) -> CheckResult {
         let own = |graph: &Graph| graph.has_pod(node, &attrs.namespace, &attrs.name);
         match (attrs.subresource.as_str(), attrs.verb.as_str()) {
-            ("", "get") => self.check_related(node, attrs, own),
-            ("", "list" | "watch") if selects(attrs, "spec.nodeName", node) => Ok(()),
+            ("", "get") => self.authorize_if_related(node, attrs, own),
+            ("", "list" | "watch") if has_field_selector(attrs, "spec.nodeName", node) => Ok(()),
             ("", "list" | "watch") if !attrs.name.is_empty() => {
-                self.check_related(node, attrs, own)
+                self.authorize_if_related(node, attrs, own)
             }
             ("", "list" | "watch") => {
                 deny("can only list/watch pods with spec.nodeName field selector")
@@ -211,7 +226,7 @@ impl NodeAuthorizer {
 }
 
 /// Returns whether the request's field selector requires `field=value`.
-fn selects(attrs: &Attributes, field: &str, value: &str) -> bool {
+fn has_field_selector(attrs: &Attributes, field: &str, value: &str) -> bool {
     let parsed = parse_fields(&attrs.field_selector).unwrap_or_default();
     parsed.iter().any(|one| one.field == field && one.value == value && !one.negated)
 }
@@ -233,7 +248,7 @@ fn check_own_node(node: &str, attrs: &Attributes) -> CheckResult {
 
 const OWN_OBJECT_VERBS: [&str; 5] = ["get", "create", "update", "patch", "delete"];
 
-fn lease(node: &str, attrs: &Attributes) -> CheckResult {
+fn authorize_lease(node: &str, attrs: &Attributes) -> CheckResult {
     if !OWN_OBJECT_VERBS.contains(&attrs.verb.as_str()) {
         return deny("can only get, create, update, patch, or delete a node lease");
     }
@@ -246,7 +261,7 @@ fn lease(node: &str, attrs: &Attributes) -> CheckResult {
     Ok(())
 }
 
-fn csi_node(node: &str, attrs: &Attributes) -> CheckResult {
+fn authorize_csi_node(node: &str, attrs: &Attributes) -> CheckResult {
     if !OWN_OBJECT_VERBS.contains(&attrs.verb.as_str()) {
         return deny("can only get, create, update, patch, or delete a CSINode");
     }
@@ -269,7 +284,7 @@ impl Authorizer for NodeAuthorizer {
             let name = &attrs.user.name;
             return Decision::NoOpinion(format!("unknown node for user {name:?}"));
         }
-        match self.decide(node, attrs) {
+        match self.authorize_node_request(node, attrs) {
             Ok(()) => Decision::Allow(String::new()),
             Err(reason) => Decision::NoOpinion(reason),
         }

@@ -14,7 +14,7 @@ fn pod(name: &str, node: &str, spec: Value) -> Value {
     pod
 }
 
-fn memory() -> MemoryObjects {
+fn fixture_objects() -> MemoryObjects {
     let spec = json!({
         "serviceAccountName": "sa",
         "imagePullSecrets": [{"name": "pull"}],
@@ -143,7 +143,7 @@ const CASES: &[(&str, &str, &str, Option<&str>)] = &[
 
 #[tokio::test]
 async fn node_may_access_only_what_its_pods_refer_to() {
-    let authorizer = authorizer(Arc::new(memory()));
+    let authorizer = authorizer(Arc::new(fixture_objects()));
     let node = Arc::new(user("system:node:n1", &[NODES]));
     for (verb, target, name, denial) in CASES {
         let words: Vec<&str> =
@@ -169,7 +169,7 @@ async fn node_may_access_only_what_its_pods_refer_to() {
 
 #[tokio::test]
 async fn only_members_of_the_nodes_group_are_nodes() {
-    let authorizer = authorizer(Arc::new(memory()));
+    let authorizer = authorizer(Arc::new(fixture_objects()));
     for (who, reason) in [
         (user("system:node:n1", &[]), ""),
         (user("n1", &[NODES]), ""),
@@ -186,7 +186,7 @@ async fn only_members_of_the_nodes_group_are_nodes() {
 
 #[tokio::test]
 async fn graph_tracks_created_and_deleted_pods() {
-    let memory = Arc::new(memory());
+    let memory = Arc::new(fixture_objects());
     let tasks = Tasks::new();
     let graph = Graph::start(memory.clone(), &tasks);
     let wait_until = async |expected: bool| {

@@ -42,7 +42,11 @@ impl Escalation {
         matches!(self.authorizer.authorize(&attrs).await, Decision::Allow(_))
     }
 
-    fn check_covered(&self, request: &Request, rules: &[Rule]) -> std::result::Result<(), String> {
+    fn check_user_holds_rules(
+        &self,
+        request: &Request,
+        rules: &[Rule],
+    ) -> std::result::Result<(), String> {
         let user = &request.attributes.user;
         let (held, errors) = self.rbac.rules_for(user, &request.attributes.namespace);
         let missing = missing(&held, rules);
@@ -69,7 +73,8 @@ impl Escalation {
             return Ok(());
         }
         let forbidden = |reason: &str| Status::forbidden(gvr, meta::name(role), reason);
-        self.check_covered(request, &rules_of(role)).map_err(|reason| forbidden(&reason))?;
+        self.check_user_holds_rules(request, &rules_of(role))
+            .map_err(|reason| forbidden(&reason))?;
         let aggregates = |role: &Value| {
             meta::at(role, &["aggregationRule", "clusterRoleSelectors"])
                 .and_then(Value::as_array)
@@ -86,7 +91,7 @@ impl Escalation {
                 },
                 Rule { verbs: everything(), non_resource_urls: everything(), ..Rule::default() },
             ];
-            self.check_covered(request, &full).map_err(|_| {
+            self.check_user_holds_rules(request, &full).map_err(|_| {
                 forbidden("must have cluster-admin privileges to use the aggregationRule")
             })?;
         }
@@ -108,7 +113,7 @@ impl Escalation {
                 _ => Status::internal(error),
             }
         })?;
-        self.check_covered(request, &rules)
+        self.check_user_holds_rules(request, &rules)
             .map_err(|reason| Status::forbidden(gvr, meta::name(binding), &reason))
     }
 }
@@ -161,7 +166,7 @@ mod tests {
     use crate::api::objects::{MemoryObjects, SharedObjects};
     use serde_json::json;
 
-    fn escalation() -> Escalation {
+    fn escalation_plugin() -> Escalation {
         let bind = |name: &str, role: &str, user: &str| {
             json!({"metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": role},
                 "subjects": [{"kind": "User", "name": user}]})
@@ -184,7 +189,7 @@ mod tests {
 
     #[tokio::test]
     async fn roles_and_bindings_grant_no_more_than_is_held() {
-        let escalation = escalation();
+        let escalation = escalation_plugin();
         let rule = |resource: &str| {
             let verbs = ["get"];
             json!([{"apiGroups": [""], "resources": [resource], "verbs": verbs}])

@@ -83,10 +83,10 @@ impl State {
                     self.bindings.retain(|names, _| stays(names));
                 }
                 for object in objects {
-                    self.put(is_role, &object);
+                    self.upsert_role_or_binding(is_role, &object);
                 }
             }
-            Change::Put(object) => self.put(is_role, &object),
+            Change::Put(object) => self.upsert_role_or_binding(is_role, &object),
             Change::Gone { namespace, name } => {
                 let names = (namespace, name);
                 if is_role {
@@ -98,12 +98,12 @@ impl State {
         }
     }
 
-    fn put(&mut self, is_role: bool, object: &Value) {
+    fn upsert_role_or_binding(&mut self, is_role: bool, object: &Value) {
         let names = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
         if is_role {
             self.roles.insert(names, rules_of(object).into());
         } else {
-            let binding = binding_of(object);
+            let binding = parse_binding(object);
             self.bindings.insert(names, binding);
         }
     }
@@ -113,7 +113,7 @@ impl State {
         let mut index = Index { roles: self.roles.clone(), grants: HashMap::new() };
         for ((namespace, name), binding) in &self.bindings {
             let role_namespace = if binding.role_kind == "Role" { namespace.as_str() } else { "" };
-            let rules = self.rules(&binding.role_kind, role_namespace, &binding.role_name);
+            let rules = self.role_rules(&binding.role_kind, role_namespace, &binding.role_name);
             let (kind, full) = if namespace.is_empty() {
                 ("ClusterRoleBinding", name.clone())
             } else {
@@ -130,7 +130,7 @@ impl State {
         index
     }
 
-    fn rules(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
+    fn role_rules(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
         find_rules(&self.roles, kind, namespace, name)
     }
 }
@@ -150,7 +150,7 @@ fn find_rules(
         .ok_or_else(|| format!("{}.{GROUP} {name:?} not found", kind.to_lowercase()))
 }
 
-fn binding_of(object: &Value) -> Binding {
+fn parse_binding(object: &Value) -> Binding {
     let namespace = meta::namespace(object);
     let list = meta::at(object, &["subjects"]).and_then(Value::as_array);
     let subject = |value: &Value| {

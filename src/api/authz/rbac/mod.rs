@@ -139,7 +139,7 @@ mod tests {
             "subjects": [subject]})
     }
 
-    fn objects() -> MemoryObjects {
+    fn fixture_objects() -> MemoryObjects {
         let reader = json!([{"apiGroups": [""], "resources": ["pods", "pods/log"],
             "verbs": ["get", "list"]}, {"nonResourceURLs": ["/logs/*"], "verbs": ["get"]}]);
         let one_map = json!([{"apiGroups": [""], "resources": ["configmaps"],
@@ -178,7 +178,7 @@ mod tests {
 
     #[tokio::test]
     async fn decisions_and_reasons_match_upstream() {
-        let objects: SharedObjects = Arc::new(objects());
+        let objects: SharedObjects = Arc::new(fixture_objects());
         let rbac = Rbac::load(&objects);
         let reader = user("ada", &["readers"]);
         let sa = user("system:serviceaccount:ns:sa", &[]);
@@ -223,7 +223,7 @@ mod tests {
 
     #[tokio::test]
     async fn index_tracks_created_and_deleted_bindings() {
-        let memory = Arc::new(objects());
+        let memory = Arc::new(fixture_objects());
         let shared: SharedObjects = memory.clone();
         let tasks = Tasks::new();
         let rbac = Rbac::start(&shared, &tasks);

@@ -12,27 +12,29 @@ use crate::object::{Value, meta};
 #[serde(rename_all = "camelCase", default)]
 pub struct Rule {
     /// Groups, "" for core, "*" for all.
-    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_null_as_empty")]
     pub api_groups: Vec<String>,
     /// Non-resource paths, which may end with `*`.
     #[serde(
         rename = "nonResourceURLs",
         skip_serializing_if = "Vec::is_empty",
-        deserialize_with = "nullable"
+        deserialize_with = "deserialize_null_as_empty"
     )]
     pub non_resource_urls: Vec<String>,
     /// Object names. An empty list allows all names.
-    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_null_as_empty")]
     pub resource_names: Vec<String>,
     /// Resources, such as `pods`, `pods/log`, `*/scale` or `*`.
-    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_null_as_empty")]
     pub resources: Vec<String>,
     /// Verbs, "*" for all.
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub verbs: Vec<String>,
 }
 
-fn nullable<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+fn deserialize_null_as_empty<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Vec<String>, D::Error> {
     Ok(Option::<Vec<String>>::deserialize(from)?.unwrap_or_default())
 }
 
@@ -42,7 +44,7 @@ pub fn rules_of(role: &Value) -> Vec<Rule> {
     list.into_iter().flatten().filter_map(|rule| Rule::deserialize(rule).ok()).collect()
 }
 
-fn has(list: &[String], text: &str) -> bool {
+fn contains_exact(list: &[String], text: &str) -> bool {
     list.iter().any(|item| item == text)
 }
 
@@ -85,11 +87,11 @@ impl Rule {
                 .resources
                 .iter()
                 .any(|pattern| resource_matches(pattern, &gvr.resource, &attrs.subresource))
-            && (self.resource_names.is_empty() || has(&self.resource_names, &attrs.name))
+            && (self.resource_names.is_empty() || contains_exact(&self.resource_names, &attrs.name))
     }
 
     /// Splits the rule into rules with one verb, one resource or path, and at most one name.
-    fn atoms(&self) -> Vec<Self> {
+    fn split_into_atomic_rules(&self) -> Vec<Self> {
         let mut atoms = Vec::new();
         for verb in &self.verbs {
             let verbs = vec![verb.clone()];
@@ -120,7 +122,7 @@ impl Rule {
 
     fn covers(&self, atom: &Self) -> bool {
         let all = |own: &[String], other: &[String]| {
-            has(own, "*") || other.iter().all(|text| has(own, text))
+            contains_exact(own, "*") || other.iter().all(|text| contains_exact(own, text))
         };
         let resources = atom.resources.iter().all(|resource| {
             has_or_star(&self.resources, resource)
@@ -130,7 +132,10 @@ impl Rule {
         });
         let names = self.resource_names.is_empty()
             || (!atom.resource_names.is_empty()
-                && atom.resource_names.iter().all(|name| has(&self.resource_names, name)));
+                && atom
+                    .resource_names
+                    .iter()
+                    .all(|name| contains_exact(&self.resource_names, name)));
         let urls = atom.non_resource_urls.iter().all(|url| {
             self.non_resource_urls.iter().any(|own| {
                 own == url || (own.ends_with('*') && url.starts_with(own.trim_end_matches('*')))
@@ -172,7 +177,7 @@ pub fn quoted(list: &[String]) -> String {
 pub fn missing(held: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let mut joined: BTreeMap<(String, String, String), BTreeSet<String>> = BTreeMap::new();
     let mut rest = Vec::new();
-    for atom in requested.iter().flat_map(Rule::atoms) {
+    for atom in requested.iter().flat_map(Rule::split_into_atomic_rules) {
         if held.iter().any(|rule| rule.covers(&atom)) {
             continue;
         }
@@ -207,7 +212,7 @@ mod tests {
         assert!(!resource_matches("pods/", "pods", ""));
     }
 
-    fn rule(value: Value) -> Rule {
+    fn parse_rule(value: Value) -> Rule {
         Rule::deserialize(value).unwrap()
     }
 
@@ -235,12 +240,12 @@ mod tests {
     #[test]
     fn missing_rules_are_grouped_by_resource() {
         let requested =
-            [rule(json!({"apiGroups": ["", "apps"], "resources": ["pods", "pods/log"],
+            [parse_rule(json!({"apiGroups": ["", "apps"], "resources": ["pods", "pods/log"],
             "verbs": ["get", "create"]}))];
         let held = [
-            rule(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["*"]})),
-            rule(json!({"apiGroups": [""], "resources": ["*/log"], "verbs": ["get"]})),
-            rule(json!({"apiGroups": ["apps"], "resources": ["*"], "resourceNames": ["a"],
+            parse_rule(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["*"]})),
+            parse_rule(json!({"apiGroups": [""], "resources": ["*/log"], "verbs": ["get"]})),
+            parse_rule(json!({"apiGroups": ["apps"], "resources": ["*"], "resourceNames": ["a"],
                 "verbs": ["*"]})),
         ];
         let texts: Vec<String> =
@@ -254,11 +259,11 @@ mod tests {
             ]
         );
         let all = [
-            rule(json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
-            rule(json!({"nonResourceURLs": ["/a/*"], "verbs": ["get"]})),
+            parse_rule(json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
+            parse_rule(json!({"nonResourceURLs": ["/a/*"], "verbs": ["get"]})),
         ];
         assert!(missing(&all, &requested).is_empty());
-        let urls = [rule(json!({"nonResourceURLs": ["/a/b", "/c"], "verbs": ["get"]}))];
+        let urls = [parse_rule(json!({"nonResourceURLs": ["/a/b", "/c"], "verbs": ["get"]}))];
         assert_eq!(missing(&all, &urls).len(), 1);
     }
 }

@@ -8,25 +8,25 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::defaulting::{list_mut, set_default};
+use super::defaulting::{list_items_mut, set_default};
 use super::field::{Errors, Field};
 use super::validate;
 use crate::object::{Map, Value};
 
 /// Defaults the match criteria of a webhook or policy.
-fn default_match(map: &mut Map) {
+fn default_match_criteria(map: &mut Map) {
     set_default(map, "matchPolicy", "Equivalent");
     set_default(map, "namespaceSelector", json!({}));
     set_default(map, "objectSelector", json!({}));
     for list in ["rules", "resourceRules", "excludeResourceRules"] {
-        for rule in list_mut(map, list).filter_map(Value::as_object_mut) {
+        for rule in list_items_mut(map, list).filter_map(Value::as_object_mut) {
             set_default(rule, "scope", "*");
         }
     }
 }
 
 /// Validates `matchPolicy` and the namespace and object selectors.
-fn check_match(parent: &Field, out: &mut Errors) {
+fn validate_match_criteria(parent: &Field, out: &mut Errors) {
     validate::optional_one_of(&parent.get("matchPolicy"), &["Equivalent", "Exact"], out);
     validate::label_selector(&parent.get("namespaceSelector"), out);
     validate::label_selector(&parent.get("objectSelector"), out);
@@ -35,9 +35,9 @@ fn check_match(parent: &Field, out: &mut Errors) {
 /// Validates a rule's operations, groups, versions, resources and scope.
 fn check_rule(rule: &Field, out: &mut Errors) {
     const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-    let has_wildcard = |list: &Field| list.items().any(|item| item.text() == "*");
+    let has_wildcard = |list: &Field| list.items().any(|item| item.str_or_empty() == "*");
     let operations = rule.get("operations");
-    validate::required(&operations, out);
+    validate::require_non_empty(&operations, out);
     if operations.len() > 1 && has_wildcard(&operations) {
         out.push(operations.invalid("if '*' is present, must not specify other operations"));
     }
@@ -46,24 +46,24 @@ fn check_rule(rule: &Field, out: &mut Errors) {
     });
     for (name, what) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
         let list = rule.get(name);
-        validate::required(&list, out);
+        validate::require_non_empty(&list, out);
         if list.len() > 1 && has_wildcard(&list) {
             out.push(list.invalid(format!("if '*' is present, must not specify other {what}")));
         }
     }
-    rule.get("apiVersions").items().for_each(|version| validate::required(&version, out));
+    rule.get("apiVersions").items().for_each(|version| validate::require_non_empty(&version, out));
     check_resources(&rule.get("resources"), out);
     validate::optional_one_of(&rule.get("scope"), &["*", "Cluster", "Namespaced"], out);
 }
 
 /// Validates a rule's resources, rejecting entries that a wildcard already covers.
 fn check_resources(resources: &Field, out: &mut Errors) {
-    validate::required(resources, out);
+    validate::require_non_empty(resources, out);
     let mut seen = HashSet::new();
     let mut has_named_resource = false;
     for item in resources.items() {
-        let text = item.text();
-        validate::required(&item, out);
+        let text = item.str_or_empty();
+        validate::require_non_empty(&item, out);
         if let Some((resource, subresource)) = text.split_once('/') {
             for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
                 if seen.contains(wildcard.as_str()) {

@@ -2,34 +2,34 @@
 
 use std::collections::HashSet;
 
-use super::super::columns::{AGE, Cell, int};
+use super::super::columns::{AGE, CellSource, integer_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_mut, set_default};
+use super::super::defaulting::{list_items_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
-use super::{check_match, check_rule, default_match};
+use super::{check_rule, default_match_criteria, validate_match_criteria};
 use crate::object::Value;
 
 pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
-    defaults: |object| defaults(object, false),
-    rules: &[("webhooks", Rule::Check(validate_webhooks))],
+    defaults: |object| set_defaults(object, false),
+    rules: &[("webhooks", FieldValidationRule::Check(validate_webhooks))],
     generation: true,
     unconditional: false,
-    columns: &[int("Webhooks"), AGE],
-    cells: &[Cell::Count(&["webhooks"]), Cell::Age],
+    columns: &[integer_column("Webhooks"), AGE],
+    cells: &[CellSource::Count(&["webhooks"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
 pub(in super::super) const MUTATING: DeclarativeStrategy =
-    DeclarativeStrategy { defaults: |object| defaults(object, true), ..VALIDATING };
+    DeclarativeStrategy { defaults: |object| set_defaults(object, true), ..VALIDATING };
 
-fn defaults(object: &mut Value, mutating: bool) {
+fn set_defaults(object: &mut Value, mutating: bool) {
     let Some(map) = object.as_object_mut() else { return };
-    for hook in list_mut(map, "webhooks").filter_map(Value::as_object_mut) {
+    for hook in list_items_mut(map, "webhooks").filter_map(Value::as_object_mut) {
         set_default(hook, "failurePolicy", "Fail");
         set_default(hook, "timeoutSeconds", 10);
-        default_match(hook);
+        default_match_criteria(hook);
         if mutating {
             set_default(hook, "reinvocationPolicy", "Never");
         }
@@ -47,14 +47,14 @@ fn validate_webhooks(list: &Field, out: &mut Errors) {
         validate_webhook_name(&name, out);
         hook.get("rules").items().for_each(|rule| check_rule(&rule, out));
         validate::optional_one_of(&hook.get("failurePolicy"), &["Fail", "Ignore"], out);
-        check_match(&hook, out);
+        validate_match_criteria(&hook, out);
         let (effects, seconds) = (hook.get("sideEffects"), hook.get("timeoutSeconds"));
         if effects.is_set() {
             validate::optional_one_of(&effects, &["None", "NoneOnDryRun"], out);
         } else {
             out.push(effects.required("must specify one of None, NoneOnDryRun"));
         }
-        if seconds.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
+        if seconds.as_integer().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
             out.push(seconds.invalid("the timeout value must be between 1 and 30 seconds"));
         }
         let policies = ["IfNeeded", "Never"];
@@ -62,19 +62,19 @@ fn validate_webhooks(list: &Field, out: &mut Errors) {
         validate_client_config(&hook.get("clientConfig"), out);
         super::policy::check_match_conditions(&hook.get("matchConditions"), false, out);
         validate_review_versions(&hook.get("admissionReviewVersions"), out);
-        if !name.is_empty() && !seen.insert(name.text()) {
+        if !name.is_empty() && !seen.insert(name.str_or_empty()) {
             out.push(name.duplicate());
         }
     }
 }
 
 fn validate_webhook_name(name: &Field, out: &mut Errors) {
-    let messages = names::dns_subdomain(name.text());
-    if name.text().is_empty() {
+    let messages = names::validate_dns_subdomain(name.str_or_empty());
+    if name.str_or_empty().is_empty() {
         out.push(name.required(""));
     } else if !messages.is_empty() {
         out.push(name.invalid(messages.join(",")));
-    } else if name.text().split('.').count() < 3 {
+    } else if name.str_or_empty().split('.').count() < 3 {
         let detail = "should be a domain with at least three segments separated by dots";
         out.push(name.invalid(detail));
     }
@@ -87,9 +87,11 @@ pub(in crate::api::resources) fn validate_client_config(client: &Field, out: &mu
     } else if url.is_set() {
         check_url(&url, out);
     } else {
-        validate::required(&service.get("name"), out);
-        validate::required(&service.get("namespace"), out);
-        if let Some(message) = names::port_number(service.get("port").int().unwrap_or(443)) {
+        validate::require_non_empty(&service.get("name"), out);
+        validate::require_non_empty(&service.get("namespace"), out);
+        if let Some(message) =
+            names::validate_port_number(service.get("port").as_integer().unwrap_or(443))
+        {
             let port = service.get("port");
             out.push(port.invalid(format!("port is not valid: {message}")));
         }
@@ -99,16 +101,18 @@ pub(in crate::api::resources) fn validate_client_config(client: &Field, out: &mu
 
 fn check_url(url: &Field, out: &mut Errors) {
     const FORM: &str = "; desired format: https://host[/path]";
-    let (rest, fragment) = url.text().split_once('#').unwrap_or((url.text(), ""));
+    let (rest, fragment) = url.str_or_empty().split_once('#').unwrap_or((url.str_or_empty(), ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (scheme, rest) = rest.split_once(':').unwrap_or(("", rest));
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()).unwrap_or("");
     if !scheme.eq_ignore_ascii_case("https") {
-        out.push(url.invalid_as(scheme, format!("'https' is the only allowed URL scheme{FORM}")));
+        out.push(
+            url.invalid_with_value(scheme, format!("'https' is the only allowed URL scheme{FORM}")),
+        );
     }
     if authority.is_empty() {
-        out.push(url.invalid_as("", format!("host must be specified{FORM}")));
-    } else if let Err(error) = url::Url::parse(url.text()) {
+        out.push(url.invalid_with_value("", format!("host must be specified{FORM}")));
+    } else if let Err(error) = url::Url::parse(url.str_or_empty()) {
         out.push(url.required(&format!("url must be a valid URL: {error}{FORM}")));
     }
     if authority.contains('@') {
@@ -116,7 +120,7 @@ fn check_url(url: &Field, out: &mut Errors) {
     }
     for (part, what) in [(fragment, "fragments"), (query, "query parameters")] {
         if !part.is_empty() {
-            out.push(url.invalid_as(part, format!("{what} are not permitted in the URL")));
+            out.push(url.invalid_with_value(part, format!("{what} are not permitted in the URL")));
         }
     }
 }
@@ -124,10 +128,10 @@ fn check_url(url: &Field, out: &mut Errors) {
 fn check_path(path: &Field, out: &mut Errors) {
     /// Maximum number of errors for one webhook service path, because each error quotes the whole path.
     const ERRORS_MAX: usize = 16;
-    if matches!(path.text(), "" | "/") {
+    if matches!(path.str_or_empty(), "" | "/") {
         return;
     }
-    let mut rest = path.text().chars();
+    let mut rest = path.str_or_empty().chars();
     if rest.next() != Some('/') {
         out.push(path.invalid("must start with a '/'"));
     }
@@ -135,9 +139,10 @@ fn check_path(path: &Field, out: &mut Errors) {
     let segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
     let messages = segments.flat_map(|(at, segment)| match segment {
         "" => vec![format!("segment[{at}] may not be empty")],
-        _ => {
-            names::dns_subdomain(segment).iter().map(|it| format!("segment[{at}]: {it}")).collect()
-        }
+        _ => names::validate_dns_subdomain(segment)
+            .iter()
+            .map(|it| format!("segment[{at}]: {it}"))
+            .collect(),
     });
     out.extend(messages.take(ERRORS_MAX).map(|message| path.invalid(message)));
 }
@@ -149,13 +154,13 @@ pub(in crate::api::resources) fn validate_review_versions(list: &Field, out: &mu
     }
     let mut seen = HashSet::new();
     for version in list.items() {
-        if seen.insert(version.text()) {
-            validate::format(&version, names::dns_1035_label, out);
+        if seen.insert(version.str_or_empty()) {
+            validate::string_format(&version, names::dns_1035_label, out);
         } else {
             out.push(version.invalid("duplicate version"));
         }
     }
-    if !list.items().any(|version| matches!(version.text(), "v1" | "v1beta1")) {
+    if !list.items().any(|version| matches!(version.str_or_empty(), "v1" | "v1beta1")) {
         out.push(list.invalid("must include at least one of v1, v1beta1"));
     }
 }
@@ -163,7 +168,7 @@ pub(in crate::api::resources) fn validate_review_versions(list: &Field, out: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
     use serde_json::json;
 
     #[test]
@@ -191,7 +196,7 @@ mod tests {
 
     #[test]
     fn webhook_defaults_and_required_fields() {
-        let object = created(
+        let object = prepared_for_create(
             &MUTATING,
             json!({"webhooks": [
                 {"name": "a.b.c", "sideEffects": "None", "admissionReviewVersions": ["v1"],

@@ -1,16 +1,23 @@
 //! The API strategy for ControllerRevision.
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use crate::object::{GroupVersion, Value, meta};
 
 pub(in super::super) const CONTROLLER_REVISION: DeclarativeStrategy = DeclarativeStrategy {
-    rules: &[("revision", Rule::NonNegative), ("data", Rule::Check(validate_data))],
+    rules: &[
+        ("revision", FieldValidationRule::NonNegative),
+        ("data", FieldValidationRule::Check(validate_data)),
+    ],
     immutable: &["data"],
-    columns: &[col("Controller"), col("Revision"), AGE],
-    cells: &[Cell::Computed(controller), Cell::Int(&["revision"]), Cell::Age],
+    columns: &[string_column("Controller"), string_column("Revision"), AGE],
+    cells: &[
+        CellSource::Computed(controller_cell),
+        CellSource::Int(&["revision"]),
+        CellSource::Age,
+    ],
     ..DeclarativeStrategy::DEFAULT
 };
 
@@ -22,7 +29,7 @@ fn validate_data(field: &Field, out: &mut Errors) {
     }
 }
 
-fn controller(object: &Value) -> Value {
+fn controller_cell(object: &Value) -> Value {
     let Some(owner) = meta::controller_of(object) else { return "<none>".into() };
     let group = GroupVersion::parse(meta::text(owner, &["apiVersion"]))
         .map(|version| version.group)

@@ -6,8 +6,11 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, containers, int, labels, number, selector, wide};
-use super::super::defaulting::{child_mut, map_mut, set_default};
+use super::super::columns::{
+    AGE, container_and_image_cells, format_labels, integer_at, integer_column, selector_cell,
+    string_column, wide_column,
+};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
@@ -38,12 +41,12 @@ impl Strategy for DaemonSet {
             meta::set(object, &["metadata", "annotations", ANNOTATION], "1");
         }
         workload::default_template(object, &["spec", "template", "spec"]);
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "revisionHistoryLimit", 10);
-        let Some(strategy) = map_mut(spec, "updateStrategy") else { return };
+        let Some(strategy) = get_or_create_map(spec, "updateStrategy") else { return };
         set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
-            && let Some(rolling) = map_mut(strategy, "rollingUpdate")
+            && let Some(rolling) = get_or_create_map(strategy, "rollingUpdate")
         {
             set_default(rolling, "maxUnavailable", 1);
             set_default(rolling, "maxSurge", 0);
@@ -95,40 +98,40 @@ impl Strategy for DaemonSet {
         if old.is_some_and(|old| old["spec"]["template"] == new["spec"]["template"]) {
             return Vec::new();
         }
-        warnings::workload(new, old, &["spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            int("Desired"),
-            int("Current"),
-            int("Ready"),
-            int("Up-to-date"),
-            int("Available"),
-            col("Node Selector"),
+            integer_column("Desired"),
+            integer_column("Current"),
+            integer_column("Ready"),
+            integer_column("Up-to-date"),
+            integer_column("Available"),
+            string_column("Node Selector"),
             AGE,
-            wide("Containers"),
-            wide("Images"),
-            wide("Selector"),
+            wide_column("Containers"),
+            wide_column("Images"),
+            wide_column("Selector"),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let count = |name: &str| Value::from(number(object, &["status", name]));
+        let count = |name: &str| Value::from(integer_at(object, &["status", name]));
         let nodes = meta::at(object, &["spec", "template", "spec", "nodeSelector"]);
-        let [names, images] = containers(object, &["spec", "template", "spec"]);
+        let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
         vec![
             count("desiredNumberScheduled"),
             count("currentNumberScheduled"),
             count("numberReady"),
             count("updatedNumberScheduled"),
             count("numberAvailable"),
-            labels(nodes.and_then(Value::as_object)).into(),
+            format_labels(nodes.and_then(Value::as_object)).into(),
             age(object, now).into(),
             names,
             images,
-            selector(object, &["spec", "selector"]),
+            selector_cell(object, &["spec", "selector"]),
         ]
     }
 }
@@ -144,7 +147,7 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     workload::validate_long_running(&template, "DaemonSet", out);
     validate::all_non_negative(spec, &["minReadySeconds", "revisionHistoryLimit"], out);
     let strategy = spec.get("updateStrategy");
-    match strategy.get("type").text() {
+    match strategy.get("type").str_or_empty() {
         "OnDelete" => {}
         "RollingUpdate" => validate_rolling_update(&strategy.get("rollingUpdate"), out),
         _ => out.push(strategy.not_supported(&["RollingUpdate", "OnDelete"])),

@@ -5,8 +5,10 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, containers, number, selector, wide};
-use super::super::defaulting::{child_mut, map_mut, set_default};
+use super::super::columns::{
+    AGE, container_and_image_cells, integer_at, selector_cell, string_column, wide_column,
+};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
@@ -22,14 +24,14 @@ const OTHER_COUNTERS: &[&str] = &["unavailableReplicas", "terminatingReplicas", 
 impl Strategy for Deployment {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "replicas", 1);
         set_default(spec, "revisionHistoryLimit", 10);
         set_default(spec, "progressDeadlineSeconds", 600);
-        let Some(strategy) = map_mut(spec, "strategy") else { return };
+        let Some(strategy) = get_or_create_map(spec, "strategy") else { return };
         set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
-            && let Some(rolling) = map_mut(strategy, "rollingUpdate")
+            && let Some(rolling) = get_or_create_map(strategy, "rollingUpdate")
         {
             set_default(rolling, "maxUnavailable", "25%");
             set_default(rolling, "maxSurge", "25%");
@@ -62,26 +64,26 @@ impl Strategy for Deployment {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Ready"),
-            col("Up-to-date"),
-            col("Available"),
+            string_column("Ready"),
+            string_column("Up-to-date"),
+            string_column("Available"),
             AGE,
-            wide("Containers"),
-            wide("Images"),
-            wide("Selector"),
+            wide_column("Containers"),
+            wide_column("Images"),
+            wide_column("Selector"),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let count = |path: &[&str]| number(object, path);
+        let count = |path: &[&str]| integer_at(object, path);
         let (ready, desired) = (count(&["status", "readyReplicas"]), count(&["spec", "replicas"]));
-        let [names, images] = containers(object, &["spec", "template", "spec"]);
+        let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
         vec![
             format!("{ready}/{desired}").into(),
             count(&["status", "updatedReplicas"]).into(),
@@ -89,7 +91,7 @@ impl Strategy for Deployment {
             age(object, now).into(),
             names,
             images,
-            selector(object, &["spec", "selector"]),
+            selector_cell(object, &["spec", "selector"]),
         ]
     }
 }
@@ -102,15 +104,15 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     let numbers = ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"];
     validate::all_non_negative(spec, &numbers, out);
     let deadline = spec.get("progressDeadlineSeconds");
-    let ready = spec.get("minReadySeconds").int().unwrap_or(0);
-    if deadline.int().is_some_and(|seconds| seconds <= ready) {
+    let ready = spec.get("minReadySeconds").as_integer().unwrap_or(0);
+    if deadline.as_integer().is_some_and(|seconds| seconds <= ready) {
         out.push(deadline.invalid("must be greater than minReadySeconds"));
     }
 }
 
 fn validate_strategy(strategy: &Field, out: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
-    match strategy.get("type").text() {
+    match strategy.get("type").str_or_empty() {
         "Recreate" => {
             if rolling.is_set() {
                 let detail = "may not be specified when strategy `type` is 'Recreate'";
@@ -137,21 +139,21 @@ fn validate_strategy(strategy: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
-    fn deployment(spec: Value) -> Value {
+    fn deployment_with_spec(spec: Value) -> Value {
         let mut all = json!({
             "selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "b"}},
                          "spec": {"containers": [{"name": "c", "image": "i"}]}},
         });
         all.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-        created(&Deployment, json!({"metadata": {"name": "d"}, "spec": all}))
+        prepared_for_create(&Deployment, json!({"metadata": {"name": "d"}, "spec": all}))
     }
 
     #[test]
     fn defaults_match_upstream() {
-        let object = deployment(json!({}));
+        let object = deployment_with_spec(json!({}));
         assert_eq!(create_errors(&Deployment, &object), Vec::<String>::new());
         assert_eq!(object["spec"]["replicas"], 1);
         assert_eq!(
@@ -167,7 +169,7 @@ mod tests {
     #[test]
     fn template_keeps_zero_probe_fields() {
         let probe = json!({"httpGet": {"port": 80}, "successThreshold": 0});
-        let object = deployment(json!({"template": {"metadata": {"labels": {"a": "b"}},
+        let object = deployment_with_spec(json!({"template": {"metadata": {"labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c", "image": "i", "livenessProbe": probe}]}}}));
         assert_eq!(create_errors(&Deployment, &object), Vec::<String>::new());
         let container = &object["spec"]["template"]["spec"]["containers"][0];
@@ -198,14 +200,14 @@ mod tests {
                  `type` is 'Recreate'",
             ),
         ] {
-            let texts = create_errors(&Deployment, &deployment(spec));
+            let texts = create_errors(&Deployment, &deployment_with_spec(spec));
             assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
     fn selector_is_immutable() {
-        let old = deployment(json!({}));
+        let old = deployment_with_spec(json!({}));
         let mut new = old.clone();
         new["spec"]["selector"]["matchLabels"]["more"] = "x".into();
         new["spec"]["template"]["metadata"]["labels"]["more"] = "x".into();

@@ -4,8 +4,10 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, containers, int, number, selector, wide};
-use super::super::defaulting::{child_mut, set_default};
+use super::super::columns::{
+    AGE, container_and_image_cells, integer_at, integer_column, selector_cell, wide_column,
+};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
@@ -20,19 +22,19 @@ pub(in super::super) const COUNTERS: &[&str] =
     &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 /// Columns of a ReplicaSet and of a ReplicationController.
 pub(in super::super) const COLUMNS: &[Column] = &[
-    int("Desired"),
-    int("Current"),
-    int("Ready"),
+    integer_column("Desired"),
+    integer_column("Current"),
+    integer_column("Ready"),
     AGE,
-    wide("Containers"),
-    wide("Images"),
-    wide("Selector"),
+    wide_column("Containers"),
+    wide_column("Images"),
+    wide_column("Selector"),
 ];
 
 impl Strategy for ReplicaSet {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec"]) {
             set_default(spec, "replicas", 1);
         }
     }
@@ -72,11 +74,11 @@ impl Strategy for ReplicaSet {
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        vec![("status.replicas", number(object, &["status", "replicas"]).to_string())]
+        vec![("status.replicas", integer_at(object, &["status", "replicas"]).to_string())]
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -84,17 +86,17 @@ impl Strategy for ReplicaSet {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, now, selector(object, &["spec", "selector"]))
+        table_cells(object, now, selector_cell(object, &["spec", "selector"]))
     }
 }
 
 /// Returns the table cells for [`COLUMNS`].
-pub(in super::super) fn cells(object: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
-    let [names, images] = containers(object, &["spec", "template", "spec"]);
+pub(in super::super) fn table_cells(object: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
+    let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
     vec![
-        number(object, &["spec", "replicas"]).into(),
-        number(object, &["status", "replicas"]).into(),
-        number(object, &["status", "readyReplicas"]).into(),
+        integer_at(object, &["spec", "replicas"]).into(),
+        integer_at(object, &["status", "replicas"]).into(),
+        integer_at(object, &["status", "readyReplicas"]).into(),
         age(object, now).into(),
         names,
         images,

@@ -7,9 +7,11 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, containers, list, number, wide};
+use super::super::columns::{
+    AGE, container_and_image_cells, integer_at, list_at, string_column, wide_column,
+};
 use super::super::core::persistentvolumeclaim;
-use super::super::defaulting::{child_mut, list_mut, map_mut, set_default};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{self, warnings, workload};
 use super::super::{names, validate};
@@ -36,16 +38,16 @@ const RETENTION: &[&str] = &["Delete", "Retain"];
 impl Strategy for StatefulSet {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "podManagementPolicy", "OrderedReady");
         set_default(spec, "replicas", 1);
         set_default(spec, "revisionHistoryLimit", 10);
-        default_strategy(spec);
-        if let Some(policy) = map_mut(spec, "persistentVolumeClaimRetentionPolicy") {
+        default_update_strategy(spec);
+        if let Some(policy) = get_or_create_map(spec, "persistentVolumeClaimRetentionPolicy") {
             set_default(policy, "whenDeleted", "Retain");
             set_default(policy, "whenScaled", "Retain");
         }
-        for claim in list_mut(spec, "volumeClaimTemplates") {
+        for claim in list_items_mut(spec, "volumeClaimTemplates") {
             if let Some(map) = claim.as_object_mut() {
                 map.insert("apiVersion".to_owned(), "v1".into());
                 map.insert("kind".to_owned(), "PersistentVolumeClaim".into());
@@ -66,7 +68,7 @@ impl Strategy for StatefulSet {
         for claim in spec.get("volumeClaimTemplates").items() {
             persistentvolumeclaim::validate_spec(&claim.get("spec"), &mut out);
         }
-        validate::optional_format(&spec.get("serviceName"), names::dns_label, &mut out);
+        validate::optional_format(&spec.get("serviceName"), names::validate_dns_label, &mut out);
         out
     }
 
@@ -104,12 +106,12 @@ impl Strategy for StatefulSet {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(names::dns_label, name)
+        names::first_validation_error(names::validate_dns_label, name)
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        let mut out = warnings::workload(new, old, &["spec", "template"]);
-        if number(new, &["spec", "revisionHistoryLimit"]) < 0 {
+        let mut out = warnings::workload_warnings(new, old, &["spec", "template"]);
+        if integer_at(new, &["spec", "revisionHistoryLimit"]) < 0 {
             let text = "spec.revisionHistoryLimit: a negative value retains all historical \
                         revisions; a value >= 0 is recommended";
             out.push(text.to_owned());
@@ -118,20 +120,21 @@ impl Strategy for StatefulSet {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Ready"), AGE, wide("Containers"), wide("Images")];
+        const COLUMNS: &[Column] =
+            &[string_column("Ready"), AGE, wide_column("Containers"), wide_column("Images")];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let ready = number(object, &["status", "readyReplicas"]);
-        let desired = number(object, &["spec", "replicas"]);
-        let [names, images] = containers(object, &["spec", "template", "spec"]);
+        let ready = integer_at(object, &["status", "readyReplicas"]);
+        let desired = integer_at(object, &["spec", "replicas"]);
+        let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
         vec![format!("{ready}/{desired}").into(), age(object, now).into(), names, images]
     }
 }
 
-fn default_strategy(spec: &mut Map) {
-    let Some(strategy) = map_mut(spec, "updateStrategy") else { return };
+fn default_update_strategy(spec: &mut Map) {
+    let Some(strategy) = get_or_create_map(spec, "updateStrategy") else { return };
     if strategy.get("type").and_then(Value::as_str).unwrap_or("").is_empty() {
         set_default(strategy, "type", "RollingUpdate");
         set_default(strategy, "rollingUpdate", json!({}));
@@ -145,7 +148,7 @@ fn default_strategy(spec: &mut Map) {
 
 fn validate_spec(spec: &Field, out: &mut Errors) {
     let policy = spec.get("podManagementPolicy");
-    match policy.text() {
+    match policy.str_or_empty() {
         "" => out.push(policy.required("")),
         "OrderedReady" | "Parallel" => {}
         _ => out.push(policy.invalid("must be 'OrderedReady' or 'Parallel'")),
@@ -159,10 +162,10 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     validate::non_negative(&spec.get("ordinals").get("start"), out);
     workload::validate_selector(spec, "statefulset", out);
     let with_claims = template_with_claims(spec.value());
-    let template = spec.named("template", &with_claims);
+    let template = spec.named_child("template", &with_claims);
     match validate::parse_selector(&spec.get("selector")) {
         Some(selector) => {
-            validate::template_matches(&selector, &template, out);
+            validate::template_matches_selector(&selector, &template, out);
             podspec::validate_template(&template, out);
         }
         None => out.push(spec.get("selector").invalid("")),
@@ -176,7 +179,7 @@ fn template_with_claims(spec: &Value) -> Value {
     let mut template = spec.get("template").cloned().unwrap_or_default();
     meta::remove(&mut template, &["spec", "subdomain"]);
     meta::remove(&mut template, &["spec", "hostname"]);
-    let claims = list(spec, &["volumeClaimTemplates"]);
+    let claims = list_at(spec, &["volumeClaimTemplates"]);
     if claims.is_empty() {
         return template;
     }
@@ -186,7 +189,7 @@ fn template_with_claims(spec: &Value) -> Value {
         .iter()
         .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
         .collect();
-    let own = list(&template, &["spec", "volumes"]).iter();
+    let own = list_at(&template, &["spec", "volumes"]).iter();
     volumes.extend(own.filter(|own| !names.contains(&meta::text(own, &["name"]))).cloned());
     meta::set(&mut template, &["spec", "volumes"], volumes);
     template
@@ -194,7 +197,7 @@ fn template_with_claims(spec: &Value) -> Value {
 
 fn validate_update_strategy(strategy: &Field, out: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
-    match strategy.get("type").text() {
+    match strategy.get("type").str_or_empty() {
         "" => out.push(strategy.required("")),
         "OnDelete" => {
             if rolling.is_set() {

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::super::columns::list;
+use super::super::columns::list_at;
 use crate::object::{Map, Value, meta};
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
@@ -128,7 +128,7 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     let status = object.get("status").cloned().unwrap_or_default();
     let mut annotations = Map::new();
     let (cpu, others): (Vec<&Value>, Vec<&Value>) =
-        list(&spec, &["metrics"]).iter().partition(|metric| is_cpu_utilization(metric));
+        list_at(&spec, &["metrics"]).iter().partition(|metric| is_cpu_utilization(metric));
     let percent = cpu
         .last()
         .and_then(|cpu| meta::at(cpu, &["resource", "target", "averageUtilization"]).cloned());
@@ -138,14 +138,14 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     if !others.is_empty() {
         annotate(METRICS, others.iter().map(|metric| metric_to_v1(metric, false)).collect());
     }
-    let current = list(&status, &["currentMetrics"]);
+    let current = list_at(&status, &["currentMetrics"]);
     if !current.is_empty() {
         annotate(CURRENT, current.iter().map(|metric| metric_to_v1(metric, true)).collect());
     }
     if let Some(behavior) = spec.get("behavior") {
         annotate(BEHAVIOR, behavior.clone());
     }
-    if !list(&status, &["conditions"]).is_empty() {
+    if !list_at(&status, &["conditions"]).is_empty() {
         annotate(CONDITIONS, status["conditions"].clone());
     }
     let used = current.iter().find_map(|metric| {
@@ -181,7 +181,7 @@ pub(super) fn to_v2(mut object: Value) -> Value {
     };
     let read = |key: &str, current: bool| -> Vec<Value> {
         let metrics = annotation(&object, key).unwrap_or_default();
-        list(&metrics, &[]).iter().map(|metric| metric_to_v2(metric, current)).collect()
+        list_at(&metrics, &[]).iter().map(|metric| metric_to_v2(metric, current)).collect()
     };
     let mut metrics = read(METRICS, false);
     let mut current = read(CURRENT, true);

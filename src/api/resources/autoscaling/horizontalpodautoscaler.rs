@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, list, number};
-use super::super::defaulting::{child_mut, set_default};
+use super::super::columns::{AGE, integer_at, list_at, string_column};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
@@ -43,7 +43,7 @@ fn as_v2(object: &Value) -> Cow<'_, Value> {
 impl Strategy for HorizontalPodAutoscaler {
     fn default(&self, object: &mut Value) {
         let v1 = is_v1(object);
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "minReplicas", 1);
         if v1 {
             return;
@@ -57,8 +57,8 @@ impl Strategy for HorizontalPodAutoscaler {
         };
         let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
         let pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
-        default_rules(behavior, "scaleUp", json!([pods, percent]));
-        default_rules(behavior, "scaleDown", json!([percent]));
+        default_scaling_rules(behavior, "scaleUp", json!([pods, percent]));
+        default_scaling_rules(behavior, "scaleDown", json!([percent]));
         if let Some(up) = behavior.get_mut("scaleUp").and_then(Value::as_object_mut) {
             set_default(up, "stabilizationWindowSeconds", 0);
         }
@@ -78,7 +78,7 @@ impl Strategy for HorizontalPodAutoscaler {
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         let object = as_v2(object);
-        check(&Field::root(&object).get("spec"), &mut out);
+        validate_hpa_spec(&Field::root(&object).get("spec"), &mut out);
         out
     }
 
@@ -95,11 +95,11 @@ impl Strategy for HorizontalPodAutoscaler {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Reference"),
-            col("Targets"),
-            col("MinPods"),
-            col("MaxPods"),
-            col("Replicas"),
+            string_column("Reference"),
+            string_column("Targets"),
+            string_column("MinPods"),
+            string_column("MaxPods"),
+            string_column("Replicas"),
             AGE,
         ];
         COLUMNS
@@ -113,8 +113,8 @@ impl Strategy for HorizontalPodAutoscaler {
             format!("{}/{}", target("kind"), target("name")).into(),
             format_targets(&object).into(),
             min.map_or("<unset>".to_owned(), |min| min.to_string()).into(),
-            number(&object, &["spec", "maxReplicas"]).into(),
-            number(&object, &["status", "currentReplicas"]).into(),
+            integer_at(&object, &["spec", "maxReplicas"]).into(),
+            integer_at(&object, &["status", "currentReplicas"]).into(),
             age(&object, now).into(),
         ]
     }
@@ -128,7 +128,7 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 }
 
-fn default_rules(behavior: &mut Map, direction: &str, policies: Value) {
+fn default_scaling_rules(behavior: &mut Map, direction: &str, policies: Value) {
     let rules = behavior.entry(direction).or_insert_with(|| json!({}));
     if let Some(rules) = rules.as_object_mut() {
         set_default(rules, "selectPolicy", "Max");
@@ -136,33 +136,35 @@ fn default_rules(behavior: &mut Map, direction: &str, policies: Value) {
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_hpa_spec(spec: &Field, out: &mut Errors) {
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    if min.int().is_some_and(|min| min < 1) {
+    if min.as_integer().is_some_and(|min| min < 1) {
         out.push(min.invalid("must be greater than or equal to 1"));
     }
-    match max.int().unwrap_or(0) {
+    match max.as_integer().unwrap_or(0) {
         0 => out.push(max.required("must be set and greater than 0")),
         ..0 => out.push(max.invalid("must be greater than or equal to 1")),
         _ => {}
     }
-    if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
+    if min.as_integer().is_some_and(|min| max.as_integer().unwrap_or(0) < min) {
         let detail = "must be greater than or equal to `minReplicas`";
-        out.push(max.invalid_as(max.int().unwrap_or(0), detail));
+        out.push(max.invalid_with_value(max.as_integer().unwrap_or(0), detail));
     }
     let target = spec.get("scaleTargetRef");
-    validate_reference(&target, out);
+    validate_object_reference(&target, out);
     let version = target.get("apiVersion");
-    if version.text().find('/').unwrap_or(0) == 0
-        && target.get("kind").text() != "ReplicationController"
+    if version.str_or_empty().find('/').unwrap_or(0) == 0
+        && target.get("kind").str_or_empty() != "ReplicationController"
     {
-        out.push(version.invalid_as(version.text(), "apiVersion must specify API group"));
+        out.push(
+            version.invalid_with_value(version.str_or_empty(), "apiVersion must specify API group"),
+        );
     }
     let from_zero = spec
         .get("metrics")
         .items()
-        .any(|item| matches!(item.get("type").text(), "Object" | "External"));
-    if min.int() == Some(0) && !from_zero {
+        .any(|item| matches!(item.get("type").str_or_empty(), "Object" | "External"));
+    if min.as_integer() == Some(0) && !from_zero {
         out.push(spec.get("metrics").forbidden(
             "must specify at least one Object or External metric to support scaling to zero \
              replicas",
@@ -178,23 +180,25 @@ fn check(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn validate_reference(target: &Field, out: &mut Errors) {
+fn validate_object_reference(target: &Field, out: &mut Errors) {
     let version = target.get("apiVersion");
-    if version.text().matches('/').count() > 1 {
-        out.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
+    if version.str_or_empty().matches('/').count() > 1 {
+        out.push(
+            version.invalid(format!("unexpected GroupVersion string: {}", version.str_or_empty())),
+        );
     }
     for name in ["kind", "name"] {
-        validate::required_format(&target.get(name), names::path_segment, out);
+        validate::required_format(&target.get(name), names::validate_path_segment, out);
     }
 }
 
 fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
     let (window, policies) = (rules.get("stabilizationWindowSeconds"), rules.get("policies"));
-    if window.int().is_some_and(|seconds| seconds < 0) {
+    if window.as_integer().is_some_and(|seconds| seconds < 0) {
         out.push(window.invalid("must be greater than or equal to zero"));
     }
     let bounded = |field: &Field, max: i64, out: &mut Errors| {
-        if field.int().is_some_and(|seconds| seconds > max) {
+        if field.as_integer().is_some_and(|seconds| seconds > max) {
             out.push(field.invalid(format!("must be less than or equal to {max}")));
         }
     };
@@ -207,8 +211,13 @@ fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
         validate::optional_one_of(&policy.get("type"), &["Percent", "Pods"], out);
         for name in ["value", "periodSeconds"] {
             let field = policy.get(name);
-            if field.int().unwrap_or(0) <= 0 {
-                out.push(field.invalid_as(field.int().unwrap_or(0), validate::NOT_POSITIVE));
+            if field.as_integer().unwrap_or(0) <= 0 {
+                out.push(
+                    field.invalid_with_value(
+                        field.as_integer().unwrap_or(0),
+                        validate::NOT_POSITIVE,
+                    ),
+                );
             }
         }
         bounded(&policy.get("periodSeconds"), PERIOD_SECONDS_MAX, out);
@@ -218,13 +227,14 @@ fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
 
 fn validate_metric(metric: &Field, out: &mut Errors) {
     let kind = metric.get("type");
-    if kind.text().is_empty() {
+    if kind.str_or_empty().is_empty() {
         out.push(kind.required("must specify a metric source type"));
     }
-    let expected = SOURCES.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
+    let expected =
+        SOURCES.iter().find(|(name, _)| *name == kind.str_or_empty()).map(|(_, field)| *field);
     let Some(expected) = expected else {
         let allowed: Vec<&str> = SOURCES.iter().map(|(name, _)| *name).collect();
-        out.push(FieldError::not_supported(kind.path(), kind.text(), &allowed));
+        out.push(FieldError::not_supported(kind.path(), kind.str_or_empty(), &allowed));
         return;
     };
     let source = metric.get(expected);
@@ -244,19 +254,19 @@ fn validate_metric(metric: &Field, out: &mut Errors) {
 fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
     let target = source.get("target");
     if name == "object" {
-        validate_reference(&source.get("describedObject"), out);
+        validate_object_reference(&source.get("describedObject"), out);
     }
     if name.ends_with("esource") {
         let resource = source.get("name");
-        if resource.text().is_empty() {
+        if resource.str_or_empty().is_empty() {
             out.push(resource.required("must specify a resource name"));
         }
         if name == "containerResource" {
-            validate::required_format(&source.get("container"), names::dns_label, out);
+            validate::required_format(&source.get("container"), names::validate_dns_label, out);
         }
     } else {
         let metric = source.get("metric");
-        validate::required_format(&metric.get("name"), names::path_segment, out);
+        validate::required_format(&metric.get("name"), names::validate_path_segment, out);
     }
     validate_metric_target(&target, out);
     let has = |member: &str| target.get(member).is_set();
@@ -293,28 +303,28 @@ fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
 
 fn validate_metric_target(target: &Field, out: &mut Errors) {
     let kind = target.get("type");
-    if kind.text().is_empty() {
+    if kind.str_or_empty().is_empty() {
         out.push(kind.required("must specify a metric target type"));
     }
-    if !matches!(kind.text(), "Utilization" | "Value" | "AverageValue") {
+    if !matches!(kind.str_or_empty(), "Utilization" | "Value" | "AverageValue") {
         let detail = "must be either Utilization, Value, or AverageValue";
-        out.push(kind.invalid_as(kind.text(), detail));
+        out.push(kind.invalid_with_value(kind.str_or_empty(), detail));
     }
     for name in ["value", "averageValue"] {
         let field = target.get(name);
-        if validate::quantity(field.value()).is_some_and(|amount| amount <= Quantity::ZERO) {
+        if validate::parse_quantity(field.value()).is_some_and(|amount| amount <= Quantity::ZERO) {
             out.push(field.invalid("must be positive"));
         }
     }
     let utilization = target.get("averageUtilization");
-    if utilization.int().is_some_and(|percent| percent < 1) {
+    if utilization.as_integer().is_some_and(|percent| percent < 1) {
         out.push(utilization.invalid("must be greater than 0"));
     }
 }
 
 fn format_targets(object: &Value) -> String {
-    let specs = list(object, &["spec", "metrics"]);
-    let now = list(object, &["status", "currentMetrics"]);
+    let specs = list_at(object, &["spec", "metrics"]);
+    let now = list_at(object, &["status", "currentMetrics"]);
     let displayed: Vec<String> =
         specs.iter().enumerate().map(|(at, spec)| format_metric(spec, now.get(at))).collect();
     match displayed.len() {
@@ -332,8 +342,9 @@ fn format_metric(spec: &Value, current: Option<&Value>) -> String {
         return "<unknown type>".to_owned();
     };
     let target = |name: &str| meta::at(spec, &[source, "target", name]);
-    let amount =
-        |value: Option<&Value>| value.and_then(validate::quantity).map(|amount| amount.to_string());
+    let amount = |value: Option<&Value>| {
+        value.and_then(validate::parse_quantity).map(|amount| amount.to_string())
+    };
     let now =
         |name: &str| current.and_then(|current| meta::at(current, &[source, "current", name]));
     let unknown = || "<unknown>".to_owned();
@@ -361,7 +372,7 @@ fn format_metric(spec: &Value, current: Option<&Value>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
 
     #[test]
     fn v1_and_v2_are_validated_identically() {
@@ -369,7 +380,7 @@ mod tests {
             "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"},
             "minReplicas": 5, "maxReplicas": 3});
         for version in ["v1", "v2"] {
-            let object = created(
+            let object = prepared_for_create(
                 &HorizontalPodAutoscaler,
                 json!({"apiVersion": format!("autoscaling/{version}"), "spec": spec}),
             );

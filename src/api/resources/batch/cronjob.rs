@@ -4,8 +4,11 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-use super::super::columns::{AGE, boolean, col, containers, count, int, selector, since, wide};
-use super::super::defaulting::{child_mut, set_default};
+use super::super::columns::{
+    AGE, boolean_column, container_and_image_cells, format_time_since, integer_column, length_at,
+    selector_cell, string_column, wide_column,
+};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
@@ -23,10 +26,10 @@ const NAME_BYTES_MAX: usize = 52;
 impl Strategy for CronJob {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "jobTemplate", "spec", "template", "spec"]);
-        if let Some(spec) = child_mut(object, &["spec", "jobTemplate", "spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec", "jobTemplate", "spec"]) {
             default_failure_policy(spec);
         }
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "concurrencyPolicy", "Allow");
         set_default(spec, "suspend", false);
         set_default(spec, "successfulJobsHistoryLimit", 3);
@@ -39,7 +42,7 @@ impl Strategy for CronJob {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(object, None, &mut out);
+        validate_cron_job(object, None, &mut out);
         let name = meta::name(object);
         if name.len() > NAME_BYTES_MAX {
             let detail = format!("must be no more than {NAME_BYTES_MAX} characters");
@@ -51,26 +54,26 @@ impl Strategy for CronJob {
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         if write.subresource != "status" {
-            check(new, Some(old), &mut out);
+            validate_cron_job(new, Some(old), &mut out);
         }
         out
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "jobTemplate", "spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "jobTemplate", "spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Schedule"),
-            col("Timezone"),
-            boolean("Suspend"),
-            int("Active"),
-            col("Last Schedule"),
+            string_column("Schedule"),
+            string_column("Timezone"),
+            boolean_column("Suspend"),
+            integer_column("Active"),
+            string_column("Last Schedule"),
             AGE,
-            wide("Containers"),
-            wide("Images"),
-            wide("Selector"),
+            wide_column("Containers"),
+            wide_column("Images"),
+            wide_column("Selector"),
         ];
         COLUMNS
     }
@@ -84,32 +87,34 @@ impl Strategy for CronJob {
             None => "<unset>",
         };
         let [names, images] =
-            containers(object, &["spec", "jobTemplate", "spec", "template", "spec"]);
+            container_and_image_cells(object, &["spec", "jobTemplate", "spec", "template", "spec"]);
         vec![
             meta::text(object, &["spec", "schedule"]).into(),
             zone.unwrap_or("<none>").into(),
             suspended.into(),
-            count(object, &["status", "active"]).into(),
-            since(object, &["status", "lastScheduleTime"], now).unwrap_or_else(none).into(),
+            length_at(object, &["status", "active"]).into(),
+            format_time_since(object, &["status", "lastScheduleTime"], now)
+                .unwrap_or_else(none)
+                .into(),
             age(object, now).into(),
             names,
             images,
-            selector(object, &["spec", "jobTemplate", "spec", "selector"]),
+            selector_cell(object, &["spec", "jobTemplate", "spec", "selector"]),
         ]
     }
 }
 
-fn check(object: &Value, old: Option<&Value>, out: &mut Errors) {
+fn validate_cron_job(object: &Value, old: Option<&Value>, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let expression = spec.get("schedule");
-    validate::required(&expression, out);
-    if !expression.text().is_empty()
-        && let Err(detail) = Schedule::parse(expression.text())
+    validate::require_non_empty(&expression, out);
+    if !expression.str_or_empty().is_empty()
+        && let Err(detail) = Schedule::parse(expression.str_or_empty())
     {
         out.push(expression.invalid(detail));
     }
-    let has_zone = expression.text().contains("TZ");
+    let has_zone = expression.str_or_empty().contains("TZ");
     let had_zone = old.is_some_and(|old| meta::text(old, &["spec", "schedule"]).contains("TZ"));
     let zone = spec.get("timeZone");
     if has_zone && had_zone && zone.is_set() {
@@ -123,10 +128,10 @@ fn check(object: &Value, old: Option<&Value>, out: &mut Errors) {
         ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"];
     validate::all_non_negative(&spec, &numbers, out);
     let before = old.map_or("", |old| meta::text(old, &["spec", "timeZone"]));
-    if zone.is_set() && (old.is_none() || zone.text() != before) {
+    if zone.is_set() && (old.is_none() || zone.str_or_empty() != before) {
         validate_time_zone(&zone, out);
     }
-    validate::one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], out);
+    validate::require_one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], out);
     let template = spec.get("jobTemplate");
     let job = template.get("spec");
     check_template_spec(&job, out);
@@ -135,13 +140,13 @@ fn check(object: &Value, old: Option<&Value>, out: &mut Errors) {
         out.push(selector.invalid("`selector` will be auto-generated"));
     }
     let manual = job.get("manualSelector");
-    if manual.flag() {
+    if manual.is_true() {
         out.push(manual.not_supported(&["nil", "false"]));
     }
 }
 
 fn validate_time_zone(zone: &Field, out: &mut Errors) {
-    let text = zone.text();
+    let text = zone.str_or_empty();
     if text.is_empty() {
         out.push(zone.invalid("timeZone must be nil or non-empty string"));
     } else if text.eq_ignore_ascii_case("local") {
@@ -156,7 +161,7 @@ fn validate_time_zone(zone: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
 
     #[test]
     fn schedules_and_zones_are_checked() {
@@ -166,7 +171,7 @@ mod tests {
             let mut all = json!({"schedule": "* * * * *",
                                  "jobTemplate": {"spec": {"template": {"spec": pod}}}});
             all.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-            created(&CronJob, json!({"metadata": {"name": "c"}, "spec": all}))
+            prepared_for_create(&CronJob, json!({"metadata": {"name": "c"}, "spec": all}))
         };
         let good = job(json!({"timeZone": "Etc/UTC"}));
         assert_eq!(create_errors(&CronJob, &good), Vec::<String>::new());

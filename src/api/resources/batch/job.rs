@@ -8,8 +8,13 @@ mod status;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, condition, containers, number, selector, since, wide};
-use super::super::defaulting::{child_mut, list_mut, set_default, set_default_if_zero};
+use super::super::columns::{
+    AGE, condition_status, container_and_image_cells, format_time_since, integer_at, selector_cell,
+    string_column, wide_column,
+};
+use super::super::defaulting::{
+    existing_map_mut, list_items_mut, set_default, set_default_if_zero,
+};
 use super::super::field::Errors;
 use super::super::podspec::{warnings, workload};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
@@ -51,8 +56,8 @@ pub(super) fn default_failure_policy(spec: &mut Map) {
     let Some(policy) = spec.get_mut("podFailurePolicy").and_then(Value::as_object_mut) else {
         return;
     };
-    for rule in list_mut(policy, "rules").filter_map(Value::as_object_mut) {
-        for pattern in list_mut(rule, "onPodConditions").filter_map(Value::as_object_mut) {
+    for rule in list_items_mut(policy, "rules").filter_map(Value::as_object_mut) {
+        for pattern in list_items_mut(rule, "onPodConditions").filter_map(Value::as_object_mut) {
             set_default_if_zero(pattern, "status", "True");
         }
     }
@@ -66,7 +71,7 @@ impl Strategy for Job {
         if let Some(labels) = labels.filter(|labels| unlabelled && labels.is_object()) {
             meta::set(object, &["metadata", "labels"], labels);
         }
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec"]) {
             default_spec(spec);
             set_default(spec, "manualSelector", false);
         }
@@ -94,19 +99,19 @@ impl Strategy for Job {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        spec::check(object, true, &mut out);
+        spec::validate_job(object, true, &mut out);
         out
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         if write.subresource == "status" {
-            status::check(new, old, &mut out);
+            status::validate_status_transition(new, old, &mut out);
         } else {
             let labels = ["spec", "template", "metadata", "labels"];
             let labels = meta::at(old, &labels).unwrap_or(&Value::Null);
             let prefixed = [UID_LABELS[1], NAME_LABELS[1]];
-            spec::check(new, prefixed.iter().all(|key| labels.get(key).is_some()), &mut out);
+            spec::validate_job(new, prefixed.iter().all(|key| labels.get(key).is_some()), &mut out);
             spec::check_update(new, old, &mut out);
         }
         out
@@ -121,36 +126,36 @@ impl Strategy for Job {
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        vec![("status.successful", number(object, &["status", "succeeded"]).to_string())]
+        vec![("status.successful", integer_at(object, &["status", "succeeded"]).to_string())]
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Status"),
-            col("Completions"),
-            col("Duration"),
+            string_column("Status"),
+            string_column("Completions"),
+            string_column("Duration"),
             AGE,
-            wide("Containers"),
-            wide("Images"),
-            wide("Selector"),
+            wide_column("Containers"),
+            wide_column("Images"),
+            wide_column("Selector"),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let [names, images] = containers(object, &["spec", "template", "spec"]);
+        let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
         vec![
             status_cell(object).into(),
-            completions(object).into(),
-            duration(object, now).into(),
+            completions_cell(object).into(),
+            duration_cell(object, now).into(),
             age(object, now).into(),
             names,
             images,
-            selector(object, &["spec", "selector"]),
+            selector_cell(object, &["spec", "selector"]),
         ]
     }
 }
@@ -167,7 +172,7 @@ fn insert_if_absent(object: &mut Value, path: &[&str], key: &str, value: &str) {
 }
 
 fn status_cell(object: &Value) -> &'static str {
-    let is = |kind: &str| condition(object, kind) == "True";
+    let is = |kind: &str| condition_status(object, kind) == "True";
     match () {
         () if is("Complete") => "Complete",
         () if is("Failed") => "Failed",
@@ -179,9 +184,9 @@ fn status_cell(object: &Value) -> &'static str {
     }
 }
 
-fn completions(object: &Value) -> String {
-    let succeeded = number(object, &["status", "succeeded"]);
-    let parallelism = number(object, &["spec", "parallelism"]);
+fn completions_cell(object: &Value) -> String {
+    let succeeded = integer_at(object, &["status", "succeeded"]);
+    let parallelism = integer_at(object, &["spec", "parallelism"]);
     match meta::at(object, &["spec", "completions"]).and_then(Value::as_i64) {
         Some(desired) => format!("{succeeded}/{desired}"),
         None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
@@ -189,11 +194,13 @@ fn completions(object: &Value) -> String {
     }
 }
 
-fn duration(object: &Value, now: Timestamp) -> String {
+fn duration_cell(object: &Value, now: Timestamp) -> String {
     let time = |name: &str| crate::object::time::parse(meta::text(object, &["status", name]));
     match (time("startTime"), time("completionTime")) {
         (Some(start), Some(end)) => human_duration(end.as_second() - start.as_second()),
-        (Some(_), None) => since(object, &["status", "startTime"], now).unwrap_or_default(),
+        (Some(_), None) => {
+            format_time_since(object, &["status", "startTime"], now).unwrap_or_default()
+        }
         (None, _) => String::new(),
     }
 }
@@ -201,18 +208,18 @@ fn duration(object: &Value, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
-    fn job(spec: Value) -> Value {
+    fn job_with_spec(spec: Value) -> Value {
         let mut all = json!({"template": {"spec": {
             "restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}}});
         all.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-        created(&Job, json!({"metadata": {"name": "j", "uid": "u1"}, "spec": all}))
+        prepared_for_create(&Job, json!({"metadata": {"name": "j", "uid": "u1"}, "spec": all}))
     }
 
     #[test]
     fn selector_and_pod_labels_are_generated() {
-        let object = job(json!({}));
+        let object = job_with_spec(json!({}));
         let spec = &object["spec"];
         assert_eq!(
             spec["selector"],
@@ -248,14 +255,14 @@ mod tests {
             ),
             (json!({"manualSelector": true}), "spec.selector: Required value"),
         ] {
-            let texts = create_errors(&Job, &job(spec));
+            let texts = create_errors(&Job, &job_with_spec(spec));
             assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
     fn template_and_completions_are_immutable() {
-        let old = job(json!({}));
+        let old = job_with_spec(json!({}));
         let mut new = old.clone();
         new["spec"]["parallelism"] = 2.into();
         assert_eq!(update_errors(&Job, "", &new, &old), Vec::<String>::new());
@@ -269,7 +276,7 @@ mod tests {
 
     #[test]
     fn terminal_status_cannot_be_reverted() {
-        let mut old = job(json!({}));
+        let mut old = job_with_spec(json!({}));
         old["status"] = json!({"startTime": "2026-01-01T00:00:00Z", "failed": 2, "conditions": [
             {"type": "FailureTarget", "status": "True"}, {"type": "Failed", "status": "True"}]});
         let mut new = old.clone();
@@ -282,6 +289,6 @@ mod tests {
             assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
         assert_eq!(status_cell(&old), "Failed");
-        assert_eq!(completions(&old), "0/1");
+        assert_eq!(completions_cell(&old), "0/1");
     }
 }

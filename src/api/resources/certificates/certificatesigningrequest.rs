@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::json;
 use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
 
-use super::super::columns::{AGE, col, list, number, or};
-use super::super::defaulting::{child_mut, list_mut};
+use super::super::columns::{AGE, integer_at, list_at, or_placeholder, string_column};
+use super::super::defaulting::{existing_map_mut, list_items_mut};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
@@ -52,7 +52,7 @@ const SECONDS_MIN: i64 = 600;
 impl Strategy for CertificateSigningRequest {
     fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
         object["status"] = json!({});
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         for name in ["username", "uid", "groups", "extra"] {
             spec.remove(name);
         }
@@ -85,9 +85,10 @@ impl Strategy for CertificateSigningRequest {
         // Only `/approval` may write the Approved and Denied conditions. Edits are reverted here, and
         // validation rejects additions and removals.
         for kind in DECISIONS {
-            let Some(status) = child_mut(new, &["status"]) else { continue };
-            let sent = list_mut(status, "conditions").filter(|item| item["type"] == kind);
-            sent.zip(conditions_of(old, kind)).for_each(|(sent, stored)| sent.clone_from(stored));
+            let Some(status) = existing_map_mut(new, &["status"]) else { continue };
+            let sent = list_items_mut(status, "conditions").filter(|item| item["type"] == kind);
+            sent.zip(conditions_of_type(old, kind))
+                .for_each(|(sent, stored)| sent.clone_from(stored));
         }
         set_condition_times(new, old, write.now);
     }
@@ -98,7 +99,7 @@ impl Strategy for CertificateSigningRequest {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(object, &mut out);
+        validate_csr(object, &mut out);
         out
     }
 
@@ -109,21 +110,22 @@ impl Strategy for CertificateSigningRequest {
         let conditions = status.get("conditions");
         for condition in conditions.items() {
             let (kind, state) = (condition.get("type"), condition.get("status"));
-            validate::required(&kind, &mut out);
-            if matches!(kind.text(), "Approved" | "Denied" | "Failed") {
-                validate::one_of(&state, &["True"], &mut out);
+            validate::require_non_empty(&kind, &mut out);
+            if matches!(kind.str_or_empty(), "Approved" | "Denied" | "Failed") {
+                validate::require_one_of(&state, &["True"], &mut out);
             } else {
-                validate::one_of(&state, &["False", "True", "Unknown"], &mut out);
+                validate::require_one_of(&state, &["False", "True", "Unknown"], &mut out);
             }
         }
-        let has = |kind: &str| conditions.items().any(|item| item.get("type").text() == kind);
+        let has =
+            |kind: &str| conditions.items().any(|item| item.get("type").str_or_empty() == kind);
         if has("Approved") && has("Denied") {
             out.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
         }
-        validate::unique(&conditions, "type", &mut out);
+        validate::unique_by_field(&conditions, "type", &mut out);
         for kind in DECISIONS.into_iter().chain(["Failed"]) {
             let (now, before) =
-                (conditions_of(new, kind).count(), conditions_of(old, kind).count());
+                (conditions_of_type(new, kind).count(), conditions_of_type(old, kind).count());
             let may_add = kind == "Failed" || write.subresource == "approval";
             if now < before || (now > before && !may_add) {
                 let verb = if now < before { "remove" } else { "add" };
@@ -135,10 +137,10 @@ impl Strategy for CertificateSigningRequest {
         }
         let certificate = status.get("certificate");
         match meta::text(old, &["status", "certificate"]) {
-            stored if stored == certificate.text() => {}
+            stored if stored == certificate.str_or_empty() => {}
             "" => {
-                if let Err(detail) = check_certificate(certificate.text()) {
-                    out.push(certificate.invalid_as("<certificate data>", detail));
+                if let Err(detail) = check_certificate(certificate.str_or_empty()) {
+                    out.push(certificate.invalid_with_value("<certificate data>", detail));
                 }
             }
             _ => out
@@ -160,18 +162,23 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] =
-            &[AGE, col("SignerName"), col("Requestor"), col("RequestedDuration"), col("Condition")];
+        const COLUMNS: &[Column] = &[
+            AGE,
+            string_column("SignerName"),
+            string_column("Requestor"),
+            string_column("RequestedDuration"),
+            string_column("Condition"),
+        ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let text = |name: &str| meta::text(object, &["spec", name]);
-        let seconds = number(object, &["spec", "expirationSeconds"]);
+        let seconds = integer_at(object, &["spec", "expirationSeconds"]);
         let duration = if seconds == 0 { "<none>".to_owned() } else { human_duration(seconds) };
         vec![
             age(object, now).into(),
-            or(text("signerName"), "<none>").into(),
+            or_placeholder(text("signerName"), "<none>").into(),
             text("username").into(),
             duration.into(),
             condition_cell(object).into(),
@@ -180,7 +187,7 @@ impl Strategy for CertificateSigningRequest {
 }
 
 fn condition_cell(object: &Value) -> String {
-    let conditions = list(object, &["status", "conditions"]);
+    let conditions = list_at(object, &["status", "conditions"]);
     let has = |kind: &str| conditions.iter().any(|item| meta::text(item, &["type"]) == kind);
     let mut state = match (has("Denied"), has("Approved")) {
         (true, _) => "Denied",
@@ -203,9 +210,9 @@ fn set_condition_times(new: &mut Value, old: &Value, now: Timestamp) {
     let now = Value::from(time::seconds(now));
     let key = |item: &Value| ["type", "status"].map(|name| meta::text(item, &[name]).to_owned());
     let stored: HashMap<_, _> =
-        list(old, &["status", "conditions"]).iter().map(|item| (key(item), item)).collect();
-    let Some(status) = child_mut(new, &["status"]) else { return };
-    for condition in list_mut(status, "conditions") {
+        list_at(old, &["status", "conditions"]).iter().map(|item| (key(item), item)).collect();
+    let Some(status) = existing_map_mut(new, &["status"]) else { return };
+    for condition in list_items_mut(status, "conditions") {
         if meta::text(condition, &["lastUpdateTime"]).is_empty() {
             meta::set(condition, &["lastUpdateTime"], now.clone());
         }
@@ -217,28 +224,28 @@ fn set_condition_times(new: &mut Value, old: &Value, now: Timestamp) {
     }
 }
 
-fn check(object: &Value, out: &mut Errors) {
+fn validate_csr(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let (request, usages) = (spec.get("request"), spec.get("usages"));
-    if let Err(detail) = check_request(request.text()) {
+    if let Err(detail) = check_request(request.str_or_empty()) {
         out.push(request.invalid_omitting_value(detail));
     }
-    validate::required(&usages, out);
+    validate::require_non_empty(&usages, out);
     let mut seen = HashSet::new();
     for usage in usages.items() {
         validate::optional_one_of(&usage, USAGES, out);
-        if !seen.insert(usage.text()) {
+        if !seen.insert(usage.str_or_empty()) {
             out.push(usage.duplicate());
         }
     }
     let signer = spec.get("signerName");
-    if signer.text() == "kubernetes.io/legacy-unknown" {
+    if signer.str_or_empty() == "kubernetes.io/legacy-unknown" {
         let detail = "the legacy signerName is not allowed via this API version";
         out.push(signer.invalid(detail));
-    } else if signer.text().is_empty() {
+    } else if signer.str_or_empty().is_empty() {
         out.push(signer.required(""));
-    } else if signer.text().split('/').count() != 2 {
+    } else if signer.str_or_empty().split('/').count() != 2 {
         out.push(signer.invalid(
             "must be a fully qualified domain and path of the form 'example.com/signer-name'",
         ));
@@ -246,7 +253,7 @@ fn check(object: &Value, out: &mut Errors) {
         validate_signer_name(&signer, out);
     }
     let seconds = spec.get("expirationSeconds");
-    if seconds.int().is_some_and(|seconds| seconds < SECONDS_MIN) {
+    if seconds.as_integer().is_some_and(|seconds| seconds < SECONDS_MIN) {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
         out.push(seconds.invalid(detail));
     }
@@ -256,28 +263,33 @@ fn check(object: &Value, out: &mut Errors) {
 fn validate_signer_name(signer: &Field, out: &mut Errors) {
     const DOMAIN_MAX: usize = 253;
     const NAME_MAX: usize = 571;
-    let (domain, path) = signer.text().split_once('/').unwrap_or_default();
-    for (text, max) in [(domain, DOMAIN_MAX), (signer.text(), NAME_MAX)] {
+    let (domain, path) = signer.str_or_empty().split_once('/').unwrap_or_default();
+    for (text, max) in [(domain, DOMAIN_MAX), (signer.str_or_empty(), NAME_MAX)] {
         if text.len() > max {
             out.push(signer.too_long(max));
         }
     }
-    for (text, format) in
-        [(domain, names::dns_label as names::Format), (path, names::dns_subdomain)]
-    {
-        let invalid = text.split('.').find_map(|label| Some((label, names::first(format, label)?)));
+    for (text, format) in [
+        (domain, names::validate_dns_label as names::Format),
+        (path, names::validate_dns_subdomain),
+    ] {
+        let invalid = text
+            .split('.')
+            .find_map(|label| Some((label, names::first_validation_error(format, label)?)));
         if let Some((label, detail)) = invalid {
-            out.push(signer.invalid_as(text, format!("validating label {label:?}: {detail}")));
+            out.push(
+                signer.invalid_with_value(text, format!("validating label {label:?}: {detail}")),
+            );
         }
     }
     if !domain.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
-        out.push(signer.invalid_as(domain, detail));
+        out.push(signer.invalid_with_value(domain, detail));
     }
 }
 
-fn conditions_of<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    list(object, &["status", "conditions"]).iter().filter(move |item| item["type"] == kind)
+fn conditions_of_type<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    list_at(object, &["status", "conditions"]).iter().filter(move |item| item["type"] == kind)
 }
 
 /// Validates a base64-encoded PEM certificate request. The signer verifies its signature.
@@ -309,14 +321,15 @@ fn check_certificate(encoded: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, updated};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, prepared_for_update};
 
     #[test]
     fn approval_changes_only_conditions() {
         let old = json!({"spec": {"usages": ["client auth"]}, "status": {}});
         let new = json!({"spec": {"usages": []}, "status": {
             "certificate": "x", "conditions": [{"type": "Approved", "status": "True"}]}});
-        let approved = updated(&CertificateSigningRequest, "approval", new.clone(), &old);
+        let approved =
+            prepared_for_update(&CertificateSigningRequest, "approval", new.clone(), &old);
         assert_eq!(approved["spec"], old["spec"]);
         assert_eq!(
             approved["status"],
@@ -326,14 +339,14 @@ mod tests {
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]})
         );
         assert_eq!(condition_cell(&approved), "Approved");
-        let plain = updated(&CertificateSigningRequest, "", new, &old);
+        let plain = prepared_for_update(&CertificateSigningRequest, "", new, &old);
         assert_eq!(plain["status"], json!({}));
     }
 
     #[test]
     fn requester_identity_cannot_be_forged() {
         let forged = json!({"spec": {"username": "root", "groups": ["system:masters"]}});
-        let object = created(&CertificateSigningRequest, forged);
+        let object = prepared_for_create(&CertificateSigningRequest, forged);
         assert_eq!(
             object["spec"],
             json!({"username": "jane", "uid": "7", "groups": ["system:authenticated"]})

@@ -1,34 +1,34 @@
 //! The API strategy for Lease.
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 
 pub(in super::super) const LEASE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.leaseDurationSeconds", Rule::Check(validate_duration)),
-        ("spec.leaseTransitions", Rule::NonNegative),
-        ("spec", Rule::Check(validate_preferred_holder)),
+        ("spec.leaseDurationSeconds", FieldValidationRule::Check(validate_duration)),
+        ("spec.leaseTransitions", FieldValidationRule::NonNegative),
+        ("spec", FieldValidationRule::Check(validate_preferred_holder)),
     ],
     create_on_update: true,
     unconditional: false,
     // Every node renews its Lease every ten seconds, so let these writes share an fsync.
     patient_updates: true,
-    columns: &[col("Holder"), AGE],
-    cells: &[Cell::Text(&["spec", "holderIdentity"]), Cell::Age],
+    columns: &[string_column("Holder"), AGE],
+    cells: &[CellSource::Text(&["spec", "holderIdentity"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
 fn validate_duration(field: &Field, out: &mut Errors) {
-    if field.int().is_some_and(|seconds| seconds <= 0) {
+    if field.as_integer().is_some_and(|seconds| seconds <= 0) {
         out.push(field.invalid("must be greater than 0"));
     }
 }
 
 fn validate_preferred_holder(spec: &Field, out: &mut Errors) {
     let holder = spec.get("preferredHolder");
-    if !holder.text().is_empty() && spec.get("strategy").text().is_empty() {
+    if !holder.str_or_empty().is_empty() && spec.get("strategy").str_or_empty().is_empty() {
         out.push(holder.forbidden("may only be specified if `strategy` is defined"));
     }
 }

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, col, count};
+use super::super::columns::{AGE, length_at, string_column};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -29,7 +29,7 @@ impl Strategy for ConfigMap {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(&Field::root(object), &mut out);
+        validate_config_map(&Field::root(object), &mut out);
         out
     }
 
@@ -41,38 +41,38 @@ impl Strategy for ConfigMap {
             &["data", "binaryData"],
             &mut out,
         );
-        check(&Field::root(new), &mut out);
+        validate_config_map(&Field::root(new), &mut out);
         out
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Data"), AGE];
+        const COLUMNS: &[Column] = &[string_column("Data"), AGE];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let entries = count(object, &["data"]) + count(object, &["binaryData"]);
+        let entries = length_at(object, &["data"]) + length_at(object, &["binaryData"]);
         vec![entries.into(), age(object, now).into()]
     }
 }
 
-fn check(root: &Field, out: &mut Errors) {
+fn validate_config_map(root: &Field, out: &mut Errors) {
     let (data, binary) = (root.get("data"), root.get("binaryData"));
     let mut bytes = 0;
     for (key, value) in data.entries() {
-        names::config_key(key).into_iter().for_each(|message| {
-            out.push(value.invalid_as(key, message));
+        names::validate_config_map_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_with_value(key, message));
         });
-        if binary.key(key).is_set() {
-            out.push(value.invalid_as(key, "duplicate of key present in binaryData"));
+        if binary.map_entry(key).is_set() {
+            out.push(value.invalid_with_value(key, "duplicate of key present in binaryData"));
         }
-        bytes += value.text().len();
+        bytes += value.str_or_empty().len();
     }
     for (key, value) in binary.entries() {
-        names::config_key(key).into_iter().for_each(|message| {
-            out.push(value.invalid_as(key, message));
+        names::validate_config_map_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_with_value(key, message));
         });
-        bytes += decoded_len(value.text());
+        bytes += decoded_len(value.str_or_empty());
     }
     if bytes > DATA_BYTES_MAX {
         // Upstream prints an empty field path as "[]".
@@ -83,10 +83,10 @@ fn check(root: &Field, out: &mut Errors) {
 /// Rejects changes to `immutable` and the `data` fields once an object has `immutable: true`.
 pub(super) fn validate_immutable_data(new: &Field, old: &Field, data: &[&str], out: &mut Errors) {
     const DETAIL: &str = "field is immutable when `immutable` is set";
-    if !old.get("immutable").flag() {
+    if !old.get("immutable").is_true() {
         return;
     }
-    if !new.get("immutable").flag() {
+    if !new.get("immutable").is_true() {
         out.push(new.get("immutable").forbidden(DETAIL));
     }
     for name in data {

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, list};
+use super::super::columns::{AGE, CellSource, list_at, string_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_mut, set_default};
+use super::super::defaulting::{list_items_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
 
@@ -20,20 +20,20 @@ const DEPRECATED: &str =
     "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
 pub(in super::super) const ENDPOINTS: DeclarativeStrategy = DeclarativeStrategy {
-    defaults,
-    rules: &[("subsets[]", Rule::Check(validate_subset))],
+    defaults: set_defaults,
+    rules: &[("subsets[]", FieldValidationRule::Check(validate_subset))],
     warnings: |_, _| vec![DEPRECATED.to_owned()],
     create_on_update: true,
-    columns: &[col("Endpoints"), AGE],
-    cells: &[Cell::Computed(|object| format_endpoints(object).into()), Cell::Age],
+    columns: &[string_column("Endpoints"), AGE],
+    cells: &[CellSource::Computed(|object| format_endpoints(object).into()), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn defaults(object: &mut Value) {
+fn set_defaults(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
-    for subset in list_mut(map, "subsets") {
+    for subset in list_items_mut(map, "subsets") {
         let Some(subset) = subset.as_object_mut() else { continue };
-        for port in list_mut(subset, "ports") {
+        for port in list_items_mut(subset, "ports") {
             if let Some(port) = port.as_object_mut() {
                 set_default(port, "protocol", json!("TCP"));
             }
@@ -48,30 +48,30 @@ fn validate_subset(subset: &Field, out: &mut Errors) {
     }
     ready.items().chain(unready.items()).for_each(|address| {
         let ip = address.get("ip");
-        validate::format(&ip, names::ip, out);
-        validate::optional_format(&address.get("hostname"), names::dns_label, out);
-        validate::format_if_set(&address.get("nodeName"), names::dns_subdomain, out);
+        validate::string_format(&ip, names::validate_ip_address, out);
+        validate::optional_format(&address.get("hostname"), names::validate_dns_label, out);
+        validate::format_if_set(&address.get("nodeName"), names::validate_dns_subdomain, out);
         validate_endpoint_ip(&ip, out);
     });
     let ports = subset.get("ports");
     for port in ports.items() {
         let name = port.get("name");
         if ports.len() > 1 {
-            validate::required_format(&name, names::dns_label, out);
+            validate::required_format(&name, names::validate_dns_label, out);
         } else {
-            validate::optional_format(&name, names::dns_label, out);
+            validate::optional_format(&name, names::validate_dns_label, out);
         }
         validate::port_number(&port.get("port"), out);
         validate::protocol(&port.get("protocol"), out);
-        validate::format_if_set(&port.get("appProtocol"), names::qualified_name, out);
+        validate::format_if_set(&port.get("appProtocol"), names::validate_qualified_name, out);
     }
 }
 
 /// Rejects unspecified, loopback and link-local endpoint addresses.
 pub(in super::super) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
-    let Ok(address) = ip.text().parse::<IpAddr>() else { return };
+    let Ok(address) = ip.str_or_empty().parse::<IpAddr>() else { return };
     if address.is_unspecified() {
-        let text = ip.text();
+        let text = ip.str_or_empty();
         out.push(ip.invalid(format!("may not be unspecified ({text})")));
     }
     if address.is_loopback() {
@@ -93,9 +93,9 @@ pub(in super::super) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
 
 fn format_endpoints(object: &Value) -> String {
     let (mut texts, mut total) = (Vec::new(), 0);
-    for subset in list(object, &["subsets"]) {
-        let addresses = list(subset, &["addresses"]);
-        let ports = list(subset, &["ports"]);
+    for subset in list_at(object, &["subsets"]) {
+        let addresses = list_at(subset, &["addresses"]);
+        let ports = list_at(subset, &["ports"]);
         let hosts = addresses.iter().map(|address| meta::text(address, &["ip"]));
         let pairs: Vec<String> = if ports.is_empty() {
             hosts.map(str::to_owned).collect()
@@ -124,11 +124,11 @@ fn format_endpoints(object: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
 
     #[test]
     fn addresses_are_checked_and_shown() {
-        let object = created(
+        let object = prepared_for_create(
             &ENDPOINTS,
             json!({"subsets": [{
             "addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}],

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::super::columns::{col, name_column, number, or, since, wide};
+use super::super::columns::{
+    format_time_since, integer_at, name_column, or_placeholder, string_column, wide_column,
+};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write};
@@ -96,7 +98,7 @@ fn convert_field_names(object: Value, to: &Gvk) -> Value {
 }
 
 /// Converts an event to the core form if necessary.
-fn to_core(object: &Value) -> Cow<'_, Value> {
+fn to_core_event(object: &Value) -> Cow<'_, Value> {
     if is_events_api(object) {
         Cow::Owned(convert_field_names(object.clone(), &Gvk::new("", "v1", "Event")))
     } else {
@@ -128,16 +130,16 @@ impl Strategy for Event {
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
-        let event = to_core(object);
+        let event = to_core_event(object);
         let mut out = validate_common(&event, self.events_api);
         if self.events_api {
-            validate_strict(&event, &mut out);
+            validate_events_api_rules(&event, &mut out);
         }
         out
     }
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        let (new, old) = (to_core(new), to_core(old));
+        let (new, old) = (to_core_event(new), to_core_event(old));
         let mut out = validate_common(&new, self.events_api);
         if self.events_api {
             let series = |event: &Value| event.get("series").cloned().unwrap_or_default();
@@ -148,7 +150,7 @@ impl Strategy for Event {
                 let displayed =
                     if *name == "reportingComponent" { "reportingController" } else { name };
                 validate::immutable(
-                    &Field::root(&new).named(displayed, &new[*name]),
+                    &Field::root(&new).named_child(displayed, &new[*name]),
                     &Field::root(&old[*name]),
                     &mut out,
                 );
@@ -158,7 +160,14 @@ impl Strategy for Event {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(if self.events_api { names::dns_subdomain } else { names::path_segment }, name)
+        names::first_validation_error(
+            if self.events_api {
+                names::validate_dns_subdomain
+            } else {
+                names::validate_path_segment
+            },
+            name,
+        )
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {
@@ -166,11 +175,11 @@ impl Strategy for Event {
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        let event = to_core(object);
+        let event = to_core_event(object);
         let value = |name: &str| match name {
             "source" => {
                 let source = meta::text(&event, &["source", "component"]);
-                or(source, meta::text(&event, &["reportingComponent"])).to_owned()
+                or_placeholder(source, meta::text(&event, &["reportingComponent"])).to_owned()
             }
             "reportingController" => meta::text(&event, &["reportingComponent"]).to_owned(),
             name => match name.split_once('.') {
@@ -183,42 +192,43 @@ impl Strategy for Event {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Last Seen"),
-            col("Type"),
-            col("Reason"),
-            col("Object"),
-            wide("Subobject"),
-            wide("Source"),
-            col("Message"),
-            wide("First Seen"),
-            wide("Count"),
+            string_column("Last Seen"),
+            string_column("Type"),
+            string_column("Reason"),
+            string_column("Object"),
+            wide_column("Subobject"),
+            wide_column("Source"),
+            string_column("Message"),
+            wide_column("First Seen"),
+            wide_column("Count"),
             name_column(1),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let event = to_core(object);
+        let event = to_core_event(object);
         let text = |path: &[&str]| meta::text(&event, path);
-        let ago = |path: &[&str]| since(&event, path, now);
+        let ago = |path: &[&str]| format_time_since(&event, path, now);
         let unknown = || "<unknown>".to_owned();
         let first = ago(&["firstTimestamp"]).or_else(|| ago(&["eventTime"]));
         let first = first.unwrap_or_else(unknown);
         let series = event.get("series").is_some_and(|series| !series.is_null());
         let (last, count) = if series {
             let seen = ago(&["series", "lastObservedTime"]).unwrap_or_else(unknown);
-            (seen, number(&event, &["series", "count"]))
+            (seen, integer_at(&event, &["series", "count"]))
         } else {
             let seen = ago(&["lastTimestamp"]).unwrap_or_else(|| first.clone());
-            (seen, number(&event, &["count"]).max(1))
+            (seen, integer_at(&event, &["count"]).max(1))
         };
         let kind = text(&["involvedObject", "kind"]).to_lowercase();
         let target = match text(&["involvedObject", "name"]) {
             "" => kind,
             name => format!("{kind}/{name}"),
         };
-        let component = or(text(&["source", "component"]), text(&["reportingComponent"]));
-        let source = match or(text(&["source", "host"]), text(&["reportingInstance"])) {
+        let component =
+            or_placeholder(text(&["source", "component"]), text(&["reportingComponent"]));
+        let source = match or_placeholder(text(&["source", "host"]), text(&["reportingInstance"])) {
             "" => component.to_owned(),
             host => format!("{component}, {host}"),
         };
@@ -250,22 +260,23 @@ fn validate_common(event: &Value, events_api: bool) -> Errors {
     let event_namespace = meta::namespace(event);
     let differs = "does not match event.namespace";
     if !root.get("eventTime").is_set() {
-        let fits = match namespace.text() {
+        let fits = match namespace.str_or_empty() {
             "" => event_namespace.is_empty() || event_namespace == "default",
             other => event_namespace == other,
         };
         if !fits {
-            out.push(namespace.invalid_as(namespace.text(), differs));
+            out.push(namespace.invalid_with_value(namespace.str_or_empty(), differs));
         }
         return out;
     }
-    if namespace.text().is_empty() && !matches!(event_namespace, "default" | "kube-system") {
-        out.push(namespace.invalid_as("", differs));
+    if namespace.str_or_empty().is_empty() && !matches!(event_namespace, "default" | "kube-system")
+    {
+        out.push(namespace.invalid_with_value("", differs));
     }
     let name = if events_api { "reportingController" } else { "reportingComponent" };
-    let controller = root.named(name, root.get("reportingComponent").value());
-    validate::required(&controller, &mut out);
-    validate::format(&controller, names::qualified_name, &mut out);
+    let controller = root.named_child(name, root.get("reportingComponent").value());
+    validate::require_non_empty(&controller, &mut out);
+    validate::string_format(&controller, names::validate_qualified_name, &mut out);
     for (name, max, needed) in [
         ("reportingInstance", TEXT_BYTES_MAX, true),
         ("action", TEXT_BYTES_MAX, true),
@@ -274,28 +285,30 @@ fn validate_common(event: &Value, events_api: bool) -> Errors {
     ] {
         let field = root.get(name);
         if needed {
-            validate::required(&field, &mut out);
+            validate::require_non_empty(&field, &mut out);
         }
-        if field.text().len() > max {
-            out.push(field.invalid_as("", format!("can have at most {max} characters")));
+        if field.str_or_empty().len() > max {
+            out.push(field.invalid_with_value("", format!("can have at most {max} characters")));
         }
     }
     out
 }
 
 /// Validates the additional rules for events created through events.k8s.io.
-fn validate_strict(event: &Value, out: &mut Errors) {
+fn validate_events_api_rules(event: &Value, out: &mut Errors) {
     let root = Field::root(event);
     check_series(event, out);
-    validate::required(&root.get("eventTime"), out);
+    validate::require_non_empty(&root.get("eventTime"), out);
     let kind = root.get("type");
-    if !matches!(kind.text(), "Normal" | "Warning") {
-        out.push(kind.invalid_as("", format!("has invalid value: {}", kind.text())));
+    if !matches!(kind.str_or_empty(), "Normal" | "Warning") {
+        out.push(
+            kind.invalid_with_value("", format!("has invalid value: {}", kind.str_or_empty())),
+        );
     }
     for name in ["firstTimestamp", "lastTimestamp", "count", "source"] {
         let field = root.get(name);
-        if !field.is_empty() && field.int() != Some(0) {
-            out.push(field.invalid_as("", "needs to be unset"));
+        if !field.is_empty() && field.as_integer() != Some(0) {
+            out.push(field.invalid_with_value("", "needs to be unset"));
         }
     }
 }
@@ -306,10 +319,10 @@ fn check_series(event: &Value, out: &mut Errors) {
     if !series.is_set() {
         return;
     }
-    if series.get("count").int().unwrap_or(0) < 2 {
-        out.push(series.get("count").invalid_as("", "should be at least 2"));
+    if series.get("count").as_integer().unwrap_or(0) < 2 {
+        out.push(series.get("count").invalid_with_value("", "should be at least 2"));
     }
-    validate::required(&series.get("lastObservedTime"), out);
+    validate::require_non_empty(&series.get("lastObservedTime"), out);
 }
 
 #[cfg(test)]
@@ -318,7 +331,7 @@ mod tests {
     use crate::api::resources::testing::create_errors;
     use serde_json::json;
 
-    fn event() -> Value {
+    fn sample_event() -> Value {
         json!({
             "apiVersion": "v1", "kind": "Event",
             "metadata": {"name": "e", "namespace": "n"},
@@ -333,20 +346,20 @@ mod tests {
     fn conversion_between_groups_round_trips() {
         let to_new = Gvk::new(GROUP, "v1", "Event");
         let core = Event { events_api: false };
-        let new = core.convert(event(), &to_new).unwrap();
+        let new = core.convert(sample_event(), &to_new).unwrap();
         assert_eq!(new["regarding"]["name"], "p");
         assert_eq!(new["note"], "hello ");
         assert_eq!(new["apiVersion"], "events.k8s.io/v1");
         let back = core.convert(new.clone(), &Gvk::new("", "v1", "Event")).unwrap();
-        assert_eq!(back, event());
+        assert_eq!(back, sample_event());
         let fields = Event { events_api: true }.selectable_fields(&new);
         assert!(fields.contains(&("regarding.name", "p".to_owned())));
     }
 
     #[test]
     fn name_is_the_last_column() {
-        let cells =
-            Event { events_api: false }.cells(&event(), "1970-01-01T00:03:00Z".parse().unwrap());
+        let cells = Event { events_api: false }
+            .cells(&sample_event(), "1970-01-01T00:03:00Z".parse().unwrap());
         let expected =
             json!(["3m", "Normal", "R", "pod/p", "", "kubelet, h", "hello", "<unknown>", 2, "e"]);
         assert_eq!(Value::from(cells), expected);
@@ -354,7 +367,7 @@ mod tests {
 
     #[test]
     fn events_api_has_stricter_validation() {
-        let event = event();
+        let event = sample_event();
         assert_eq!(create_errors(&Event { events_api: false }, &event), Vec::<String>::new());
         let texts = create_errors(&Event { events_api: true }, &event);
         assert!(texts.contains(&"eventTime: Required value".to_owned()), "{texts:?}");

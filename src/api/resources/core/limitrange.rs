@@ -4,24 +4,24 @@
 
 use serde_json::json;
 
-use super::super::columns::{CREATED_AT, Cell};
+use super::super::columns::{CREATED_AT, CellSource};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{child_mut, list_mut, map_mut};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut};
 use super::super::field::{Errors, Field};
 use super::super::podspec::resources::{
     may_overcommit, validate_container_resource_name, validate_resource_name,
 };
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::{Map, Value};
 
 pub(in super::super) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrategy {
-    defaults,
-    rules: &[("spec", Rule::Check(check))],
+    defaults: set_defaults,
+    rules: &[("spec", FieldValidationRule::Check(validate_limit_range))],
     create_on_update: true,
     columns: &[CREATED_AT],
-    cells: &[Cell::CREATED_AT],
+    cells: &[CellSource::CREATED_AT],
     ..DeclarativeStrategy::DEFAULT
 };
 
@@ -50,22 +50,22 @@ const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
     ("default", "max", "default", "default value {} is greater than max value {}"),
 ];
 
-fn defaults(object: &mut Value) {
-    let Some(spec) = child_mut(object, &["spec"]) else { return };
-    for limit in list_mut(spec, "limits").filter_map(Value::as_object_mut) {
+fn set_defaults(object: &mut Value) {
+    let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
+    for limit in list_items_mut(spec, "limits").filter_map(Value::as_object_mut) {
         if limit.get("type") != Some(&json!("Container")) {
             continue;
         }
-        copy_missing(limit, "max", "default");
-        copy_missing(limit, "default", "defaultRequest");
-        copy_missing(limit, "min", "defaultRequest");
+        copy_missing_limits(limit, "max", "default");
+        copy_missing_limits(limit, "default", "defaultRequest");
+        copy_missing_limits(limit, "min", "defaultRequest");
     }
 }
 
-fn copy_missing(limit: &mut Map, from: &str, to: &str) {
+fn copy_missing_limits(limit: &mut Map, from: &str, to: &str) {
     let source = limit.get(from).and_then(Value::as_object).cloned().unwrap_or_default();
     if !source.is_empty()
-        && let Some(target) = map_mut(limit, to)
+        && let Some(target) = get_or_create_map(limit, to)
     {
         for (name, amount) in source {
             target.entry(name).or_insert(amount);
@@ -73,18 +73,18 @@ fn copy_missing(limit: &mut Map, from: &str, to: &str) {
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
-    validate::unique(&spec.get("limits"), "type", out);
+fn validate_limit_range(spec: &Field, out: &mut Errors) {
+    validate::unique_by_field(&spec.get("limits"), "type", out);
     for limit in spec.get("limits").items() {
         let kind = limit.get("type");
         let before = out.len();
-        validate::format(&kind, names::qualified_name, out);
-        let known = matches!(kind.text(), "Pod" | "Container" | "PersistentVolumeClaim");
-        if out.len() == before && !kind.text().contains('/') && !known {
+        validate::string_format(&kind, names::validate_qualified_name, out);
+        let known = matches!(kind.str_or_empty(), "Pod" | "Container" | "PersistentVolumeClaim");
+        if out.len() == before && !kind.str_or_empty().contains('/') && !known {
             out.push(kind.invalid("must be a standard limit type or fully qualified"));
         }
 
-        validate_limit_item(&limit, kind.text(), out);
+        validate_limit_item(&limit, kind.str_or_empty(), out);
     }
 }
 
@@ -105,7 +105,7 @@ fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
             }
         }
     }
-    let has = |side: &str| limit.get(side).key("storage").is_set();
+    let has = |side: &str| limit.get(side).map_entry("storage").is_set();
     if kind == "PersistentVolumeClaim" && !has("min") && !has("max") {
         out.push(limit.get("limits").required(
             "either minimum or maximum storage value is required, but neither was provided",
@@ -114,14 +114,16 @@ fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
     for (lower, upper, displayed, text) in ORDERING_RULES {
         let (lower, upper, displayed) = (limit.get(lower), limit.get(upper), limit.get(displayed));
         for (name, low) in lower.entries() {
-            let pair =
-                (validate::quantity(low.value()), validate::quantity(upper.key(name).value()));
+            let pair = (
+                validate::parse_quantity(low.value()),
+                validate::parse_quantity(upper.map_entry(name).value()),
+            );
             if let (Some(low), Some(high)) = pair
                 && low > high
             {
                 let detail =
                     text.replacen("{}", &low.to_string(), 1).replacen("{}", &high.to_string(), 1);
-                out.push(displayed.key(name).invalid(detail));
+                out.push(displayed.map_entry(name).invalid(detail));
             }
         }
     }
@@ -129,9 +131,10 @@ fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
 }
 
 fn validate_ratios(limit: &Field, out: &mut Errors) {
-    let amount = |side: &str, name: &str| validate::quantity(limit.get(side).key(name).value());
+    let amount =
+        |side: &str, name: &str| validate::parse_quantity(limit.get(side).map_entry(name).value());
     for (name, field) in limit.get("maxLimitRequestRatio").entries() {
-        let Some(ratio) = validate::quantity(field.value()) else { continue };
+        let Some(ratio) = validate::parse_quantity(field.value()) else { continue };
         if ratio < Quantity::from_units(1) {
             out.push(field.invalid(format!("ratio {ratio} is less than 1")));
         }
@@ -147,7 +150,7 @@ fn validate_ratios(limit: &Field, out: &mut Errors) {
     }
     for (name, field) in limit.get("defaultRequest").entries() {
         if let (Some(default), Some(request)) =
-            (amount("default", name), validate::quantity(field.value()))
+            (amount("default", name), validate::parse_quantity(field.value()))
             && default != request
             && !may_overcommit(name)
         {

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, col};
+use super::super::columns::{AGE, string_column};
 use super::super::field::{Errors, Field};
 use super::super::names;
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -102,7 +102,7 @@ impl Strategy for Namespace {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(names::dns_label, name)
+        names::first_validation_error(names::validate_dns_label, name)
     }
 
     fn returns_deleted(&self) -> bool {
@@ -121,7 +121,7 @@ impl Strategy for Namespace {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Status"), AGE];
+        const COLUMNS: &[Column] = &[string_column("Status"), AGE];
         COLUMNS
     }
 
@@ -136,13 +136,13 @@ fn validate_finalizers(object: &Value, indexed: bool, out: &mut Errors) {
     let list = spec.get("finalizers");
     for item in list.items() {
         let at = if indexed { item } else { list };
-        let name = item.text();
-        names::qualified_name(name).into_iter().for_each(|message| {
-            out.push(at.invalid_as(name, message));
+        let name = item.str_or_empty();
+        names::validate_qualified_name(name).into_iter().for_each(|message| {
+            out.push(at.invalid_with_value(name, message));
         });
         let standard = [KUBERNETES_FINALIZER, "orphan", "foregroundDeletion"].contains(&name);
         if !name.contains('/') && !standard {
-            out.push(at.invalid_as(
+            out.push(at.invalid_with_value(
                 name,
                 "name is neither a standard finalizer name nor is it fully qualified",
             ));
@@ -153,11 +153,11 @@ fn validate_finalizers(object: &Value, indexed: bool, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, update_errors, updated};
+    use crate::api::resources::testing::{prepared_for_create, prepared_for_update, update_errors};
 
     #[test]
     fn new_namespace_is_active_and_only_finalize_removes_finalizers() {
-        let namespace = created(&Namespace, json!({"metadata": {"name": "n"}}));
+        let namespace = prepared_for_create(&Namespace, json!({"metadata": {"name": "n"}}));
         assert_eq!(
             namespace,
             json!({
@@ -167,15 +167,15 @@ mod tests {
             })
         );
         let without = json!({"metadata": {"name": "n"}, "spec": {"finalizers": []}});
-        let plain = updated(&Namespace, "", without.clone(), &namespace);
+        let plain = prepared_for_update(&Namespace, "", without.clone(), &namespace);
         assert!(!Namespace.may_vanish(&plain), "a plain update keeps finalizers");
-        let finalized = updated(&Namespace, "finalize", without, &namespace);
+        let finalized = prepared_for_update(&Namespace, "finalize", without, &namespace);
         assert!(Namespace.may_vanish(&finalized));
     }
 
     #[test]
     fn phase_must_match_deletion_timestamp() {
-        let mut namespace = created(&Namespace, json!({"metadata": {"name": "n"}}));
+        let mut namespace = prepared_for_create(&Namespace, json!({"metadata": {"name": "n"}}));
         namespace["status"]["phase"] = "Terminating".into();
         assert_eq!(
             update_errors(&Namespace, "status", &namespace, &namespace),

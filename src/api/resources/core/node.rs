@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, col, condition, list, or, wide};
+use super::super::columns::{
+    AGE, condition_status, list_at, or_placeholder, string_column, wide_column,
+};
 use super::super::field::{Errors, Field};
 use super::super::podspec::scheduling;
 use super::super::{names, validate};
@@ -27,7 +29,7 @@ impl Strategy for Node {
             meta::set(object, &status, capacity);
         }
         // `podCIDR` mirrors the first entry of `podCIDRs`, and wins if they differ.
-        let first = list(object, &["spec", "podCIDRs"]).first().cloned();
+        let first = list_at(object, &["spec", "podCIDRs"]).first().cloned();
         let pod_cidr = meta::text(object, &["spec", "podCIDR"]).to_owned();
         match first {
             Some(first) if pod_cidr.is_empty() || first == pod_cidr => {
@@ -48,23 +50,27 @@ impl Strategy for Node {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(object, &mut out);
+        validate_node(object, &mut out);
         out
     }
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(new, &mut out);
+        validate_node(new, &mut out);
         let root = Field::root(new);
         let status = root.get("status");
         let addresses = status.get("addresses");
         let mut seen = BTreeSet::new();
         for address in addresses.items() {
-            if !seen.insert((address.get("type").text(), address.get("address").text())) {
+            if !seen
+                .insert((address.get("type").str_or_empty(), address.get("address").str_or_empty()))
+            {
                 out.push(address.duplicate());
             }
         }
-        if root.get("spec").get("externalID").text() != meta::text(old, &["spec", "externalID"]) {
+        if root.get("spec").get("externalID").str_or_empty()
+            != meta::text(old, &["spec", "externalID"])
+        {
             out.push(FieldError::forbidden("spec.externalID", "may not be updated"));
         }
         for (name, path) in [("podCIDR", "podCIDRs"), ("providerID", "providerID")] {
@@ -112,22 +118,22 @@ impl Strategy for Node {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Status"),
-            col("Roles"),
+            string_column("Status"),
+            string_column("Roles"),
             AGE,
-            col("Version"),
-            wide("Internal-IP"),
-            wide("External-IP"),
-            wide("OS-Image"),
-            wide("Kernel-Version"),
-            wide("Container-Runtime"),
+            string_column("Version"),
+            wide_column("Internal-IP"),
+            wide_column("External-IP"),
+            wide_column("OS-Image"),
+            wide_column("Kernel-Version"),
+            wide_column("Container-Runtime"),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let info = |name: &str| meta::text(object, &["status", "nodeInfo", name]);
-        let mut status = match condition(object, "Ready") {
+        let mut status = match condition_status(object, "Ready") {
             "" => "Unknown".to_owned(),
             "True" => "Ready".to_owned(),
             _ => "NotReady".to_owned(),
@@ -135,20 +141,20 @@ impl Strategy for Node {
         if is_cordoned(object) {
             status.push_str(",SchedulingDisabled");
         }
-        let mut kernel = or(info("kernelVersion"), "<unknown>").to_owned();
+        let mut kernel = or_placeholder(info("kernelVersion"), "<unknown>").to_owned();
         if !info("architecture").is_empty() {
             kernel = format!("{kernel} ({})", info("architecture"));
         }
         vec![
             status.into(),
-            or(&roles(object), "<none>").into(),
+            or_placeholder(&roles_cell(object), "<none>").into(),
             age(object, now).into(),
             info("kubeletVersion").into(),
-            address(object, "InternalIP").into(),
-            address(object, "ExternalIP").into(),
-            or(info("osImage"), "<unknown>").into(),
+            address_of_type(object, "InternalIP").into(),
+            address_of_type(object, "ExternalIP").into(),
+            or_placeholder(info("osImage"), "<unknown>").into(),
             kernel.into(),
-            or(info("containerRuntimeVersion"), "<unknown>").into(),
+            or_placeholder(info("containerRuntimeVersion"), "<unknown>").into(),
         ]
     }
 }
@@ -157,7 +163,7 @@ fn is_cordoned(object: &Value) -> bool {
     meta::at(object, &["spec", "unschedulable"]) == Some(&Value::Bool(true))
 }
 
-fn roles(object: &Value) -> String {
+fn roles_cell(object: &Value) -> String {
     let labels = meta::labels(object).into_iter().flatten();
     let role = |(key, value): (&String, &Value)| match key.strip_prefix("node-role.kubernetes.io/")
     {
@@ -169,31 +175,31 @@ fn roles(object: &Value) -> String {
     roles.into_iter().collect::<Vec<_>>().join(",")
 }
 
-fn address<'a>(object: &'a Value, kind: &str) -> &'a str {
-    list(object, &["status", "addresses"])
+fn address_of_type<'a>(object: &'a Value, kind: &str) -> &'a str {
+    list_at(object, &["status", "addresses"])
         .iter()
         .find(|address| meta::text(address, &["type"]) == kind)
         .map_or("<none>", |address| meta::text(address, &["address"]))
 }
 
-fn check(object: &Value, out: &mut Errors) {
+fn validate_node(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let (spec, status) = (root.get("spec"), root.get("status"));
     // Upstream reports taint errors under `metadata.taints`, not `spec.taints`.
     let metadata = root.get("metadata");
-    scheduling::validate_taints(&metadata.named("taints", spec.get("taints").value()), out);
+    scheduling::validate_taints(&metadata.named_child("taints", spec.get("taints").value()), out);
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
         for (name, amount) in list.entries() {
-            let amount = list.named(name, amount.value());
+            let amount = list.named_child(name, amount.value());
             validate::resource_amount(name, &amount, out);
         }
     }
     let cidrs = spec.get("podCIDRs");
-    cidrs.items().for_each(|cidr| validate::format(&cidr, names::cidr, out));
+    cidrs.items().for_each(|cidr| validate::string_format(&cidr, names::validate_cidr, out));
     let families: BTreeSet<bool> = cidrs
         .items()
-        .filter_map(|cidr| Some(names::parse_cidr(cidr.text())?.0.is_ipv4()))
+        .filter_map(|cidr| Some(names::parse_cidr(cidr.str_or_empty())?.0.is_ipv4()))
         .collect();
     if cidrs.len() > 1 && (families.len() != 2 || cidrs.len() > 2) {
         out.push(cidrs.invalid("may specify no more than one CIDR for each IP family"));
@@ -203,7 +209,7 @@ fn check(object: &Value, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, update_errors};
+    use crate::api::resources::testing::{prepared_for_create, update_errors};
     use serde_json::json;
 
     #[test]
@@ -223,9 +229,9 @@ mod tests {
 
     #[test]
     fn pod_cidr_is_immutable_once_set() {
-        let old = created(&Node, json!({"spec": {"podCIDR": "10.0.0.0/24"}}));
+        let old = prepared_for_create(&Node, json!({"spec": {"podCIDR": "10.0.0.0/24"}}));
         assert_eq!(old["spec"]["podCIDRs"], json!(["10.0.0.0/24"]));
-        let new = created(&Node, json!({"spec": {"podCIDR": "10.0.1.0/24"}}));
+        let new = prepared_for_create(&Node, json!({"spec": {"podCIDR": "10.0.1.0/24"}}));
         assert_eq!(
             update_errors(&Node, "", &new, &old),
             ["spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to \

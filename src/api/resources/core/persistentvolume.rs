@@ -7,13 +7,16 @@ pub(in super::super) mod spec;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, texts, wide};
-use super::super::defaulting::{child_mut, map_mut, set_default};
-use super::super::diff::unified;
+use super::super::columns::{AGE, string_column, strings_at, wide_column};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
+use super::super::diff::unified_diff;
 use super::super::field::{Errors, Field};
 use super::super::podspec::warnings;
 use super::super::validate;
-use super::persistentvolumeclaim::{amount, class, class_warning, or_unset, phase, short_modes};
+use super::persistentvolumeclaim::{
+    abbreviate_access_modes, canonical_quantity_at, class_annotation_warning, displayed_phase,
+    spec_field_or_placeholder, storage_class_name,
+};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
@@ -35,11 +38,11 @@ const TRANSITION: &str = "lastPhaseTransitionTime";
 
 impl Strategy for PersistentVolume {
     fn default(&self, object: &mut Value) {
-        if let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) {
+        if let Some(spec) = object.as_object_mut().and_then(|it| get_or_create_map(it, "spec")) {
             set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
             spec.entry("volumeMode").or_insert("Filesystem".into());
         }
-        if let Some(path) = child_mut(object, &["spec", "hostPath"]) {
+        if let Some(path) = existing_map_mut(object, &["spec", "hostPath"]) {
             path.entry("type").or_insert_with(|| "".into());
         }
         if meta::text(object, &["status", "phase"]).is_empty() {
@@ -73,7 +76,7 @@ impl Strategy for PersistentVolume {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        spec::check(meta::name(object), &Field::root(object).get("spec"), &mut out);
+        spec::validate_volume_spec(meta::name(object), &Field::root(object).get("spec"), &mut out);
         out
     }
 
@@ -88,7 +91,7 @@ impl Strategy for PersistentVolume {
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
         const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
-        let mut out = Vec::from_iter(class_warning(new));
+        let mut out = Vec::from_iter(class_annotation_warning(new));
         if new["metadata"]["annotations"][OPTIONS].is_string() {
             out.push(format!(
                 "metadata.annotations[{OPTIONS}]: deprecated since v1.31; use \"mountOptions\" \
@@ -102,7 +105,8 @@ impl Strategy for PersistentVolume {
         }
         let (root, terms) =
             (Field::root(new), &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]);
-        for term in root.named("spec.nodeAffinity.required.nodeSelectorTerms", terms).items() {
+        for term in root.named_child("spec.nodeAffinity.required.nodeSelectorTerms", terms).items()
+        {
             warnings::node_selector_term(&term, &mut out);
         }
         for name in
@@ -115,16 +119,16 @@ impl Strategy for PersistentVolume {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Capacity"),
-            col("Access Modes"),
-            col("Reclaim Policy"),
-            col("Status"),
-            col("Claim"),
-            col("StorageClass"),
-            col("VolumeAttributesClass"),
-            col("Reason"),
+            string_column("Capacity"),
+            string_column("Access Modes"),
+            string_column("Reclaim Policy"),
+            string_column("Status"),
+            string_column("Claim"),
+            string_column("StorageClass"),
+            string_column("VolumeAttributesClass"),
+            string_column("Reason"),
             AGE,
-            wide("VolumeMode"),
+            wide_column("VolumeMode"),
         ];
         COLUMNS
     }
@@ -138,16 +142,16 @@ impl Strategy for PersistentVolume {
             None => String::new(),
         };
         vec![
-            amount(object, &["spec", "capacity", "storage"]).into(),
-            short_modes(&texts(object, &["spec", "accessModes"])).into(),
+            canonical_quantity_at(object, &["spec", "capacity", "storage"]).into(),
+            abbreviate_access_modes(&strings_at(object, &["spec", "accessModes"])).into(),
             text(&["spec", "persistentVolumeReclaimPolicy"]).into(),
-            phase(object).into(),
+            displayed_phase(object).into(),
             claim.into(),
-            class(object).into(),
-            or_unset(object, "volumeAttributesClassName").into(),
+            storage_class_name(object).into(),
+            spec_field_or_placeholder(object, "volumeAttributesClassName").into(),
             text(&["status", "reason"]).into(),
             age(object, now).into(),
-            or_unset(object, "volumeMode").into(),
+            spec_field_or_placeholder(object, "volumeMode").into(),
         ]
     }
 }
@@ -162,7 +166,7 @@ fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
         meta::remove(&mut now, &secret);
     }
     if !validate::semantic_eq(&now, &before) {
-        let diff = unified(&before, &now);
+        let diff = unified_diff(&before, &now);
         out.push(FieldError::forbidden(
             "spec.persistentvolumesource",
             format!("spec.persistentvolumesource is immutable after creation\n{diff}"),

@@ -6,9 +6,9 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, texts, wide};
-use super::super::defaulting::map_mut;
-use super::super::diff::unified;
+use super::super::columns::{AGE, string_column, strings_at, wide_column};
+use super::super::defaulting::get_or_create_map;
+use super::super::diff::unified_diff;
 use super::super::field::{Errors, Field};
 use super::super::podspec::warnings;
 use super::super::{names, validate};
@@ -29,7 +29,7 @@ pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-cla
 
 /// Applies the defaults of a claim or a StatefulSet's claim template.
 pub(in super::super) fn default_claim(claim: &mut Value) {
-    if let Some(spec) = claim.as_object_mut().and_then(|it| map_mut(it, "spec")) {
+    if let Some(spec) = claim.as_object_mut().and_then(|it| get_or_create_map(it, "spec")) {
         spec.entry("volumeMode").or_insert("Filesystem".into());
     }
     if meta::text(claim, &["status", "phase"]).is_empty() {
@@ -77,8 +77,8 @@ impl Strategy for PersistentVolumeClaim {
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let mut out = Vec::from_iter(class_warning(new));
-        warnings::claim(&Field::root(new).get("spec"), &mut out);
+        let mut out = Vec::from_iter(class_annotation_warning(new));
+        warnings::warn_fractional_storage(&Field::root(new).get("spec"), &mut out);
         out
     }
 
@@ -88,14 +88,14 @@ impl Strategy for PersistentVolumeClaim {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Status"),
-            col("Volume"),
-            col("Capacity"),
-            col("Access Modes"),
-            col("StorageClass"),
-            col("VolumeAttributesClass"),
+            string_column("Status"),
+            string_column("Volume"),
+            string_column("Capacity"),
+            string_column("Access Modes"),
+            string_column("StorageClass"),
+            string_column("VolumeAttributesClass"),
             AGE,
-            wide("VolumeMode"),
+            wide_column("VolumeMode"),
         ];
         COLUMNS
     }
@@ -105,25 +105,25 @@ impl Strategy for PersistentVolumeClaim {
         let (capacity, modes) = match volume {
             "" => (String::new(), String::new()),
             _ => (
-                amount(object, &["status", "capacity", "storage"]),
-                short_modes(&texts(object, &["status", "accessModes"])),
+                canonical_quantity_at(object, &["status", "capacity", "storage"]),
+                abbreviate_access_modes(&strings_at(object, &["status", "accessModes"])),
             ),
         };
         vec![
-            phase(object).into(),
+            displayed_phase(object).into(),
             volume.into(),
             capacity.into(),
             modes.into(),
-            class(object).into(),
-            or_unset(object, "volumeAttributesClassName").into(),
+            storage_class_name(object).into(),
+            spec_field_or_placeholder(object, "volumeAttributesClassName").into(),
             age(object, now).into(),
-            or_unset(object, "volumeMode").into(),
+            spec_field_or_placeholder(object, "volumeMode").into(),
         ]
     }
 }
 
 /// Returns a warning if the deprecated storage class annotation is set.
-pub(super) fn class_warning(object: &Value) -> Option<String> {
+pub(super) fn class_annotation_warning(object: &Value) -> Option<String> {
     meta::annotations(object)?.get(CLASS_ANNOTATION)?;
     Some(format!(
         "metadata.annotations[{CLASS_ANNOTATION}]: deprecated since v1.8; use \
@@ -178,16 +178,18 @@ fn validate_status(status: &Field, out: &mut Errors) {
         .entries()
         .chain(allocated.entries())
         .for_each(|(_, amount)| validate_non_negative_quantity(&amount, out));
-    for (name, _) in states.entries().filter(|(_, state)| !RESIZE_STATES.contains(&state.text())) {
+    for (name, _) in
+        states.entries().filter(|(_, state)| !RESIZE_STATES.contains(&state.str_or_empty()))
+    {
         out.push(FieldError::not_supported(states.path(), name, RESIZE_STATES));
     }
     for map in [states, allocated] {
         for (name, _) in map.entries() {
-            let messages = names::qualified_name(name);
+            let messages = names::validate_qualified_name(name);
             if messages.is_empty() && name != "storage" && validate::is_native_resource(name) {
                 out.push(FieldError::not_supported(map.path(), name, &["storage"]));
             }
-            out.extend(messages.into_iter().map(|message| map.invalid_as(name, message)));
+            out.extend(messages.into_iter().map(|message| map.invalid_with_value(name, message)));
         }
     }
 }
@@ -216,7 +218,7 @@ fn validate_class_update(new: &Value, old: &Value, out: &mut Errors) {
 }
 
 /// Returns the phase for the Status column, or "Terminating" during deletion.
-pub(super) fn phase(object: &Value) -> &str {
+pub(super) fn displayed_phase(object: &Value) -> &str {
     if meta::is_deleting(object) {
         return "Terminating";
     }
@@ -224,24 +226,24 @@ pub(super) fn phase(object: &Value) -> &str {
 }
 
 /// Returns the storage class name. The deprecated annotation takes precedence.
-pub(super) fn class(object: &Value) -> &str {
+pub(super) fn storage_class_name(object: &Value) -> &str {
     let old = meta::text(object, &["metadata", "annotations", CLASS_ANNOTATION]);
     if old.is_empty() { meta::text(object, &["spec", "storageClassName"]) } else { old }
 }
 
 /// Returns the string `spec.<name>`, or `<unset>`.
-pub(super) fn or_unset<'a>(object: &'a Value, name: &str) -> &'a str {
+pub(super) fn spec_field_or_placeholder<'a>(object: &'a Value, name: &str) -> &'a str {
     meta::at(object, &["spec", name]).and_then(Value::as_str).unwrap_or("<unset>")
 }
 
 /// Returns the canonical form of the quantity at `path`, or "0" if missing.
-pub(super) fn amount(object: &Value, path: &[&str]) -> String {
-    let amount = meta::at(object, path).and_then(validate::quantity);
+pub(super) fn canonical_quantity_at(object: &Value, path: &[&str]) -> String {
+    let amount = meta::at(object, path).and_then(validate::parse_quantity);
     amount.unwrap_or(Quantity::ZERO).to_string()
 }
 
 /// Abbreviates access modes, such as "RWO,ROX", in upstream's order.
-pub(super) fn short_modes(modes: &[&str]) -> String {
+pub(super) fn abbreviate_access_modes(modes: &[&str]) -> String {
     let pairs = [
         ("ReadWriteOnce", "RWO"),
         ("ReadOnlyMany", "ROX"),
@@ -254,23 +256,23 @@ pub(super) fn short_modes(modes: &[&str]) -> String {
 
 /// Rejects a negative quantity.
 pub(super) fn validate_non_negative_quantity(field: &Field, out: &mut Errors) {
-    if let Some(amount) = validate::quantity(field.value()).filter(Quantity::is_negative) {
-        out.push(field.invalid_as(amount.units(), "must be a valid resource quantity"));
+    if let Some(amount) = validate::parse_quantity(field.value()).filter(Quantity::is_negative) {
+        out.push(field.invalid_with_value(amount.units(), "must be a valid resource quantity"));
     }
 }
 
 /// Validates the access modes of a claim or a volume.
 pub(super) fn validate_access_modes(modes: &Field, out: &mut Errors) {
     for mode in modes.items() {
-        if !ACCESS_MODES.contains(&mode.text()) {
+        if !ACCESS_MODES.contains(&mode.str_or_empty()) {
             let path = modes.path();
-            out.push(FieldError::not_supported(path, mode.text(), ACCESS_MODES));
+            out.push(FieldError::not_supported(path, mode.str_or_empty(), ACCESS_MODES));
         }
     }
-    let single_pod = modes.items().any(|mode| mode.text() == "ReadWriteOncePod");
-    let others = modes
-        .items()
-        .any(|mode| mode.text() != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.text()));
+    let single_pod = modes.items().any(|mode| mode.str_or_empty() == "ReadWriteOncePod");
+    let others = modes.items().any(|mode| {
+        mode.str_or_empty() != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.str_or_empty())
+    });
     if single_pod && others {
         out.push(modes.forbidden("may not use ReadWriteOncePod with other access modes"));
     }
@@ -287,31 +289,35 @@ pub(in super::super) fn validate_spec(spec: &Field, out: &mut Errors) {
     let resources = spec.get("resources");
     let requests = resources.get("requests");
     // Upstream's field path omits "requests".
-    let storage = resources.key("storage");
-    match validate::quantity(requests.key("storage").value()) {
+    let storage = resources.map_entry("storage");
+    match validate::parse_quantity(requests.map_entry("storage").value()) {
         None => out.push(storage.required("")),
         Some(amount) if amount <= Quantity::ZERO => {
-            out.push(storage.invalid_as(amount.to_string(), validate::NOT_POSITIVE));
+            out.push(storage.invalid_with_value(amount.to_string(), validate::NOT_POSITIVE));
         }
         Some(_) => {}
     }
-    validate::optional_format(&spec.get("storageClassName"), names::dns_subdomain, out);
-    validate::optional_format(&spec.get("volumeAttributesClassName"), names::dns_subdomain, out);
+    validate::optional_format(&spec.get("storageClassName"), names::validate_dns_subdomain, out);
+    validate::optional_format(
+        &spec.get("volumeAttributesClassName"),
+        names::validate_dns_subdomain,
+        out,
+    );
     validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
     validate_data_source(&spec.get("dataSource"), out);
     validate_data_source(&spec.get("dataSourceRef"), out);
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
-    validate::optional_format(&reference.get("namespace"), names::dns_label, out);
+    validate::optional_format(&reference.get("namespace"), names::validate_dns_label, out);
     if source.is_set() && reference.is_set() {
         let displayed = "dataSource";
-        if !reference.get("namespace").text().is_empty() {
+        if !reference.get("namespace").str_or_empty().is_empty() {
             let detail = "may not be specified when dataSourceRef.namespace is specified";
-            out.push(spec.invalid_as(displayed, detail));
+            out.push(spec.invalid_with_value(displayed, detail));
         } else if ["apiGroup", "kind", "name"]
             .iter()
-            .any(|name| source.get(name).text() != reference.get(name).text())
+            .any(|name| source.get(name).str_or_empty() != reference.get(name).str_or_empty())
         {
-            out.push(spec.invalid_as(displayed, "must match dataSourceRef"));
+            out.push(spec.invalid_with_value(displayed, "must match dataSourceRef"));
         }
     }
 }
@@ -320,14 +326,14 @@ fn validate_data_source(source: &Field, out: &mut Errors) {
     if !source.is_set() {
         return;
     }
-    validate::required(&source.get("name"), out);
-    validate::required(&source.get("kind"), out);
-    let (group, kind) = (source.get("apiGroup"), source.get("kind").text());
-    if group.text().is_empty() && kind != "PersistentVolumeClaim" {
+    validate::require_non_empty(&source.get("name"), out);
+    validate::require_non_empty(&source.get("kind"), out);
+    let (group, kind) = (source.get("apiGroup"), source.get("kind").str_or_empty());
+    if group.str_or_empty().is_empty() && kind != "PersistentVolumeClaim" {
         let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-        out.push(source.invalid_as(kind, detail));
+        out.push(source.invalid_with_value(kind, detail));
     }
-    validate::optional_format(&group, names::dns_subdomain, out);
+    validate::optional_format(&group, names::validate_dns_subdomain, out);
 }
 
 fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
@@ -355,14 +361,14 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
     let (comparable, before) =
         (comparable.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null));
     if !validate::semantic_eq(comparable, before) {
-        let diff = unified(before, comparable);
+        let diff = unified_diff(before, comparable);
         out.push(spec.forbidden(format!(
             "spec is immutable after creation except resources.requests and \
              volumeAttributesClassName for bound claims\n{diff}"
         )));
     }
     let amount = |object: &Value, path: &[&str]| {
-        meta::at(object, path).and_then(validate::quantity).unwrap_or(Quantity::ZERO)
+        meta::at(object, path).and_then(validate::parse_quantity).unwrap_or(Quantity::ZERO)
     };
     let now = amount(new, &size);
     if now < amount(old, &size) && now <= amount(old, &["status", "capacity", "storage"]) {
@@ -378,12 +384,12 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
     #[test]
     fn storage_request_is_required_and_only_bound_claims_expand() {
         let claim = |size: &str| {
-            created(
+            prepared_for_create(
                 &PersistentVolumeClaim,
                 json!({"spec": {"accessModes": ["ReadWriteOnce"],
                                 "resources": {"requests": {"storage": size}}}}),
@@ -391,7 +397,7 @@ mod tests {
         };
         let old = claim("1Gi");
         assert_eq!(create_errors(&PersistentVolumeClaim, &old), Vec::<String>::new());
-        let empty = created(&PersistentVolumeClaim, json!({"spec": {}}));
+        let empty = prepared_for_create(&PersistentVolumeClaim, json!({"spec": {}}));
         assert_eq!(
             create_errors(&PersistentVolumeClaim, &empty),
             [

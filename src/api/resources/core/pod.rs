@@ -8,8 +8,8 @@ mod update;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::list;
-use super::super::defaulting::{child_mut, list_mut};
+use super::super::columns::list_at;
+use super::super::defaulting::{existing_map_mut, list_items_mut};
 use super::super::field::{Errors, Field};
 use super::super::podspec;
 use crate::api::kind::{Column, Strategy, Write};
@@ -21,8 +21,8 @@ pub(in super::super) struct Pod;
 impl Strategy for Pod {
     fn default(&self, object: &mut Value) {
         if let Some(spec) = object.get_mut("spec") {
-            podspec::defaults::spec(spec);
-            podspec::defaults::pod_only(spec);
+            podspec::defaults::set_pod_spec_defaults(spec);
+            podspec::defaults::set_pod_only_defaults(spec);
             if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
                 spec["terminationGracePeriodSeconds"] = 1.into();
             }
@@ -30,12 +30,12 @@ impl Strategy for Pod {
     }
 
     fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
-        podspec::profiles::copy_apparmor(object);
+        podspec::profiles::copy_apparmor_annotations(object);
         let mut status = json!({ "phase": "Pending" });
         if let Some(spec) = object.get("spec") {
             status["qosClass"] = podspec::resources::quality_of_service(spec).into();
         }
-        if !list(object, &["spec", "schedulingGates"]).is_empty() {
+        if !list_at(object, &["spec", "schedulingGates"]).is_empty() {
             status["conditions"] = json!([{
                 "type": "PodScheduled",
                 "status": "False",
@@ -75,7 +75,7 @@ impl Strategy for Pod {
             &mut out,
         );
         let node = spec.get("nodeName");
-        if !node.text().is_empty() && !spec.get("schedulingGates").is_empty() {
+        if !node.str_or_empty().is_empty() && !spec.get("schedulingGates").is_empty() {
             let detail = "cannot be set until all schedulingGates have been cleared";
             out.push(node.forbidden(detail));
         }
@@ -85,14 +85,14 @@ impl Strategy for Pod {
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         match write.subresource {
             "status" => update::validate_status(new, old),
-            "ephemeralcontainers" => update::validate_ephemeral(new, old),
+            "ephemeralcontainers" => update::validate_ephemeral_update(new, old),
             "resize" => update::validate_resize(new, old),
             _ => update::validate(new, old),
         }
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        if old.is_some() { Vec::new() } else { podspec::warnings::pod(new) }
+        if old.is_some() { Vec::new() } else { podspec::warnings::pod_warnings(new) }
     }
 
     fn grace_seconds(&self, object: &Value, requested: Option<i64>) -> Option<i64> {
@@ -126,8 +126,10 @@ impl Strategy for Pod {
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        let ips: Vec<&str> =
-            list(object, &["status", "podIPs"]).iter().map(|ip| meta::text(ip, &["ip"])).collect();
+        let ips: Vec<&str> = list_at(object, &["status", "podIPs"])
+            .iter()
+            .map(|ip| meta::text(ip, &["ip"]))
+            .collect();
         let value = |name: &'static str| match name {
             "spec.hostNetwork" => {
                 let host = meta::at(object, &["spec", "hostNetwork"]) == Some(&Value::Bool(true));
@@ -148,7 +150,7 @@ impl Strategy for Pod {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        table::cells(object, now)
+        table::table_cells(object, now)
     }
 }
 
@@ -167,30 +169,30 @@ fn validate(object: &Value) -> Errors {
 /// values. The scheduler then needs only the selectors.
 fn apply_label_keys(object: &mut Value) {
     let labels = meta::labels(object).cloned().unwrap_or_default();
-    let Some(spec) = child_mut(object, &["spec"]) else { return };
-    for constraint in list_mut(spec, "topologySpreadConstraints") {
-        apply_keys(constraint, "matchLabelKeys", "In", &labels);
+    let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
+    for constraint in list_items_mut(spec, "topologySpreadConstraints") {
+        merge_label_keys(constraint, "matchLabelKeys", "In", &labels);
     }
     let Some(affinity) = spec.get_mut("affinity") else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(kind) = affinity.get_mut(kind).and_then(Value::as_object_mut) else { continue };
-        for term in list_mut(kind, "requiredDuringSchedulingIgnoredDuringExecution") {
-            apply_keys(term, "matchLabelKeys", "In", &labels);
-            apply_keys(term, "mismatchLabelKeys", "NotIn", &labels);
+        for term in list_items_mut(kind, "requiredDuringSchedulingIgnoredDuringExecution") {
+            merge_label_keys(term, "matchLabelKeys", "In", &labels);
+            merge_label_keys(term, "mismatchLabelKeys", "NotIn", &labels);
         }
-        for weighted in list_mut(kind, "preferredDuringSchedulingIgnoredDuringExecution") {
+        for weighted in list_items_mut(kind, "preferredDuringSchedulingIgnoredDuringExecution") {
             if let Some(term) = weighted.get_mut("podAffinityTerm") {
-                apply_keys(term, "matchLabelKeys", "In", &labels);
-                apply_keys(term, "mismatchLabelKeys", "NotIn", &labels);
+                merge_label_keys(term, "matchLabelKeys", "In", &labels);
+                merge_label_keys(term, "mismatchLabelKeys", "NotIn", &labels);
             }
         }
     }
 }
 
-fn apply_keys(term: &mut Value, member: &str, operator: &str, labels: &Map) {
+fn merge_label_keys(term: &mut Value, member: &str, operator: &str, labels: &Map) {
     let keys: Vec<String> =
-        list(term, &[member]).iter().filter_map(|key| Some(key.as_str()?.to_owned())).collect();
-    let Some(selector) = child_mut(term, &["labelSelector"]) else { return };
+        list_at(term, &[member]).iter().filter_map(|key| Some(key.as_str()?.to_owned())).collect();
+    let Some(selector) = existing_map_mut(term, &["labelSelector"]) else { return };
     for key in keys {
         let Some(value) = labels.get(&key) else { continue };
         let requirement = json!({ "key": key, "operator": operator, "values": [value] });
@@ -204,15 +206,18 @@ fn apply_keys(term: &mut Value, member: &str, operator: &str, labels: &Map) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
-    fn pod(spec: Value) -> Value {
+    fn pod_with_spec(spec: Value) -> Value {
         json!({"apiVersion": "v1", "kind": "Pod",
                "metadata": {"name": "p", "namespace": "n"}, "spec": spec})
     }
 
-    fn simple() -> Value {
-        created(&Pod, pod(json!({"containers": [{"name": "a", "image": "b:1"}]})))
+    fn minimal_pod() -> Value {
+        prepared_for_create(
+            &Pod,
+            pod_with_spec(json!({"containers": [{"name": "a", "image": "b:1"}]})),
+        )
     }
 
     #[test]
@@ -222,7 +227,7 @@ mod tests {
             ("hostNetwork", "net/ipv4/ip_forward"),
             ("hostIPC", "kernel/shmmax"),
         ] {
-            let mut object = simple();
+            let mut object = minimal_pod();
             object["spec"]["securityContext"] = json!({"sysctls": [{"name": name, "value": "1"}]});
             assert!(create_errors(&Pod, &object).is_empty(), "{name}");
             object["spec"][host] = true.into();
@@ -233,7 +238,7 @@ mod tests {
 
     #[test]
     fn new_pod_is_pending_with_a_qos_class() {
-        let pod = simple();
+        let pod = minimal_pod();
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
         assert_eq!(create_errors(&Pod, &pod), Vec::<String>::new());
     }
@@ -285,14 +290,14 @@ mod tests {
                  when `key` is empty, which means \"match all values and all keys\"",
             ),
         ] {
-            let texts = create_errors(&Pod, &created(&Pod, pod(spec)));
+            let texts = create_errors(&Pod, &prepared_for_create(&Pod, pod_with_spec(spec)));
             assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
     fn image_is_mutable_but_node_name_is_not() {
-        let old = simple();
+        let old = minimal_pod();
         let mut new = old.clone();
         new["spec"]["containers"][0]["image"] = "b:2".into();
         assert_eq!(update_errors(&Pod, "", &new, &old), Vec::<String>::new());
@@ -313,7 +318,7 @@ mod tests {
 
     #[test]
     fn unscheduled_and_terminal_pods_have_no_grace_period() {
-        let mut pod = simple();
+        let mut pod = minimal_pod();
         assert_eq!(Pod.grace_seconds(&pod, None), Some(0));
         pod["spec"]["nodeName"] = "n".into();
         assert_eq!(Pod.grace_seconds(&pod, None), Some(30));
@@ -325,7 +330,7 @@ mod tests {
 
     #[test]
     fn label_keys_become_requirements() {
-        let pod = created(
+        let pod = prepared_for_create(
             &Pod,
             json!({
                 "metadata": {"name": "p", "labels": {"hash": "1"}},

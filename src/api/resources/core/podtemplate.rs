@@ -1,26 +1,31 @@
 //! The API strategy for PodTemplate.
 
-use super::super::columns::{Cell, col, containers, labels};
+use super::super::columns::{CellSource, container_and_image_cells, format_labels, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::podspec::{self, workload};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use crate::api::kind::Column;
 use crate::object::meta;
 
-const COLUMNS: &[Column] = &[col("Containers"), col("Images"), col("Pod Labels")];
+const COLUMNS: &[Column] =
+    &[string_column("Containers"), string_column("Images"), string_column("Pod Labels")];
 
 pub(in super::super) const POD_TEMPLATE: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| workload::default_template(object, &["template", "spec"]),
-    rules: &[("template", Rule::Check(podspec::validate_template))],
-    warnings: |new, old| podspec::warnings::workload(new, old, &["template"]),
+    rules: &[("template", FieldValidationRule::Check(podspec::validate_template))],
+    warnings: |new, old| podspec::warnings::workload_warnings(new, old, &["template"]),
     generation: true,
     columns: COLUMNS,
     cells: &[
-        Cell::Computed(|object| containers(object, &["template", "spec"])[0].clone()),
-        Cell::Computed(|object| containers(object, &["template", "spec"])[1].clone()),
-        Cell::Computed(|object| {
+        CellSource::Computed(|object| {
+            container_and_image_cells(object, &["template", "spec"])[0].clone()
+        }),
+        CellSource::Computed(|object| {
+            container_and_image_cells(object, &["template", "spec"])[1].clone()
+        }),
+        CellSource::Computed(|object| {
             let map = meta::at(object, &["template", "metadata", "labels"]);
-            labels(map.and_then(|map| map.as_object())).into()
+            format_labels(map.and_then(|map| map.as_object())).into()
         }),
     ],
     ..DeclarativeStrategy::DEFAULT

@@ -5,9 +5,9 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::apps::replicaset::{COLUMNS, COUNTERS, cells};
-use super::super::columns::{labels, number};
-use super::super::defaulting::{child_mut, set_default};
+use super::super::apps::replicaset::{COLUMNS, COUNTERS, table_cells};
+use super::super::columns::{format_labels, integer_at};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
@@ -35,7 +35,7 @@ impl Strategy for ReplicationController {
                 meta::set(object, &["metadata", "labels"], labels);
             }
         }
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec"]) {
             set_default(spec, "replicas", 1);
         }
     }
@@ -73,11 +73,11 @@ impl Strategy for ReplicationController {
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        vec![("status.replicas", number(object, &["status", "replicas"]).to_string())]
+        vec![("status.replicas", integer_at(object, &["status", "replicas"]).to_string())]
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "template"])
+        warnings::workload_warnings(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -85,7 +85,7 @@ impl Strategy for ReplicationController {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, now, labels(selector_labels(object)).into())
+        table_cells(object, now, format_labels(selector_labels(object)).into())
     }
 }
 
@@ -95,13 +95,13 @@ fn validate_spec(object: &Value) -> Errors {
     let spec = root.get("spec");
     validate::all_non_negative(&spec, &["minReadySeconds", "replicas"], &mut out);
     let (selector, template) = (spec.get("selector"), spec.get("template"));
-    validate::required(&selector, &mut out);
+    validate::require_non_empty(&selector, &mut out);
     if !template.is_set() {
         out.push(template.required(""));
         return out;
     }
-    let pairs = selector.entries().map(|(key, value)| (key, value.text()));
-    validate::template_matches(&Selector::from_pairs(pairs), &template, &mut out);
+    let pairs = selector.entries().map(|(key, value)| (key, value.str_or_empty()));
+    validate::template_matches_selector(&Selector::from_pairs(pairs), &template, &mut out);
     podspec::validate_template(&template, &mut out);
     workload::validate_long_running(&template, "ReplicationController", &mut out);
     out
@@ -110,11 +110,11 @@ fn validate_spec(object: &Value) -> Errors {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
 
     #[test]
     fn the_selector_defaults_to_the_templates_labels() {
-        let rc = created(
+        let rc = prepared_for_create(
             &ReplicationController,
             json!({"metadata": {"name": "r"}, "spec": {"template": {
                 "metadata": {"labels": {"a": "b"}},

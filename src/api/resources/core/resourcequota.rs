@@ -4,29 +4,29 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::podspec::resources::{is_standard, validate_resource_name};
-use super::super::rules::Rule;
+use super::super::podspec::resources::{is_standard_resource_name, validate_resource_name};
+use super::super::rules::FieldValidationRule;
 use super::super::validate;
-use super::persistentvolumeclaim::amount;
+use super::persistentvolumeclaim::canonical_quantity_at;
 use crate::object::{Value, meta};
 
 pub(in super::super) const RESOURCE_QUOTA: DeclarativeStrategy = DeclarativeStrategy {
-    rules: &[("spec", Rule::Check(check))],
+    rules: &[("spec", FieldValidationRule::Check(validate_quota_spec))],
     status_rules: &[
-        ("status.hard", Rule::Check(validate_amounts)),
-        ("status.used", Rule::Check(validate_amounts)),
+        ("status.hard", FieldValidationRule::Check(validate_amounts)),
+        ("status.used", FieldValidationRule::Check(validate_amounts)),
     ],
-    warnings,
+    warnings: quota_warnings,
     immutable: &["spec.scopes"],
     new_status: || Some(json!({})),
-    columns: &[col("Request"), col("Limit"), AGE],
+    columns: &[string_column("Request"), string_column("Limit"), AGE],
     cells: &[
-        Cell::Computed(|object| usage_cell(object, false)),
-        Cell::Computed(|object| usage_cell(object, true)),
-        Cell::Age,
+        CellSource::Computed(|object| usage_cell(object, false)),
+        CellSource::Computed(|object| usage_cell(object, true)),
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -49,16 +49,17 @@ fn usage_cell(object: &Value, limits: bool) -> Value {
         .flatten()
         .filter(|(name, _)| name.starts_with("limits.") == limits)
         .map(|(name, _)| {
-            let used = amount(object, &["status", "used", name]);
-            format!("{name}: {used}/{}", amount(object, &["status", "hard", name]))
+            let used = canonical_quantity_at(object, &["status", "used", name]);
+            format!("{name}: {used}/{}", canonical_quantity_at(object, &["status", "hard", name]))
         })
         .collect();
     displayed.join(", ").into()
 }
 
-fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
-    let hard =
-        |name: String| validate::quantity(&new["spec"]["hard"][&name]).map(|amount| (name, amount));
+fn quota_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let hard = |name: String| {
+        validate::parse_quantity(&new["spec"]["hard"][&name]).map(|amount| (name, amount))
+    };
     let above_limit = |resource: &str| {
         let (request, low) =
             hard(format!("requests.{resource}")).or_else(|| hard(resource.to_owned()))?;
@@ -74,7 +75,7 @@ fn validate_amounts(list: &Field, out: &mut Errors) {
     for (name, amount) in list.entries() {
         validate_resource_name(name, &amount, out);
         if name == "storage" {
-            out.push(amount.invalid_as(name, "must be a standard resource for quota"));
+            out.push(amount.invalid_with_value(name, "must be a standard resource for quota"));
         }
         validate::resource_amount(name, &amount, out);
     }
@@ -90,7 +91,8 @@ fn validate_scopes(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mu
         _ => matches!(resource.rsplit('.').next(), Some("pods" | "cpu" | "memory")),
     };
     for scope in SCOPES.iter().filter(|scope| scopes.contains(**scope)) {
-        if hard.entries().any(|(name, _)| is_standard(name) && !applies(scope, name)) {
+        if hard.entries().any(|(name, _)| is_standard_resource_name(name) && !applies(scope, name))
+        {
             out.push(field.invalid("unsupported scope applied to resource"));
         }
     }
@@ -101,27 +103,40 @@ fn validate_scopes(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mu
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_quota_spec(spec: &Field, out: &mut Errors) {
     let (hard, scopes) = (spec.get("hard"), spec.get("scopes"));
     validate_amounts(&hard, out);
-    if scopes.items().any(|scope| !SCOPES.contains(&scope.text())) {
+    if scopes.items().any(|scope| !SCOPES.contains(&scope.str_or_empty())) {
         out.push(scopes.invalid("unsupported scope"));
     }
-    validate_scopes(&scopes, &scopes.items().map(|scope| scope.text()).collect(), &hard, out);
+    validate_scopes(
+        &scopes,
+        &scopes.items().map(|scope| scope.str_or_empty()).collect(),
+        &hard,
+        out,
+    );
     let selector = spec.get("scopeSelector");
     let expressions = selector.get("matchExpressions");
-    validate_scopes(&expressions, &validate::values_of(&expressions, "scopeName"), &hard, out);
+    validate_scopes(
+        &expressions,
+        &validate::distinct_field_values(&expressions, "scopeName"),
+        &hard,
+        out,
+    );
     for requirement in expressions.items() {
         // Upstream's field paths omit the index.
-        let scope = expressions.named("scopeName", requirement.get("scopeName").value());
-        let operator = expressions.named("operator", requirement.get("operator").value());
-        let values = expressions.named("values", requirement.get("values").value());
-        if !SCOPES.contains(&scope.text()) {
-            out.push(scope.invalid_as(scope.text(), "unsupported scope"));
-        } else if !scope.text().ends_with("Class") && operator.text() != "Exists" {
-            out.push(operator.invalid(format!("must be 'Exists' when scope is {}", scope.text())));
+        let scope = expressions.named_child("scopeName", requirement.get("scopeName").value());
+        let operator = expressions.named_child("operator", requirement.get("operator").value());
+        let values = expressions.named_child("values", requirement.get("values").value());
+        if !SCOPES.contains(&scope.str_or_empty()) {
+            out.push(scope.invalid_with_value(scope.str_or_empty(), "unsupported scope"));
+        } else if !scope.str_or_empty().ends_with("Class") && operator.str_or_empty() != "Exists" {
+            out.push(
+                operator
+                    .invalid(format!("must be 'Exists' when scope is {}", scope.str_or_empty())),
+            );
         }
-        match operator.text() {
+        match operator.str_or_empty() {
             "In" | "NotIn" if values.is_empty() => out.push(values.required(
                 "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector",
             )),
@@ -129,7 +144,7 @@ fn check(spec: &Field, out: &mut Errors) {
                 "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector",
             )),
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            other => out.push(operator.invalid_as(other, "not a valid selector operator")),
+            other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
     }
 }

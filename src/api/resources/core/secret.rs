@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, col, count};
-use super::super::defaulting::{map_mut, set_default};
+use super::super::columns::{AGE, length_at, string_column};
+use super::super::defaulting::{get_or_create_map, set_default};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::configmap::{DATA_BYTES_MAX, decoded_len, validate_immutable_data};
@@ -23,7 +23,7 @@ impl Strategy for Secret {
         set_default(map, "type", "Opaque");
         // `stringData` is write-only: it is merged into `data` and never stored.
         if let Some(Value::Object(texts)) = map.remove("stringData")
-            && let Some(data) = map_mut(map, "data")
+            && let Some(data) = get_or_create_map(map, "data")
         {
             for (key, text) in texts {
                 let encoded = STANDARD.encode(text.as_str().unwrap_or(""));
@@ -44,7 +44,7 @@ impl Strategy for Secret {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(object, &mut out);
+        validate_secret(object, &mut out);
         out
     }
 
@@ -52,7 +52,7 @@ impl Strategy for Secret {
         let mut out = Errors::new();
         validate::immutable_at(new, old, &["type"], &mut out);
         validate_immutable_data(&Field::root(new), &Field::root(old), &["data"], &mut out);
-        check(new, &mut out);
+        validate_secret(new, &mut out);
         out
     }
 
@@ -81,56 +81,58 @@ impl Strategy for Secret {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Type"), col("Data"), AGE];
+        const COLUMNS: &[Column] = &[string_column("Type"), string_column("Data"), AGE];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let data = count(object, &["data"]);
+        let data = length_at(object, &["data"]);
         vec![meta::text(object, &["type"]).into(), data.into(), age(object, now).into()]
     }
 }
 
-fn check(object: &Value, out: &mut Errors) {
+fn validate_secret(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let data = root.get("data");
     let mut bytes = 0;
     for (key, value) in data.entries() {
-        names::config_key(key).into_iter().for_each(|message| {
-            out.push(value.invalid_as(key, message));
+        names::validate_config_map_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_with_value(key, message));
         });
-        bytes += decoded_len(value.text());
+        bytes += decoded_len(value.str_or_empty());
     }
     if bytes > DATA_BYTES_MAX {
         out.push(data.too_long(DATA_BYTES_MAX));
     }
     let require = |key: &str, out: &mut Errors| {
-        let field = data.key(key);
+        let field = data.map_entry(key);
         if !field.is_set() {
             out.push(field.required(""));
         }
         field.is_set()
     };
-    match root.get("type").text() {
+    match root.get("type").str_or_empty() {
         "kubernetes.io/service-account-token" => {
             let metadata = root.get("metadata");
             let annotations = metadata.get("annotations");
-            let name = annotations.key("kubernetes.io/service-account.name");
-            validate::required(&name, out);
+            let name = annotations.map_entry("kubernetes.io/service-account.name");
+            validate::require_non_empty(&name, out);
         }
         "kubernetes.io/dockercfg" if require(".dockercfg", out) => {
-            validate_json_object(&data.key(".dockercfg"), out);
+            validate_json_object(&data.map_entry(".dockercfg"), out);
         }
         "kubernetes.io/dockerconfigjson" if require(".dockerconfigjson", out) => {
-            validate_json_object(&data.key(".dockerconfigjson"), out);
+            validate_json_object(&data.map_entry(".dockerconfigjson"), out);
         }
         "kubernetes.io/basic-auth"
-            if !data.key("username").is_set() && !data.key("password").is_set() =>
+            if !data.map_entry("username").is_set() && !data.map_entry("password").is_set() =>
         {
             require("username", out);
             require("password", out);
         }
-        "kubernetes.io/ssh-auth" => validate::required(&data.key("ssh-privatekey"), out),
+        "kubernetes.io/ssh-auth" => {
+            validate::require_non_empty(&data.map_entry("ssh-privatekey"), out)
+        }
         "kubernetes.io/tls" => {
             require("tls.crt", out);
             require("tls.key", out);
@@ -140,25 +142,25 @@ fn check(object: &Value, out: &mut Errors) {
 }
 
 fn validate_json_object(field: &Field, out: &mut Errors) {
-    let bytes = STANDARD.decode(field.text()).unwrap_or_default();
+    let bytes = STANDARD.decode(field.str_or_empty()).unwrap_or_default();
     let message = match serde_json::from_slice::<Value>(&bytes) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(_) => "json: cannot unmarshal value into a map".to_owned(),
         // Report only the position, because the parser's message could quote the secret.
         Err(error) => format!("invalid JSON at line {} column {}", error.line(), error.column()),
     };
-    out.push(field.invalid_as("<secret contents redacted>", message));
+    out.push(field.invalid_with_value("<secret contents redacted>", message));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
     use serde_json::json;
 
     #[test]
     fn string_data_becomes_data() {
-        let secret = created(
+        let secret = prepared_for_create(
             &Secret,
             json!({"data": {"a": "AAAA", "b": "AAAA"}, "stringData": {"a": "hi"}}),
         );

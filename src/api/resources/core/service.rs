@@ -10,8 +10,10 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, labels, list, or, texts, wide};
-use super::super::defaulting::{child_mut, list_mut, map_mut, set_default};
+use super::super::columns::{
+    AGE, format_labels, list_at, or_placeholder, string_column, strings_at, wide_column,
+};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::allocate;
@@ -26,44 +28,45 @@ pub(in super::super) struct Service;
 /// The default timeout of `sessionAffinity: ClientIP`.
 const AFFINITY_SECONDS: i64 = 10_800;
 
-fn text<'a>(service: &'a Value, name: &str) -> &'a str {
+fn spec_string<'a>(service: &'a Value, name: &str) -> &'a str {
     meta::text(service, &["spec", name])
 }
 
-fn value<'a>(service: &'a Value, name: &str) -> &'a Value {
+fn spec_field<'a>(service: &'a Value, name: &str) -> &'a Value {
     meta::at(service, &["spec", name]).unwrap_or(&Value::Null)
 }
 
 fn needs_node_port(service: &Value) -> bool {
-    matches!(text(service, "type"), "NodePort" | "LoadBalancer")
+    matches!(spec_string(service, "type"), "NodePort" | "LoadBalancer")
 }
 
 fn needs_health_port(service: &Value) -> bool {
-    text(service, "type") == "LoadBalancer" && text(service, "externalTrafficPolicy") == "Local"
+    spec_string(service, "type") == "LoadBalancer"
+        && spec_string(service, "externalTrafficPolicy") == "Local"
 }
 
 /// Returns whether the Service is accessible from outside the cluster.
-fn is_external(service: &Value) -> bool {
+fn is_externally_accessible(service: &Value) -> bool {
     needs_node_port(service)
-        || (text(service, "type") == "ClusterIP"
-            && !list(service, &["spec", "externalIPs"]).is_empty())
+        || (spec_string(service, "type") == "ClusterIP"
+            && !list_at(service, &["spec", "externalIPs"]).is_empty())
 }
 
 impl Strategy for Service {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "sessionAffinity", "None");
         set_default(spec, "type", "ClusterIP");
         let affinity = spec.get("sessionAffinity").and_then(Value::as_str).unwrap_or("");
         if affinity == "None" {
             spec.remove("sessionAffinityConfig");
         } else if affinity == "ClientIP"
-            && let Some(config) = map_mut(spec, "sessionAffinityConfig")
-            && let Some(client) = map_mut(config, "clientIP")
+            && let Some(config) = get_or_create_map(spec, "sessionAffinityConfig")
+            && let Some(client) = get_or_create_map(config, "clientIP")
         {
             set_default(client, "timeoutSeconds", AFFINITY_SECONDS);
         }
-        for port in list_mut(spec, "ports") {
+        for port in list_items_mut(spec, "ports") {
             if let Some(port) = port.as_object_mut() {
                 default_port(port);
             }
@@ -75,13 +78,13 @@ impl Strategy for Service {
         if kind == "LoadBalancer" {
             set_default(spec, "allocateLoadBalancerNodePorts", true);
         }
-        if is_external(object)
-            && let Some(spec) = child_mut(object, &["spec"])
+        if is_externally_accessible(object)
+            && let Some(spec) = existing_map_mut(object, &["spec"])
         {
             set_default(spec, "externalTrafficPolicy", "Cluster");
         }
-        let Some(status) = child_mut(object, &["status", "loadBalancer"]) else { return };
-        for ingress in list_mut(status, "ingress").filter_map(Value::as_object_mut) {
+        let Some(status) = existing_map_mut(object, &["status", "loadBalancer"]) else { return };
+        for ingress in list_items_mut(status, "ingress").filter_map(Value::as_object_mut) {
             if kind == "LoadBalancer" && ingress.contains_key("ip") {
                 set_default(ingress, "ipMode", "VIP");
             }
@@ -90,15 +93,16 @@ impl Strategy for Service {
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         object["status"] = json!({ "loadBalancer": {} });
-        let ip = text(object, "clusterIP").to_owned();
-        if !ip.is_empty() && list(object, &["spec", "clusterIPs"]).is_empty() {
+        let ip = spec_string(object, "clusterIP").to_owned();
+        if !ip.is_empty() && list_at(object, &["spec", "clusterIPs"]).is_empty() {
             meta::set(object, &["spec", "clusterIPs"], vec![Value::from(ip)]);
         }
     }
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
         allocate::prepare_update(new, old);
-        if text(old, "type") == "LoadBalancer" && text(new, "type") != "LoadBalancer" {
+        if spec_string(old, "type") == "LoadBalancer" && spec_string(new, "type") != "LoadBalancer"
+        {
             meta::set(new, &["status", "loadBalancer"], json!({}));
         }
     }
@@ -126,7 +130,7 @@ impl Strategy for Service {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        spec::check(object, None, &mut out);
+        spec::validate_service(object, None, &mut out);
         out
     }
 
@@ -136,7 +140,7 @@ impl Strategy for Service {
             validate_load_balancer_status(new, old, &mut out);
         } else {
             spec::check_update(new, old, &mut out);
-            spec::check(new, Some(old), &mut out);
+            spec::validate_service(new, Some(old), &mut out);
         }
         out
     }
@@ -145,11 +149,11 @@ impl Strategy for Service {
         if old.is_some_and(|old| old["spec"] == new["spec"] && old["status"] != new["status"]) {
             return Vec::new();
         }
-        warnings(new)
+        service_warnings(new)
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(names::dns_label, name)
+        names::first_validation_error(names::validate_dns_label, name)
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {
@@ -158,40 +162,41 @@ impl Strategy for Service {
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
         vec![
-            ("spec.clusterIP", text(object, "clusterIP").to_owned()),
-            ("spec.type", text(object, "type").to_owned()),
+            ("spec.clusterIP", spec_string(object, "clusterIP").to_owned()),
+            ("spec.type", spec_string(object, "type").to_owned()),
         ]
     }
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
-            col("Type"),
-            col("Cluster-IP"),
-            col("External-IP"),
-            col("Port(s)"),
+            string_column("Type"),
+            string_column("Cluster-IP"),
+            string_column("External-IP"),
+            string_column("Port(s)"),
             AGE,
-            wide("Selector"),
+            wide_column("Selector"),
         ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let ips = texts(object, &["spec", "clusterIPs"]);
+        let ips = strings_at(object, &["spec", "clusterIPs"]);
         vec![
-            text(object, "type").into(),
+            spec_string(object, "type").into(),
             ips.first().copied().unwrap_or("<none>").into(),
             external_address(object).into(),
-            or(&ports(object), "<none>").into(),
+            or_placeholder(&ports_cell(object), "<none>").into(),
             age(object, now).into(),
-            labels(value(object, "selector").as_object()).into(),
+            format_labels(spec_field(object, "selector").as_object()).into(),
         ]
     }
 }
 
-fn warnings(service: &Value) -> Vec<String> {
-    let has = |name: &str| !Field::root(value(service, name)).is_empty();
-    let headless = text(service, "type") == "ClusterIP" && text(service, "clusterIP") == "None";
-    let is_external_name = text(service, "type") == "ExternalName";
+fn service_warnings(service: &Value) -> Vec<String> {
+    let has = |name: &str| !Field::root(spec_field(service, name)).is_empty();
+    let headless =
+        spec_string(service, "type") == "ClusterIP" && spec_string(service, "clusterIP") == "None";
+    let is_external_name = spec_string(service, "type") == "ExternalName";
     let rules = [
         (
             meta::at(service, &["metadata", "annotations", spec::HINTS]).is_some(),
@@ -201,7 +206,7 @@ fn warnings(service: &Value) -> Vec<String> {
         (headless && has("loadBalancerIP"), "spec.loadBalancerIP is ignored for headless services"),
         (headless && has("externalIPs"), "spec.externalIPs is ignored for headless services"),
         (
-            headless && text(service, "sessionAffinity") != "None",
+            headless && spec_string(service, "sessionAffinity") != "None",
             "spec.SessionAffinity is ignored for headless services",
         ),
         (
@@ -217,7 +222,7 @@ fn warnings(service: &Value) -> Vec<String> {
             "spec.externalName is ignored when spec.type is not \"ExternalName\"",
         ),
         (
-            text(service, "trafficDistribution") == "PreferClose",
+            spec_string(service, "trafficDistribution") == "PreferClose",
             "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
         ),
     ];
@@ -240,56 +245,58 @@ fn validate_load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
     let status = root.get("status");
     let balancer = status.get("loadBalancer");
     let ingress = balancer.get("ingress");
-    if text(new, "type") != "LoadBalancer" && !ingress.is_empty() {
+    if spec_string(new, "type") != "LoadBalancer" && !ingress.is_empty() {
         out.push(ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
         return;
     }
-    let before: HashSet<&str> = list(old, &["status", "loadBalancer", "ingress"])
+    let before: HashSet<&str> = list_at(old, &["status", "loadBalancer", "ingress"])
         .iter()
         .map(|item| meta::text(item, &["ip"]))
         .collect();
     for item in ingress.items() {
         let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
-        if !ip.text().is_empty() && !before.contains(&ip.text()) {
-            validate::format(&ip, names::ip, out);
+        if !ip.str_or_empty().is_empty() && !before.contains(&ip.str_or_empty()) {
+            validate::string_format(&ip, names::validate_ip_address, out);
         }
         if !mode.is_set() {
-            if !ip.text().is_empty() {
+            if !ip.str_or_empty().is_empty() {
                 out.push(mode.required("must be specified when `ip` is set"));
             }
-        } else if ip.text().is_empty() {
+        } else if ip.str_or_empty().is_empty() {
             out.push(mode.forbidden("may not be specified when `ip` is not set"));
         } else {
             validate::optional_one_of(&mode, &["Proxy", "VIP"], out);
         }
-        validate::optional_format(&host, names::dns_subdomain, out);
-        if host.text().parse::<std::net::IpAddr>().is_ok() {
+        validate::optional_format(&host, names::validate_dns_subdomain, out);
+        if host.str_or_empty().parse::<std::net::IpAddr>().is_ok() {
             out.push(host.invalid("must be a DNS name, not an IP address"));
         }
     }
 }
 
 fn external_address(service: &Value) -> String {
-    let external_ips = texts(service, &["spec", "externalIPs"]);
-    match text(service, "type") {
-        "ClusterIP" | "NodePort" => or(&external_ips.join(","), "<none>").to_owned(),
+    let external_ips = strings_at(service, &["spec", "externalIPs"]);
+    match spec_string(service, "type") {
+        "ClusterIP" | "NodePort" => or_placeholder(&external_ips.join(","), "<none>").to_owned(),
         "LoadBalancer" => {
-            let mut given: Vec<&str> = list(service, &["status", "loadBalancer", "ingress"])
+            let mut given: Vec<&str> = list_at(service, &["status", "loadBalancer", "ingress"])
                 .iter()
-                .map(|item| or(meta::text(item, &["ip"]), meta::text(item, &["hostname"])))
+                .map(|item| {
+                    or_placeholder(meta::text(item, &["ip"]), meta::text(item, &["hostname"]))
+                })
                 .filter(|address| !address.is_empty())
                 .collect();
             given.sort_unstable();
             given.dedup();
             given.extend(external_ips);
-            or(&given.join(","), "<pending>").to_owned()
+            or_placeholder(&given.join(","), "<pending>").to_owned()
         }
-        "ExternalName" => text(service, "externalName").to_owned(),
+        "ExternalName" => spec_string(service, "externalName").to_owned(),
         _ => "<unknown>".to_owned(),
     }
 }
 
-fn ports(service: &Value) -> String {
+fn ports_cell(service: &Value) -> String {
     let number = |port: &Value, name: &str| port.get(name).and_then(Value::as_i64).unwrap_or(0);
     let show = |port: &Value| {
         let protocol = meta::text(port, &["protocol"]);
@@ -298,21 +305,23 @@ fn ports(service: &Value) -> String {
             (number, _) => format!("{number}/{protocol}"),
         }
     };
-    list(service, &["spec", "ports"]).iter().map(show).collect::<Vec<_>>().join(",")
+    list_at(service, &["spec", "ports"]).iter().map(show).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors, updated};
+    use crate::api::resources::testing::{
+        create_errors, prepared_for_create, prepared_for_update, update_errors,
+    };
 
-    fn service(spec: Value) -> Value {
-        created(&Service, json!({"metadata": {"name": "s"}, "spec": spec}))
+    fn service_with_spec(spec: Value) -> Value {
+        prepared_for_create(&Service, json!({"metadata": {"name": "s"}, "spec": spec}))
     }
 
     #[test]
     fn defaults_match_upstream() {
-        let object = service(json!({"ports": [{"port": 80}], "clusterIP": "10.0.0.1"}));
+        let object = service_with_spec(json!({"ports": [{"port": 80}], "clusterIP": "10.0.0.1"}));
         assert_eq!(
             object["spec"],
             json!({
@@ -324,8 +333,9 @@ mod tests {
         );
         assert_eq!(object["status"], json!({"loadBalancer": {}}));
         assert_eq!(create_errors(&Service, &object), Vec::<String>::new());
-        let sticky =
-            service(json!({"ports": [], "sessionAffinity": "ClientIP", "type": "NodePort"}));
+        let sticky = service_with_spec(
+            json!({"ports": [], "sessionAffinity": "ClientIP", "type": "NodePort"}),
+        );
         let config = json!({"clientIP": {"timeoutSeconds": 10800}});
         assert_eq!(sticky["spec"]["sessionAffinityConfig"], config);
         assert_eq!(sticky["spec"]["externalTrafficPolicy"], "Cluster");
@@ -352,30 +362,30 @@ mod tests {
                  \"ExternalName\", \"LoadBalancer\", \"NodePort\"",
             ),
         ] {
-            let texts = create_errors(&Service, &service(spec));
+            let texts = create_errors(&Service, &service_with_spec(spec));
             assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
     fn update_keeps_allocations_and_clears_unused_fields() {
-        let old = service(json!({
+        let old = service_with_spec(json!({
             "type": "NodePort", "clusterIP": "10.0.0.1", "ipFamilies": ["IPv4"],
             "ports": [{"name": "a", "port": 80, "nodePort": 30001}],
         }));
         let plain = json!({"spec": {"type": "NodePort", "ports": [{"name": "a", "port": 80}]}});
-        let kept = updated(&Service, "", plain, &old);
+        let kept = prepared_for_update(&Service, "", plain, &old);
         assert_eq!(kept["spec"]["clusterIP"], "10.0.0.1");
         assert_eq!(kept["spec"]["clusterIPs"], json!(["10.0.0.1"]));
         assert_eq!(kept["spec"]["ports"][0]["nodePort"], 30001);
         let mut inner = old.clone();
         inner["spec"]["type"] = "ClusterIP".into();
-        let inner = updated(&Service, "", inner, &old);
+        let inner = prepared_for_update(&Service, "", inner, &old);
         assert!(inner["spec"]["ports"][0].get("nodePort").is_none());
         assert!(inner["spec"].get("externalTrafficPolicy").is_none());
         let mut moved = old.clone();
         moved["spec"]["clusterIP"] = "10.0.0.2".into();
-        let moved = updated(&Service, "", moved, &old);
+        let moved = prepared_for_update(&Service, "", moved, &old);
         assert_eq!(
             update_errors(&Service, "", &moved, &old),
             ["spec.clusterIPs[0]: Invalid value: [\"10.0.0.2\"]: may not change once set"]
@@ -384,23 +394,23 @@ mod tests {
 
     #[test]
     fn external_traffic_policy_is_kept_while_externally_accessible() {
-        let old = service(json!({"type": "NodePort", "clusterIP": "10.0.0.1",
+        let old = service_with_spec(json!({"type": "NodePort", "clusterIP": "10.0.0.1",
             "externalIPs": ["192.0.2.1"], "ports": [{"port": 80, "nodePort": 30001}]}));
         let mut inner = old.clone();
         inner["spec"]["type"] = "ClusterIP".into();
-        let inner = updated(&Service, "", inner, &old);
+        let inner = prepared_for_update(&Service, "", inner, &old);
         assert_eq!(inner["spec"]["externalTrafficPolicy"], "Cluster");
         assert_eq!(update_errors(&Service, "", &inner, &old), Vec::<String>::new());
         let mut closed = inner.clone();
         meta::remove(&mut closed, &["spec", "externalIPs"]);
-        let closed = updated(&Service, "", closed, &inner);
+        let closed = prepared_for_update(&Service, "", closed, &inner);
         assert_eq!(closed["spec"].get("externalTrafficPolicy"), None);
         assert_eq!(update_errors(&Service, "", &closed, &inner), Vec::<String>::new());
     }
 
     #[test]
     fn the_table_shows_addresses_and_ports() {
-        let mut object = service(json!({"type": "LoadBalancer", "clusterIP": "10.0.0.1",
+        let mut object = service_with_spec(json!({"type": "LoadBalancer", "clusterIP": "10.0.0.1",
             "ports": [{"port": 80, "nodePort": 30001}, {"port": 53, "protocol": "UDP"}]}));
         let row = |service: &Value| {
             let cells = Service.cells(service, Timestamp::UNIX_EPOCH);

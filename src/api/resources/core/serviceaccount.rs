@@ -1,16 +1,19 @@
 //! The API strategy for ServiceAccount.
 
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::list_mut;
+use super::super::defaulting::list_items_mut;
 use crate::object::{Value, meta};
 
-pub(in super::super) const SERVICE_ACCOUNT: DeclarativeStrategy =
-    DeclarativeStrategy { defaults, warnings, ..DeclarativeStrategy::DEFAULT };
+pub(in super::super) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStrategy {
+    defaults: keep_only_secret_names,
+    warnings,
+    ..DeclarativeStrategy::DEFAULT
+};
 
 /// Drops everything except the name from Secret references.
-fn defaults(object: &mut Value) {
+fn keep_only_secret_names(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
-    for secret in list_mut(map, "secrets").filter_map(Value::as_object_mut) {
+    for secret in list_items_mut(map, "secrets").filter_map(Value::as_object_mut) {
         secret.retain(|member, _| member == "name");
     }
 }

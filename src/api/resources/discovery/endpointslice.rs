@@ -4,12 +4,12 @@
 
 use std::net::IpAddr;
 
-use super::super::columns::{AGE, Cell, col, list, texts};
+use super::super::columns::{AGE, CellSource, list_at, string_column, strings_at};
 use super::super::core::endpoints::validate_endpoint_ip;
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_mut, set_default};
+use super::super::defaulting::{list_items_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
 
@@ -21,12 +21,12 @@ const HINTS_MAX: usize = 8;
 const DISPLAYED_MAX: usize = 3;
 
 pub(in super::super) const ENDPOINT_SLICE: DeclarativeStrategy = DeclarativeStrategy {
-    defaults,
+    defaults: set_defaults,
     rules: &[
-        ("addressType", Rule::OneOf(&["FQDN", "IPv4", "IPv6"])),
-        ("ports", Rule::Check(validate_ports)),
-        ("endpoints", Rule::Check(validate_endpoint_count)),
-        ("", Rule::Check(validate_endpoints)),
+        ("addressType", FieldValidationRule::OneOf(&["FQDN", "IPv4", "IPv6"])),
+        ("ports", FieldValidationRule::Check(validate_ports)),
+        ("endpoints", FieldValidationRule::Check(validate_endpoint_count)),
+        ("", FieldValidationRule::Check(validate_endpoints)),
     ],
     immutable: &["addressType"],
     warnings: |new, old| {
@@ -36,25 +36,30 @@ pub(in super::super) const ENDPOINT_SLICE: DeclarativeStrategy = DeclarativeStra
         )
     },
     generation: true,
-    columns: &[col("AddressType"), col("Ports"), col("Endpoints"), AGE],
+    columns: &[
+        string_column("AddressType"),
+        string_column("Ports"),
+        string_column("Endpoints"),
+        AGE,
+    ],
     cells: &[
-        Cell::Text(&["addressType"]),
-        Cell::Computed(|object| {
-            truncated_list(list(object, &["ports"]).iter().map(port_text).collect())
+        CellSource::Text(&["addressType"]),
+        CellSource::Computed(|object| {
+            truncated_list(list_at(object, &["ports"]).iter().map(port_text).collect())
         }),
-        Cell::Computed(|object| {
-            let endpoints = list(object, &["endpoints"]).iter();
-            let addresses = endpoints.flat_map(|item| texts(item, &["addresses"]));
+        CellSource::Computed(|object| {
+            let endpoints = list_at(object, &["endpoints"]).iter();
+            let addresses = endpoints.flat_map(|item| strings_at(item, &["addresses"]));
             truncated_list(addresses.map(str::to_owned).collect())
         }),
-        Cell::Age,
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn defaults(object: &mut Value) {
+fn set_defaults(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
-    for port in list_mut(map, "ports").filter_map(Value::as_object_mut) {
+    for port in list_items_mut(map, "ports").filter_map(Value::as_object_mut) {
         set_default(port, "name", "");
         set_default(port, "protocol", "TCP");
     }
@@ -82,13 +87,13 @@ fn validate_ports(list: &Field, out: &mut Errors) {
     if list.len() > PORTS_MAX {
         out.push(list.too_many(PORTS_MAX));
     }
-    validate::unique(list, "name", out);
+    validate::unique_by_field(list, "name", out);
     for port in list.items() {
         let name = port.get("name");
-        validate::optional_format(&name, names::dns_label, out);
+        validate::optional_format(&name, names::validate_dns_label, out);
 
-        validate::supported(&port.get("protocol"), validate::PROTOCOLS, out);
-        validate::format_if_set(&port.get("appProtocol"), names::qualified_name, out);
+        validate::supported_value(&port.get("protocol"), validate::PROTOCOLS, out);
+        validate::format_if_set(&port.get("appProtocol"), names::validate_qualified_name, out);
     }
 }
 
@@ -108,30 +113,31 @@ fn validate_endpoints(root: &Field, out: &mut Errors) {
             out.push(addresses.too_many(ADDRESSES_MAX));
         }
         addresses.items().for_each(|address| check_address(&addresses, &address, family, out));
-        validate::format_if_set(&endpoint.get("nodeName"), names::dns_subdomain, out);
+        validate::format_if_set(&endpoint.get("nodeName"), names::validate_dns_subdomain, out);
         validate::labels(&endpoint.get("deprecatedTopology"), out);
         let host = endpoint.get("hostname");
         if host.is_set() {
-            validate::format(&host, names::dns_label, out);
+            validate::string_format(&host, names::validate_dns_label, out);
         }
         let hints = endpoint.get("hints");
-        for (list, format) in
-            [("forZones", names::label_value as names::Format), ("forNodes", names::dns_subdomain)]
-        {
+        for (list, format) in [
+            ("forZones", names::validate_label_value as names::Format),
+            ("forNodes", names::validate_dns_subdomain),
+        ] {
             let list = hints.get(list);
             if list.len() > HINTS_MAX {
                 out.push(list.too_many(HINTS_MAX));
             }
-            validate::unique(&list, "name", out);
-            list.items().for_each(|hint| validate::format(&hint.get("name"), format, out));
+            validate::unique_by_field(&list, "name", out);
+            list.items().for_each(|hint| validate::string_format(&hint.get("name"), format, out));
         }
     }
 }
 
 fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) {
     if family == "FQDN" {
-        let text = address.text();
-        validate::format(address, names::dns_subdomain, out);
+        let text = address.str_or_empty();
+        validate::string_format(address, names::validate_dns_subdomain, out);
         if !text.trim_end_matches('.').contains('.') {
             let detail = "should be a domain with at least two segments separated by dots";
             out.push(address.invalid(detail));
@@ -142,14 +148,14 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
         return;
     }
     let before = out.len();
-    validate::format(address, names::ip, out);
+    validate::string_format(address, names::validate_ip_address, out);
     if out.len() > before {
         return;
     }
-    let is_v4 = address.text().parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv4());
+    let is_v4 = address.str_or_empty().parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv4());
     if is_v4 != (family == "IPv4") {
         let detail = format!("must be an {family} address");
-        out.push(list.invalid_as(address.text(), detail));
+        out.push(list.invalid_with_value(address.str_or_empty(), detail));
     }
     validate_endpoint_ip(address, out);
 }
@@ -157,12 +163,12 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
     use serde_json::json;
 
     #[test]
     fn addresses_must_match_address_type() {
-        let slice = created(
+        let slice = prepared_for_create(
             &ENDPOINT_SLICE,
             json!({"addressType": "IPv4", "ports": [{"port": 80}],
                    "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::1"]}]}),

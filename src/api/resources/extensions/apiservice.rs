@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, cells, col, condition};
-use super::super::defaulting::{child_mut, set_default};
+use super::super::columns::{AGE, CellSource, condition_status, render_row, string_column};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
-use crate::api::built_in::{built_in_priority, local_condition};
+use crate::api::built_in::{built_in_priority, local_available_condition};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
@@ -18,7 +18,7 @@ pub(in super::super) struct ApiService;
 
 impl Strategy for ApiService {
     fn default(&self, object: &mut Value) {
-        if let Some(service) = child_mut(object, &["spec", "service"]) {
+        if let Some(service) = existing_map_mut(object, &["spec", "service"]) {
             set_default(service, "port", 443);
         }
     }
@@ -26,7 +26,7 @@ impl Strategy for ApiService {
     fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
         meta::set(object, &["status"], json!({}));
         if !object["spec"]["service"].is_object() {
-            let mut available = local_condition();
+            let mut available = local_available_condition();
             available["lastTransitionTime"] = time::seconds(write.now).into();
             meta::set(object, &["status", "conditions"], vec![available]);
         }
@@ -42,7 +42,7 @@ impl Strategy for ApiService {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Errors {
         let mut out = Errors::new();
-        check(&Field::root(object), &mut out);
+        validate_api_service(&Field::root(object), &mut out);
         out
     }
 
@@ -52,13 +52,17 @@ impl Strategy for ApiService {
         }
         let mut out = Errors::new();
         for condition in Field::root(new).get("status").get("conditions").items() {
-            validate::one_of(&condition.get("status"), &["True", "False", "Unknown"], &mut out);
+            validate::require_one_of(
+                &condition.get("status"),
+                &["True", "False", "Unknown"],
+                &mut out,
+            );
         }
         out
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(names::path_segment, name)
+        names::first_validation_error(names::validate_path_segment, name)
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
@@ -71,16 +75,24 @@ impl Strategy for ApiService {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Service"), col("Available"), AGE];
+        const COLUMNS: &[Column] = &[string_column("Service"), string_column("Available"), AGE];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, &[Cell::Computed(service), Cell::Computed(available), Cell::Age], now)
+        render_row(
+            object,
+            &[
+                CellSource::Computed(service_cell),
+                CellSource::Computed(available_cell),
+                CellSource::Age,
+            ],
+            now,
+        )
     }
 }
 
-fn service(object: &Value) -> Value {
+fn service_cell(object: &Value) -> Value {
     match meta::at(object, &["spec", "service"]).filter(|service| service.is_object()) {
         Some(service) => {
             let (namespace, name) =
@@ -91,12 +103,12 @@ fn service(object: &Value) -> Value {
     }
 }
 
-fn available(object: &Value) -> Value {
-    match condition(object, "Available") {
+fn available_cell(object: &Value) -> Value {
+    match condition_status(object, "Available") {
         "" => "Unknown".into(),
         "True" => "True".into(),
         other => {
-            let own = super::super::columns::list(object, &["status", "conditions"]).iter();
+            let own = super::super::columns::list_at(object, &["status", "conditions"]).iter();
             let reason = own
                 .filter(|item| meta::text(item, &["type"]) == "Available")
                 .map(|item| meta::text(item, &["reason"]))
@@ -107,28 +119,30 @@ fn available(object: &Value) -> Value {
     }
 }
 
-fn check(root: &Field, out: &mut Errors) {
+fn validate_api_service(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
     let (group, version) = (spec.get("group"), spec.get("version"));
     let name = meta::name(root.value());
-    let expected = format!("{}.{}", version.text(), group.text());
+    let expected = format!("{}.{}", version.str_or_empty(), group.str_or_empty());
     if name != expected {
         let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         out.push(FieldError::invalid("metadata.name", name, detail));
     }
-    if group.is_empty() && version.text() != "v1" {
+    if group.is_empty() && version.str_or_empty() != "v1" {
         out.push(group.required("only v1 may have an empty group and it better be legacy kube"));
     }
-    validate::optional_format(&group, names::dns_subdomain, out);
-    validate::format(&version, names::dns_1035_label, out);
+    validate::optional_format(&group, names::validate_dns_subdomain, out);
+    validate::string_format(&version, names::dns_1035_label, out);
     for (priority, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
         let field = spec.get(priority);
-        let number = field.int().unwrap_or(0);
+        let number = field.as_integer().unwrap_or(0);
         if number <= 0 || number > max {
-            out.push(field.invalid_as(number, format!("must be positive and less than {max}")));
+            out.push(
+                field.invalid_with_value(number, format!("must be positive and less than {max}")),
+            );
         }
     }
-    let (service, insecure) = (spec.get("service"), spec.get("insecureSkipTLSVerify").flag());
+    let (service, insecure) = (spec.get("service"), spec.get("insecureSkipTLSVerify").is_true());
     let bundle = spec.get("caBundle");
     if !service.is_set() {
         if !bundle.is_empty() {
@@ -140,8 +154,8 @@ fn check(root: &Field, out: &mut Errors) {
         }
         return;
     }
-    validate::required(&service.get("namespace"), out);
-    validate::required(&service.get("name"), out);
+    validate::require_non_empty(&service.get("namespace"), out);
+    validate::require_non_empty(&service.get("name"), out);
     validate::port_number(&service.get("port"), out);
     if insecure && !bundle.is_empty() {
         let detail = "may not be true if caBundle is present";

@@ -13,8 +13,8 @@ mod tests;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{col, condition, list};
-use super::super::defaulting::{child_mut, map_mut, set_default};
+use super::super::columns::{condition_status, list_at, string_column};
+use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
 use super::super::field::{Errors, Field};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
@@ -28,7 +28,7 @@ const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 pub(in super::super) struct CustomResourceDefinition;
 
 fn storage_version(object: &Value) -> Option<&str> {
-    let versions = list(object, &["spec", "versions"]).iter();
+    let versions = list_at(object, &["spec", "versions"]).iter();
     let mut stored = versions.filter(|item| item.get("storage") == Some(&Value::Bool(true)));
     stored.next().map(|item| meta::text(item, &["name"]))
 }
@@ -36,12 +36,12 @@ fn storage_version(object: &Value) -> Option<&str> {
 impl Strategy for CustomResourceDefinition {
     fn default(&self, object: &mut Value) {
         let kind = meta::text(object, &["spec", "names", "kind"]).to_owned();
-        let Some(spec) = child_mut(object, &["spec"]) else { return };
-        if let Some(conversion) = map_mut(spec, "conversion") {
+        let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
+        if let Some(conversion) = get_or_create_map(spec, "conversion") {
             set_default(conversion, "strategy", "None");
             let webhook = conversion.get_mut("webhook");
             if let Some(service) =
-                webhook.and_then(|at| child_mut(at, &["clientConfig", "service"]))
+                webhook.and_then(|at| existing_map_mut(at, &["clientConfig", "service"]))
             {
                 set_default(service, "port", 443);
             }
@@ -77,15 +77,15 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn prepare_delete(&self, write: &Write<'_>, object: &mut Value) {
-        if !condition(object, "Terminating").is_empty() {
+        if !condition_status(object, "Terminating").is_empty() {
             return;
         }
-        let mut finalizers = list(object, &["metadata", "finalizers"]).to_vec();
+        let mut finalizers = list_at(object, &["metadata", "finalizers"]).to_vec();
         if !finalizers.iter().any(|name| name == CLEANUP_FINALIZER) {
             finalizers.push(CLEANUP_FINALIZER.into());
         }
         meta::set(object, &["metadata", "finalizers"], finalizers);
-        let mut conditions = list(object, &["status", "conditions"]).to_vec();
+        let mut conditions = list_at(object, &["status", "conditions"]).to_vec();
         conditions.push(json!({
             "type": "Terminating",
             "status": "True",
@@ -110,7 +110,7 @@ impl Strategy for CustomResourceDefinition {
             let detail = "must be spec.names.plural+\".\"+spec.group";
             out.push(FieldError::invalid("metadata.name", name, detail));
         }
-        spec::check(object, &mut out);
+        spec::validate_crd_spec(object, &mut out);
         out.extend(approval_error(object));
         out
     }
@@ -124,12 +124,12 @@ impl Strategy for CustomResourceDefinition {
         // Validate the spec only if it changed: a stored CRD may be invalid, and its finalizers must
         // still be removable.
         if new["spec"] != old["spec"] {
-            spec::check(new, &mut out);
+            spec::validate_crd_spec(new, &mut out);
         }
         if approval_error(old).is_none() {
             out.extend(approval_error(new));
         }
-        if condition(old, "Established") == "True" {
+        if condition_status(old, "Established") == "True" {
             validate::immutable_at(new, old, &["spec", "scope"], &mut out);
             validate::immutable_at(new, old, &["spec", "names", "kind"], &mut out);
         }
@@ -145,7 +145,7 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[Column { kind: "date", ..col("Created At") }];
+        const COLUMNS: &[Column] = &[Column { kind: "date", ..string_column("Created At") }];
         COLUMNS
     }
 

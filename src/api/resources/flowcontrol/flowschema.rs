@@ -2,41 +2,51 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, condition, number, or};
+use super::super::columns::{
+    AGE, CellSource, condition_status, integer_at, or_placeholder, string_column,
+};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{child_mut, set_default_if_zero};
+use super::super::defaulting::{existing_map_mut, set_default_if_zero};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 
 pub(in super::super) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec"]) {
             set_default_if_zero(spec, "matchingPrecedence", 1000);
         }
     },
     rules: &[
-        ("spec.matchingPrecedence", Rule::Range(1, 10_000)),
-        ("spec.priorityLevelConfiguration.name", Rule::RequiredFormat(names::dns_subdomain)),
-        ("spec.distinguisherMethod.type", Rule::OptionalOneOf(&["ByNamespace", "ByUser"])),
-        ("", Rule::Check(validate_reserved_precedence)),
-        ("spec.rules[]", Rule::Check(validate_rule)),
+        ("spec.matchingPrecedence", FieldValidationRule::Range(1, 10_000)),
+        (
+            "spec.priorityLevelConfiguration.name",
+            FieldValidationRule::RequiredFormat(names::validate_dns_subdomain),
+        ),
+        (
+            "spec.distinguisherMethod.type",
+            FieldValidationRule::OptionalOneOf(&["ByNamespace", "ByUser"]),
+        ),
+        ("", FieldValidationRule::Check(validate_reserved_precedence)),
+        ("spec.rules[]", FieldValidationRule::Check(validate_rule)),
     ],
     generation: true,
     new_status: || Some(json!({})),
     columns: &[
-        col("PriorityLevel"),
-        col("MatchingPrecedence"),
-        col("DistinguisherMethod"),
+        string_column("PriorityLevel"),
+        string_column("MatchingPrecedence"),
+        string_column("DistinguisherMethod"),
         AGE,
-        col("MissingPL"),
+        string_column("MissingPL"),
     ],
     cells: &[
-        Cell::Text(&["spec", "priorityLevelConfiguration", "name"]),
-        Cell::Computed(|object| number(object, &["spec", "matchingPrecedence"]).into()),
-        Cell::Or(&["spec", "distinguisherMethod", "type"], "<none>"),
-        Cell::Age,
-        Cell::Computed(|object| or(condition(object, "Dangling"), "?").into()),
+        CellSource::Text(&["spec", "priorityLevelConfiguration", "name"]),
+        CellSource::Computed(|object| integer_at(object, &["spec", "matchingPrecedence"]).into()),
+        CellSource::Or(&["spec", "distinguisherMethod", "type"], "<none>"),
+        CellSource::Age,
+        CellSource::Computed(|object| {
+            or_placeholder(condition_status(object, "Dangling"), "?").into()
+        }),
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -59,7 +69,7 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
     for item in resources.items().chain(others.items()) {
         let verbs = item.get("verbs");
         if validate_wildcard_list(&verbs, "verbs", out)
-            && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
+            && verbs.items().any(|verb| !VERBS.contains(&verb.str_or_empty()))
         {
             out.push(verbs.not_supported(VERBS));
         }
@@ -69,19 +79,21 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
         validate_wildcard_list(&item.get("resources"), "resources", out);
         let namespaces = item.get("namespaces");
         if namespaces.is_empty() {
-            if !item.get("clusterScope").flag() {
+            if !item.get("clusterScope").is_true() {
                 out.push(namespaces.required(
                     "resource rules that are not cluster scoped must supply at least one namespace",
                 ));
             }
         } else if validate_wildcard_list(&namespaces, "namespaces", out) {
-            namespaces.items().for_each(|name| validate::format(&name, names::dns_label, out));
+            namespaces
+                .items()
+                .for_each(|name| validate::string_format(&name, names::validate_dns_label, out));
         }
     }
     for item in others.items() {
         let urls = item.get("nonResourceURLs");
         if validate_wildcard_list(&urls, "non-resource URLs", out) {
-            urls.items().for_each(|url| validate::format(&url, url_path_errors, out));
+            urls.items().for_each(|url| validate::string_format(&url, url_path_errors, out));
         }
     }
 }
@@ -89,7 +101,9 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
 fn validate_reserved_precedence(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
     let precedence = spec.get("matchingPrecedence");
-    if precedence.int() == Some(1) && root.get("metadata").get("name").text() != "exempt" {
+    if precedence.as_integer() == Some(1)
+        && root.get("metadata").get("name").str_or_empty() != "exempt"
+    {
         out.push(
             precedence.invalid("only the schema named 'exempt' may have matchingPrecedence 1"),
         );
@@ -98,8 +112,8 @@ fn validate_reserved_precedence(root: &Field, out: &mut Errors) {
 
 /// Validates a required list in which `*` must be the only item. Returns whether it has no `*`.
 fn validate_wildcard_list(list: &Field, what: &str, out: &mut Errors) -> bool {
-    validate::required(list, out);
-    let wildcard = list.items().any(|item| item.text() == "*");
+    validate::require_non_empty(list, out);
+    let wildcard = list.items().any(|item| item.str_or_empty() == "*");
     if wildcard && list.len() > 1 {
         out.push(list.invalid(format!("if '*' is present, must not specify other {what}")));
     }
@@ -124,13 +138,13 @@ fn url_path_errors(path: &str) -> Vec<String> {
 fn validate_subject(subject: &Field, out: &mut Errors) {
     const KINDS: [&str; 3] = ["Group", "ServiceAccount", "User"];
     let given = subject.get("kind");
-    if !KINDS.contains(&given.text()) {
+    if !KINDS.contains(&given.str_or_empty()) {
         return out.push(given.not_supported(&KINDS));
     }
     for (kind, member) in KINDS.into_iter().zip(["group", "serviceAccount", "user"]) {
         let field = subject.get(member);
         let name = field.get("name");
-        match (given.text() == kind, field.is_set()) {
+        match (given.str_or_empty() == kind, field.is_set()) {
             (false, false) => {}
             (false, true) => out.push(
                 field.forbidden(format!("{member} is forbidden when subject kind is not '{kind}'")),
@@ -139,12 +153,12 @@ fn validate_subject(subject: &Field, out: &mut Errors) {
                 field.required(&format!("{member} is required when subject kind is '{kind}'")),
             ),
             (true, true) if kind == "ServiceAccount" => {
-                if name.text() != "*" {
-                    validate::required_format(&name, names::dns_subdomain, out);
+                if name.str_or_empty() != "*" {
+                    validate::required_format(&name, names::validate_dns_subdomain, out);
                 }
-                validate::required_format(&field.get("namespace"), names::dns_label, out);
+                validate::required_format(&field.get("namespace"), names::validate_dns_label, out);
             }
-            (true, true) => validate::required(&name, out),
+            (true, true) => validate::require_non_empty(&name, out),
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{child_mut, set_default, set_default_if_zero};
+use super::super::defaulting::{existing_map_mut, set_default, set_default_if_zero};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::validate;
 use crate::object::{Value, meta};
 
@@ -15,57 +15,65 @@ const QUEUES_MAX: i64 = 10_000_000;
 
 pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: DeclarativeStrategy =
     DeclarativeStrategy {
-        defaults,
+        defaults: set_defaults,
         rules: &[
-            ("spec.type", Rule::OptionalOneOf(&["Exempt", "Limited"])),
-            ("", Rule::Check(validate_exempt_name)),
-            ("spec", Rule::Check(check)),
-            ("spec.limited.borrowingLimitPercent", Rule::NonNegative),
-            ("spec.exempt.nominalConcurrencyShares", Rule::NonNegative),
-            ("spec.exempt.lendablePercent", Rule::Range(0, 100)),
+            ("spec.type", FieldValidationRule::OptionalOneOf(&["Exempt", "Limited"])),
+            ("", FieldValidationRule::Check(validate_exempt_name)),
+            ("spec", FieldValidationRule::Check(validate_priority_level)),
+            ("spec.limited.borrowingLimitPercent", FieldValidationRule::NonNegative),
+            ("spec.exempt.nominalConcurrencyShares", FieldValidationRule::NonNegative),
+            ("spec.exempt.lendablePercent", FieldValidationRule::Range(0, 100)),
         ],
         generation: true,
         new_status: || Some(json!({})),
         columns: &[
-            col("Type"),
-            col("NominalConcurrencyShares"),
-            col("Queues"),
-            col("HandSize"),
-            col("QueueLengthLimit"),
+            string_column("Type"),
+            string_column("NominalConcurrencyShares"),
+            string_column("Queues"),
+            string_column("HandSize"),
+            string_column("QueueLengthLimit"),
             AGE,
         ],
         cells: &[
-            Cell::Text(&["spec", "type"]),
-            Cell::Computed(|object| limit(object, &["nominalConcurrencyShares"])),
-            Cell::Computed(|object| limit(object, &["limitResponse", "queuing", "queues"])),
-            Cell::Computed(|object| limit(object, &["limitResponse", "queuing", "handSize"])),
-            Cell::Computed(|object| {
-                limit(object, &["limitResponse", "queuing", "queueLengthLimit"])
+            CellSource::Text(&["spec", "type"]),
+            CellSource::Computed(|object| {
+                limited_field_cell(object, &["nominalConcurrencyShares"])
             }),
-            Cell::Age,
+            CellSource::Computed(|object| {
+                limited_field_cell(object, &["limitResponse", "queuing", "queues"])
+            }),
+            CellSource::Computed(|object| {
+                limited_field_cell(object, &["limitResponse", "queuing", "handSize"])
+            }),
+            CellSource::Computed(|object| {
+                limited_field_cell(object, &["limitResponse", "queuing", "queueLengthLimit"])
+            }),
+            CellSource::Age,
         ],
         ..DeclarativeStrategy::DEFAULT
     };
 
-fn defaults(object: &mut Value) {
-    if let Some(limited) = child_mut(object, &["spec", "limited"]) {
+fn set_defaults(object: &mut Value) {
+    if let Some(limited) = existing_map_mut(object, &["spec", "limited"]) {
         set_default(limited, "nominalConcurrencyShares", 30);
         set_default(limited, "lendablePercent", 0);
     }
-    if let Some(exempt) = child_mut(object, &["spec", "exempt"]) {
+    if let Some(exempt) = existing_map_mut(object, &["spec", "exempt"]) {
         set_default(exempt, "nominalConcurrencyShares", 0);
         set_default(exempt, "lendablePercent", 0);
     }
-    if let Some(queuing) = child_mut(object, &["spec", "limited", "limitResponse", "queuing"]) {
+    if let Some(queuing) =
+        existing_map_mut(object, &["spec", "limited", "limitResponse", "queuing"])
+    {
         set_default_if_zero(queuing, "handSize", 8);
         set_default_if_zero(queuing, "queues", 64);
         set_default_if_zero(queuing, "queueLengthLimit", 50);
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_priority_level(spec: &Field, out: &mut Errors) {
     let (limited, exempt) = (spec.get("limited"), spec.get("exempt"));
-    match spec.get("type").text() {
+    match spec.get("type").str_or_empty() {
         "Exempt" if limited.is_set() => {
             out.push(limited.forbidden("must be nil if the type is not Limited"));
         }
@@ -85,14 +93,14 @@ fn check(spec: &Field, out: &mut Errors) {
 
 fn validate_limits(limited: &Field, out: &mut Errors) {
     let shares = limited.get("nominalConcurrencyShares");
-    if shares.int().is_some_and(|shares| shares < 0) {
+    if shares.as_integer().is_some_and(|shares| shares < 0) {
         out.push(shares.invalid("must be a non-negative integer"));
     }
     validate::in_range(&limited.get("lendablePercent"), 0, 100, out);
     let response = limited.get("limitResponse");
     let (kind, queuing) = (response.get("type"), response.get("queuing"));
-    validate::supported(&kind, &["Queue", "Reject"], out);
-    match kind.text() {
+    validate::supported_value(&kind, &["Queue", "Reject"], out);
+    match kind.str_or_empty() {
         "Reject" if queuing.is_set() => {
             out.push(queuing.forbidden("must be nil if limited.limitResponse.type is not Limited"));
         }
@@ -104,18 +112,19 @@ fn validate_limits(limited: &Field, out: &mut Errors) {
         "Queue" => {
             for name in ["queues", "handSize", "queueLengthLimit"] {
                 let field = queuing.get(name);
-                if field.int().unwrap_or(0) <= 0 {
+                if field.as_integer().unwrap_or(0) <= 0 {
                     out.push(field.invalid("must be positive"));
                 }
             }
             let (queues, hand) = (queuing.get("queues"), queuing.get("handSize"));
-            if queues.int().unwrap_or(0) > QUEUES_MAX {
+            if queues.as_integer().unwrap_or(0) > QUEUES_MAX {
                 out.push(queues.invalid(format!("must not be greater than {QUEUES_MAX}")));
             }
-            if hand.int().unwrap_or(0) > queues.int().unwrap_or(0).max(0) {
-                let count = queues.int().unwrap_or(0);
+            if hand.as_integer().unwrap_or(0) > queues.as_integer().unwrap_or(0).max(0) {
+                let count = queues.as_integer().unwrap_or(0);
                 out.push(hand.invalid(format!("should not be greater than queues ({count})")));
-            } else if let (Some(queues @ 1..), Some(size)) = (queues.int(), hand.int())
+            } else if let (Some(queues @ 1..), Some(size)) =
+                (queues.as_integer(), hand.as_integer())
                 && (queues as f64).log2() * size as f64 > HASH_BITS_MAX
             {
                 out.push(hand.invalid(format!(
@@ -128,14 +137,14 @@ fn validate_limits(limited: &Field, out: &mut Errors) {
     }
 }
 
-fn limit(object: &Value, path: &[&str]) -> Value {
+fn limited_field_cell(object: &Value, path: &[&str]) -> Value {
     meta::at(&object["spec"]["limited"], path).cloned().unwrap_or_else(|| "<none>".into())
 }
 
 fn validate_exempt_name(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
     let kind = spec.get("type");
-    if (meta::name(root.value()) == "exempt") != (kind.text() == "Exempt") {
+    if (meta::name(root.value()) == "exempt") != (kind.str_or_empty() == "Exempt") {
         out.push(kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'"));
     }
 }

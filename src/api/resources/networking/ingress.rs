@@ -8,43 +8,60 @@ use std::net::IpAddr;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, list, or};
+use super::super::columns::{AGE, CellSource, list_at, or_placeholder, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
 pub(in super::super) const INGRESS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec", Rule::Check(validate_backend_or_rules)),
-        ("spec.rules[]", Rule::Check(validate_rule)),
-        ("spec.tls[].hosts[]", Rule::Check(validate_host)),
-        ("spec.tls[].secretName", Rule::OptionalFormat(names::dns_subdomain)),
+        ("spec", FieldValidationRule::Check(validate_backend_or_rules)),
+        ("spec.rules[]", FieldValidationRule::Check(validate_rule)),
+        ("spec.tls[].hosts[]", FieldValidationRule::Check(validate_host)),
+        (
+            "spec.tls[].secretName",
+            FieldValidationRule::OptionalFormat(names::validate_dns_subdomain),
+        ),
         (
             "spec.ingressClassName",
-            Rule::Check(|name, out| validate::format_if_set(name, names::dns_subdomain, out)),
+            FieldValidationRule::Check(|name, out| {
+                validate::format_if_set(name, names::validate_dns_subdomain, out)
+            }),
         ),
-        ("", Rule::Check(validate_class_annotation)),
+        ("", FieldValidationRule::Check(validate_class_annotation)),
     ],
     status_rules: &[
-        ("status.loadBalancer.ingress[].ip", Rule::OptionalFormat(names::ip)),
-        ("status.loadBalancer.ingress[].hostname", Rule::OptionalFormat(names::dns_subdomain)),
+        (
+            "status.loadBalancer.ingress[].ip",
+            FieldValidationRule::OptionalFormat(names::validate_ip_address),
+        ),
+        (
+            "status.loadBalancer.ingress[].hostname",
+            FieldValidationRule::OptionalFormat(names::validate_dns_subdomain),
+        ),
     ],
     warnings,
     generation: true,
     new_status: || Some(json!({ "loadBalancer": {} })),
-    columns: &[col("Class"), col("Hosts"), col("Address"), col("Ports"), AGE],
+    columns: &[
+        string_column("Class"),
+        string_column("Hosts"),
+        string_column("Address"),
+        string_column("Ports"),
+        AGE,
+    ],
     cells: &[
-        Cell::Or(&["spec", "ingressClassName"], "<none>"),
-        Cell::Computed(hosts),
-        Cell::Computed(addresses),
-        Cell::Computed(|object| {
-            let plain = list(object, &["spec", "tls"]).is_empty();
+        CellSource::Or(&["spec", "ingressClassName"], "<none>"),
+        CellSource::Computed(hosts_cell),
+        CellSource::Computed(addresses_cell),
+        CellSource::Computed(|object| {
+            let plain = list_at(object, &["spec", "tls"]).is_empty();
             if plain { "80".into() } else { "80, 443".into() }
         }),
-        Cell::Age,
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -80,24 +97,24 @@ fn validate_backend_or_rules(spec: &Field, out: &mut Errors) {
         validate_backend(&default, out);
     } else if rules.is_empty() {
         let detail = "either `defaultBackend` or `rules` must be specified";
-        out.push(spec.invalid_as(rules.value().clone(), detail));
+        out.push(spec.invalid_with_value(rules.value().clone(), detail));
     }
 }
 
 fn validate_host(host: &Field, out: &mut Errors) {
-    if host.text().contains('*') {
-        validate::format(host, names::wildcard_subdomain, out);
+    if host.str_or_empty().contains('*') {
+        validate::string_format(host, names::validate_wildcard_subdomain, out);
     } else {
-        validate::format(host, names::dns_subdomain, out);
+        validate::string_format(host, names::validate_dns_subdomain, out);
     }
 }
 
 fn validate_rule(rule: &Field, out: &mut Errors) {
     let name = rule.get("host");
-    if name.text().parse::<IpAddr>().is_ok() {
+    if name.str_or_empty().parse::<IpAddr>().is_ok() {
         out.push(name.invalid("must be a DNS name, not an IP address"));
     }
-    if !name.text().is_empty() {
+    if !name.str_or_empty().is_empty() {
         validate_host(&name, out);
     }
     let http = rule.get("http");
@@ -105,21 +122,21 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
         return;
     }
     let paths = http.get("paths");
-    validate::required(&paths, out);
+    validate::require_non_empty(&paths, out);
     paths.items().for_each(|item| validate_path(&item, out));
 }
 
 fn validate_path(item: &Field, out: &mut Errors) {
     let (path, kind) = (item.get("path"), item.get("pathType"));
-    let text = path.text();
-    match kind.text() {
+    let text = path.str_or_empty();
+    match kind.str_or_empty() {
         _ if !kind.is_set() => {
             out.push(kind.required("pathType must be specified"));
             return;
         }
         "Exact" | "Prefix" => {
             if !text.starts_with('/') {
-                out.push(path.invalid_as(text, "must be an absolute path"));
+                out.push(path.invalid_with_value(text, "must be an absolute path"));
             }
             for sequence in ["//", "/./", "/../", "%2f", "%2F"] {
                 if text.contains(sequence) {
@@ -146,33 +163,37 @@ fn validate_backend(backend: &Field, out: &mut Errors) {
     let (resource, service) = (backend.get("resource"), backend.get("service"));
     match (resource.is_set(), service.is_set()) {
         (true, true) => {
-            out.push(backend.invalid_as("", "cannot set both resource and service backends"));
+            out.push(
+                backend.invalid_with_value("", "cannot set both resource and service backends"),
+            );
         }
         (true, false) => {
-            validate::format_if_set(&resource.get("apiGroup"), names::dns_subdomain, out);
+            validate::format_if_set(&resource.get("apiGroup"), names::validate_dns_subdomain, out);
             for name in ["kind", "name"] {
-                validate::required_format(&resource.get(name), names::path_segment, out);
+                validate::required_format(&resource.get(name), names::validate_path_segment, out);
             }
         }
         (false, true) => {
-            validate::required_format(&service.get("name"), names::dns_label, out);
+            validate::required_format(&service.get("name"), names::validate_dns_label, out);
             let port = service.get("port");
             let (name, number) = (port.get("name"), port.get("number"));
-            match (name.text(), number.int().unwrap_or(0)) {
+            match (name.str_or_empty(), number.as_integer().unwrap_or(0)) {
                 ("", 0) => out.push(backend.required("port name or number is required")),
                 ("", _) => validate::port_number(&number, out),
-                (_, 0) => validate::format(&name, names::port_name, out),
-                _ => out.push(backend.invalid_as("", "cannot set both port name & port number")),
+                (_, 0) => validate::string_format(&name, names::validate_port_name, out),
+                _ => out.push(
+                    backend.invalid_with_value("", "cannot set both port name & port number"),
+                ),
             }
         }
         (false, false) => {
-            out.push(backend.invalid_as("", "resource or service backend is required"));
+            out.push(backend.invalid_with_value("", "resource or service backend is required"));
         }
     }
 }
 
-fn hosts(object: &Value) -> Value {
-    let rules = list(object, &["spec", "rules"]);
+fn hosts_cell(object: &Value) -> Value {
+    let rules = list_at(object, &["spec", "rules"]);
     let mut displayed: Vec<&str> = Vec::new();
     let mut more = false;
     for rule in rules {
@@ -193,10 +214,10 @@ fn hosts(object: &Value) -> Value {
     }
 }
 
-fn addresses(object: &Value) -> Value {
-    let given: BTreeSet<&str> = list(object, &["status", "loadBalancer", "ingress"])
+fn addresses_cell(object: &Value) -> Value {
+    let given: BTreeSet<&str> = list_at(object, &["status", "loadBalancer", "ingress"])
         .iter()
-        .map(|item| or(meta::text(item, &["ip"]), meta::text(item, &["hostname"])))
+        .map(|item| or_placeholder(meta::text(item, &["ip"]), meta::text(item, &["hostname"])))
         .filter(|address| !address.is_empty())
         .collect();
     given.into_iter().collect::<Vec<_>>().join(",").into()
@@ -229,7 +250,7 @@ mod tests {
                  name & port number",
             ]
         );
-        assert_eq!(hosts(&object), "a.b,1.2.3.4");
+        assert_eq!(hosts_cell(&object), "a.b,1.2.3.4");
         assert_eq!(
             create_errors(&INGRESS, &json!({"spec": {}})),
             ["spec: Invalid value: null: either `defaultBackend` or `rules` must be specified"]

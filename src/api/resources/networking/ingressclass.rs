@@ -1,29 +1,29 @@
 //! The API strategy for IngressClass.
 
-use super::super::columns::{AGE, Cell, col, name_column};
+use super::super::columns::{AGE, CellSource, name_column, string_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{child_mut, set_default};
+use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
 pub(in super::super) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
-        if let Some(parameters) = child_mut(object, &["spec", "parameters"]) {
+        if let Some(parameters) = existing_map_mut(object, &["spec", "parameters"]) {
             set_default(parameters, "scope", "Cluster");
         }
     },
-    rules: &[("spec", Rule::Check(check))],
+    rules: &[("spec", FieldValidationRule::Check(validate_ingress_class))],
     immutable: &["spec.controller"],
     generation: true,
-    columns: &[name_column(0), col("Controller"), col("Parameters"), AGE],
+    columns: &[name_column(0), string_column("Controller"), string_column("Parameters"), AGE],
     cells: &[
-        Cell::Computed(name),
-        Cell::Text(&["spec", "controller"]),
-        Cell::Computed(parameters),
-        Cell::Age,
+        CellSource::Computed(name_cell),
+        CellSource::Text(&["spec", "controller"]),
+        CellSource::Computed(parameters_cell),
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -31,7 +31,7 @@ pub(in super::super) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrat
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 const CONTROLLER_BYTES_MAX: usize = 250;
 
-fn name(object: &Value) -> Value {
+fn name_cell(object: &Value) -> Value {
     let name = meta::name(object);
     if meta::text(object, &["metadata", "annotations", DEFAULT]) == "true" {
         return format!("{name} (default)").into();
@@ -39,7 +39,7 @@ fn name(object: &Value) -> Value {
     name.into()
 }
 
-fn parameters(object: &Value) -> Value {
+fn parameters_cell(object: &Value) -> Value {
     let Some(parameters) = meta::at(object, &["spec", "parameters"]) else {
         return "<none>".into();
     };
@@ -51,26 +51,26 @@ fn parameters(object: &Value) -> Value {
     format!("{kind}/{}", text("name")).into()
 }
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_ingress_class(spec: &Field, out: &mut Errors) {
     let controller = spec.get("controller");
-    if controller.text().len() > CONTROLLER_BYTES_MAX {
+    if controller.str_or_empty().len() > CONTROLLER_BYTES_MAX {
         out.push(controller.too_long(CONTROLLER_BYTES_MAX));
     }
-    validate::domain_path(&controller, out);
+    validate::domain_prefixed_path(&controller, out);
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
-    validate::format_if_set(&parameters.get("apiGroup"), names::dns_subdomain, out);
+    validate::format_if_set(&parameters.get("apiGroup"), names::validate_dns_subdomain, out);
     for name in ["kind", "name"] {
-        validate::required_format(&parameters.get(name), names::path_segment, out);
+        validate::required_format(&parameters.get(name), names::validate_path_segment, out);
     }
     let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
-    match scope.text() {
+    match scope.str_or_empty() {
         "Namespace" if !namespace.is_set() => {
             out.push(namespace.required("`parameters.scope` is set to 'Namespace'"));
         }
-        "Namespace" => validate::format(&namespace, names::dns_label, out),
+        "Namespace" => validate::string_format(&namespace, names::validate_dns_label, out),
         "Cluster" if namespace.is_set() => {
             out.push(namespace.forbidden("`parameters.scope` is set to 'Cluster'"));
         }

@@ -2,24 +2,24 @@
 
 use std::net::IpAddr;
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
 
 pub(in super::super) const IP_ADDRESS: DeclarativeStrategy = DeclarativeStrategy {
-    name: canonical_ip,
-    rules: &[("spec", Rule::Check(check))],
+    name: canonical_ip_errors,
+    rules: &[("spec", FieldValidationRule::Check(validate_ip_address_spec))],
     immutable: &["spec.parentRef"],
-    columns: &[col("ParentRef"), AGE],
-    cells: &[Cell::Computed(parent), Cell::Age],
+    columns: &[string_column("ParentRef"), AGE],
+    cells: &[CellSource::Computed(parent_ref_cell), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn canonical_ip(text: &str) -> Vec<String> {
-    let messages = names::ip(text);
+fn canonical_ip_errors(text: &str) -> Vec<String> {
+    let messages = names::validate_ip_address(text);
     match text.parse::<IpAddr>() {
         Ok(address) if messages.is_empty() && address.to_string() != text => {
             vec![format!("must be in canonical form ({:?})", address.to_string())]
@@ -28,19 +28,19 @@ fn canonical_ip(text: &str) -> Vec<String> {
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_ip_address_spec(spec: &Field, out: &mut Errors) {
     let parent = spec.get("parentRef");
     if !parent.is_set() {
         out.push(parent.required(""));
         return;
     }
-    validate::optional_format(&parent.get("group"), names::dns_subdomain, out);
-    validate::required_format(&parent.get("resource"), names::path_segment, out);
-    validate::required_format(&parent.get("name"), names::path_segment, out);
-    validate::optional_format(&parent.get("namespace"), names::path_segment, out);
+    validate::optional_format(&parent.get("group"), names::validate_dns_subdomain, out);
+    validate::required_format(&parent.get("resource"), names::validate_path_segment, out);
+    validate::required_format(&parent.get("name"), names::validate_path_segment, out);
+    validate::optional_format(&parent.get("namespace"), names::validate_path_segment, out);
 }
 
-fn parent(object: &Value) -> Value {
+fn parent_ref_cell(object: &Value) -> Value {
     let Some(parent) = meta::at(object, &["spec", "parentRef"]) else { return "<none>".into() };
     let text = |name: &str| meta::text(parent, &[name]);
     let mut displayed = match text("group") {
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn names_are_canonical_addresses() {
-        assert_eq!(canonical_ip("10.0.0.1"), Vec::<String>::new());
-        assert_eq!(canonical_ip("fd00:0::1"), ["must be in canonical form (\"fd00::1\")"]);
-        assert!(canonical_ip("x")[0].starts_with("must be a valid IP address"));
+        assert_eq!(canonical_ip_errors("10.0.0.1"), Vec::<String>::new());
+        assert_eq!(canonical_ip_errors("fd00:0::1"), ["must be in canonical form (\"fd00::1\")"]);
+        assert!(canonical_ip_errors("x")[0].starts_with("must be a valid IP address"));
     }
 }

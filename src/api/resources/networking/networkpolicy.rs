@@ -2,31 +2,34 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, list, selector};
+use super::super::columns::{AGE, CellSource, list_at, selector_cell, string_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{child_mut, list_mut, set_default};
+use super::super::defaulting::{existing_map_mut, list_items_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
 pub(in super::super) const NETWORK_POLICY: DeclarativeStrategy = DeclarativeStrategy {
-    defaults,
+    defaults: set_defaults,
     rules: &[
-        ("spec.podSelector", Rule::Selector),
-        ("spec", Rule::Check(validate_directions)),
-        ("spec.policyTypes", Rule::Check(validate_policy_types)),
+        ("spec.podSelector", FieldValidationRule::Selector),
+        ("spec", FieldValidationRule::Check(validate_ingress_and_egress)),
+        ("spec.policyTypes", FieldValidationRule::Check(validate_policy_types)),
     ],
     generation: true,
-    columns: &[col("Pod-Selector"), AGE],
-    cells: &[Cell::Computed(|object| selector(object, &["spec", "podSelector"])), Cell::Age],
+    columns: &[string_column("Pod-Selector"), AGE],
+    cells: &[
+        CellSource::Computed(|object| selector_cell(object, &["spec", "podSelector"])),
+        CellSource::Age,
+    ],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn defaults(object: &mut Value) {
-    let egress = !list(object, &["spec", "egress"]).is_empty();
-    let Some(spec) = child_mut(object, &["spec"]) else { return };
+fn set_defaults(object: &mut Value) {
+    let egress = !list_at(object, &["spec", "egress"]).is_empty();
+    let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
     let none =
         |spec: &Map| spec.get("policyTypes").and_then(Value::as_array).is_none_or(Vec::is_empty);
     if none(spec) {
@@ -34,8 +37,8 @@ fn defaults(object: &mut Value) {
         spec.insert("policyTypes".to_owned(), types);
     }
     for direction in ["ingress", "egress"] {
-        for rule in list_mut(spec, direction).filter_map(Value::as_object_mut) {
-            for port in list_mut(rule, "ports").filter_map(Value::as_object_mut) {
+        for rule in list_items_mut(spec, direction).filter_map(Value::as_object_mut) {
+            for port in list_items_mut(rule, "ports").filter_map(Value::as_object_mut) {
                 set_default(port, "protocol", "TCP");
             }
         }
@@ -52,7 +55,7 @@ fn validate_policy_types(list: &Field, out: &mut Errors) {
     });
 }
 
-fn validate_directions(spec: &Field, out: &mut Errors) {
+fn validate_ingress_and_egress(spec: &Field, out: &mut Errors) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
             rule.get("ports").items().for_each(|item| validate_port(&item, out));
@@ -74,11 +77,11 @@ fn validate_port(item: &Field, out: &mut Errors) {
     if !end.is_set() {
         return;
     }
-    match port.int() {
+    match port.as_integer() {
         None => out.push(end.invalid("may not be specified when `port` is non-numeric")),
         Some(start) => {
-            if end.int().is_some_and(|end| end < start) {
-                out.push(end.invalid_as(start, "must be greater than or equal to `port`"));
+            if end.as_integer().is_some_and(|end| end < start) {
+                out.push(end.invalid_with_value(start, "must be greater than or equal to `port`"));
             }
             validate::port_number(&end, out);
         }
@@ -102,17 +105,19 @@ fn validate_peer(peer: &Field, out: &mut Errors) {
 
 fn validate_ip_block(block: &Field, out: &mut Errors) {
     let cidr = block.get("cidr");
-    validate::required_format(&cidr, names::cidr, out);
-    let Some((network, length)) = names::parse_cidr(cidr.text()) else { return };
+    validate::required_format(&cidr, names::validate_cidr, out);
+    let Some((network, length)) = names::parse_cidr(cidr.str_or_empty()) else { return };
     for except in block.get("except").items() {
-        validate::format(&except, names::cidr, out);
-        let Some((inner, inner_length)) = names::parse_cidr(except.text()) else { continue };
+        validate::string_format(&except, names::validate_cidr, out);
+        let Some((inner, inner_length)) = names::parse_cidr(except.str_or_empty()) else {
+            continue;
+        };
         let inside = inner.is_ipv4() == network.is_ipv4()
-            && names::masked(inner, length) == names::masked(network, length);
+            && names::clear_host_bits(inner, length) == names::clear_host_bits(network, length);
         if !inside || length >= inner_length {
             let path = except.path();
             let detail = "must be a strict subset of `cidr`";
-            out.push(FieldError::invalid(path, except.text(), detail));
+            out.push(FieldError::invalid(path, except.str_or_empty(), detail));
         }
     }
 }
@@ -120,11 +125,11 @@ fn validate_ip_block(block: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created};
+    use crate::api::resources::testing::{create_errors, prepared_for_create};
 
     #[test]
     fn policy_types_are_defaulted_and_ports_and_peers_validated() {
-        let policy = created(
+        let policy = prepared_for_create(
             &NETWORK_POLICY,
             json!({"spec": {"podSelector": {}, "egress": [{
                 "ports": [{"port": 80, "endPort": 70}],

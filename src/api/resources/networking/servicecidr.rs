@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, col, texts};
+use super::super::columns::{AGE, string_column, strings_at};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -30,7 +30,7 @@ impl Strategy for ServiceCidr {
         let mut out = Errors::new();
         let root = Field::root(object);
         let spec = root.get("spec");
-        check(&spec.get("cidrs"), &mut out);
+        validate_cidrs(&spec.get("cidrs"), &mut out);
         out
     }
 
@@ -42,33 +42,34 @@ impl Strategy for ServiceCidr {
         let root = Field::root(new);
         let spec = root.get("spec");
         let cidrs = spec.get("cidrs");
-        let (now, before) = (texts(new, &["spec", "cidrs"]), texts(old, &["spec", "cidrs"]));
+        let (now, before) =
+            (strings_at(new, &["spec", "cidrs"]), strings_at(old, &["spec", "cidrs"]));
         let grows = before.len() == 1 && now.len() == 2;
         if now.len() != before.len() && !grows {
             out.push(cidrs.invalid(validate::IMMUTABLE));
             return out;
         }
         for (at, _) in before.iter().enumerate().filter(|(at, item)| now[*at] != **item) {
-            out.push(cidrs.index(at).invalid(validate::IMMUTABLE));
+            out.push(cidrs.list_item(at).invalid(validate::IMMUTABLE));
         }
         if grows {
-            check(&cidrs, &mut out);
+            validate_cidrs(&cidrs, &mut out);
         }
         out
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("CIDRs"), AGE];
+        const COLUMNS: &[Column] = &[string_column("CIDRs"), AGE];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let cidrs = texts(object, &["spec", "cidrs"]).join(",");
+        let cidrs = strings_at(object, &["spec", "cidrs"]).join(",");
         vec![cidrs.into(), age(object, now).into()]
     }
 }
 
-fn check(cidrs: &Field, out: &mut Errors) {
+fn validate_cidrs(cidrs: &Field, out: &mut Errors) {
     if cidrs.is_empty() {
         out.push(cidrs.required("at least one CIDR required"));
     }
@@ -76,10 +77,10 @@ fn check(cidrs: &Field, out: &mut Errors) {
         out.push(cidrs.invalid("may only hold up to 2 values"));
         return;
     }
-    cidrs.items().for_each(|cidr| validate::format(&cidr, names::cidr, out));
+    cidrs.items().for_each(|cidr| validate::string_format(&cidr, names::validate_cidr, out));
     let families: BTreeSet<bool> = cidrs
         .items()
-        .filter_map(|cidr| Some(names::parse_cidr(cidr.text())?.0.is_ipv4()))
+        .filter_map(|cidr| Some(names::parse_cidr(cidr.str_or_empty())?.0.is_ipv4()))
         .collect();
     if cidrs.len() == 2 && families.len() == 1 {
         out.push(cidrs.invalid(

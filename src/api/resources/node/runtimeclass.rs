@@ -2,23 +2,23 @@
 
 use std::collections::HashSet;
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::podspec::{resources, scheduling};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 
 pub(in super::super) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("handler", Rule::RequiredFormat(names::dns_label)),
-        ("scheduling.nodeSelector", Rule::Labels),
-        ("scheduling.tolerations", Rule::Check(validate_tolerations)),
+        ("handler", FieldValidationRule::RequiredFormat(names::validate_dns_label)),
+        ("scheduling.nodeSelector", FieldValidationRule::Labels),
+        ("scheduling.tolerations", FieldValidationRule::Check(validate_tolerations)),
         (
             "overhead",
-            Rule::Check(|overhead, out| {
+            FieldValidationRule::Check(|overhead, out| {
                 resources::validate_overhead(
-                    &overhead.named("", overhead.get("podFixed").value()),
+                    &overhead.named_child("", overhead.get("podFixed").value()),
                     out,
                 )
             }),
@@ -27,8 +27,8 @@ pub(in super::super) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrat
     immutable: &["handler"],
     create_on_update: true,
     unconditional: false,
-    columns: &[col("Handler"), AGE],
-    cells: &[Cell::Text(&["handler"]), Cell::Age],
+    columns: &[string_column("Handler"), AGE],
+    cells: &[CellSource::Text(&["handler"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
@@ -36,9 +36,9 @@ fn validate_tolerations(list: &Field, out: &mut Errors) {
     scheduling::validate_tolerations(list, out);
     let mut seen = HashSet::new();
     for toleration in list.items() {
-        if !seen
-            .insert(["key", "operator", "value", "effect"].map(|name| toleration.get(name).text()))
-        {
+        if !seen.insert(
+            ["key", "operator", "value", "effect"].map(|name| toleration.get(name).str_or_empty()),
+        ) {
             out.push(toleration.duplicate());
         }
     }

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::super::defaulting::{list_mut, map_mut, set_default};
+use super::super::defaulting::{get_or_create_map, list_items_mut, set_default};
 use crate::object::{Map, Value};
 
 /// The default file mode in secret, configMap, downwardAPI and projected volumes.
@@ -13,7 +13,7 @@ const FILE_MODE: i64 = 0o644;
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 
 /// Applies the defaults that Pods and templates share. `spec` is the PodSpec.
-pub(in super::super) fn spec(spec: &mut Value) {
+pub(in super::super) fn set_pod_spec_defaults(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     set_default(map, "dnsPolicy", "ClusterFirst");
     set_default(map, "restartPolicy", "Always");
@@ -21,11 +21,11 @@ pub(in super::super) fn spec(spec: &mut Value) {
     set_default(map, "terminationGracePeriodSeconds", 30);
     set_default(map, "schedulerName", "default-scheduler");
     sync_service_account_alias(map);
-    for volume in list_mut(map, "volumes") {
+    for volume in list_items_mut(map, "volumes") {
         default_volume(volume);
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in list_mut(map, list) {
+        for container in list_items_mut(map, list) {
             if let Some(container) = container.as_object_mut() {
                 default_container(container);
             }
@@ -50,10 +50,10 @@ fn sync_service_account_alias(spec: &mut Map) {
 }
 
 /// Applies the defaults that only Pods get, not templates.
-pub(in super::super) fn pod_only(spec: &mut Value) {
+pub(in super::super) fn set_pod_only_defaults(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     for list in ["containers", "initContainers"] {
-        for container in list_mut(map, list) {
+        for container in list_items_mut(map, list) {
             requests_from_limits(container);
         }
     }
@@ -61,7 +61,7 @@ pub(in super::super) fn pod_only(spec: &mut Value) {
     set_default(map, "enableServiceLinks", true);
     if map.get("hostNetwork") == Some(&Value::Bool(true)) {
         for list in ["containers", "initContainers"] {
-            for container in list_mut(map, list) {
+            for container in list_items_mut(map, list) {
                 default_host_ports(container);
             }
         }
@@ -75,7 +75,7 @@ fn requests_from_limits(container: &mut Value) {
     let Some(limits) = resources.get("limits").and_then(Value::as_object).cloned() else {
         return;
     };
-    let Some(requests) = map_mut(resources, "requests") else { return };
+    let Some(requests) = get_or_create_map(resources, "requests") else { return };
     for (name, amount) in limits {
         requests.entry(name).or_insert(amount);
     }
@@ -83,7 +83,7 @@ fn requests_from_limits(container: &mut Value) {
 
 fn default_host_ports(container: &mut Value) {
     let Some(container) = container.as_object_mut() else { return };
-    for port in list_mut(container, "ports") {
+    for port in list_items_mut(container, "ports") {
         let number = port.get("containerPort").cloned();
         if let (Some(port), Some(number)) = (port.as_object_mut(), number)
             && port.get("hostPort").and_then(Value::as_i64).unwrap_or(0) == 0
@@ -100,12 +100,12 @@ fn default_container(container: &mut Map) {
     set_default(container, "terminationMessagePath", "/dev/termination-log");
     set_default(container, "terminationMessagePolicy", "File");
     set_default(container, "resources", json!({}));
-    for port in list_mut(container, "ports") {
+    for port in list_items_mut(container, "ports") {
         if let Some(port) = port.as_object_mut() {
             set_default(port, "protocol", "TCP");
         }
     }
-    for variable in list_mut(container, "env") {
+    for variable in list_items_mut(container, "env") {
         default_field_ref(variable.get_mut("valueFrom"));
     }
     for probe in PROBES {
@@ -151,9 +151,9 @@ fn default_volume(volume: &mut Value) {
             "secret" | "configMap" => set_default(value, "defaultMode", FILE_MODE),
             "downwardAPI" => {
                 set_default(value, "defaultMode", FILE_MODE);
-                list_mut(value, "items").for_each(|item| default_field_ref(Some(item)));
+                list_items_mut(value, "items").for_each(|item| default_field_ref(Some(item)));
             }
-            "projected" => default_projected(value),
+            "projected" => default_projected_volume(value),
             "hostPath" => {
                 value.entry("type").or_insert_with(|| "".into());
             }
@@ -174,15 +174,15 @@ fn default_volume(volume: &mut Value) {
     }
 }
 
-fn default_projected(projected: &mut Map) {
+fn default_projected_volume(projected: &mut Map) {
     set_default(projected, "defaultMode", FILE_MODE);
-    for source in list_mut(projected, "sources") {
+    for source in list_items_mut(projected, "sources") {
         let Some(source) = source.as_object_mut() else { continue };
         if let Some(token) = source.get_mut("serviceAccountToken").and_then(Value::as_object_mut) {
             set_default(token, "expirationSeconds", 3600);
         }
         if let Some(downward) = source.get_mut("downwardAPI").and_then(Value::as_object_mut) {
-            list_mut(downward, "items").for_each(|item| default_field_ref(Some(item)));
+            list_items_mut(downward, "items").for_each(|item| default_field_ref(Some(item)));
         }
     }
 }
@@ -197,11 +197,11 @@ fn has_latest_tag(image: &str) -> bool {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
         _ => (name, None),
     };
-    tag.map_or(digest.is_none(), |tag| tag == "latest") && is_repository(name)
+    tag.map_or(digest.is_none(), |tag| tag == "latest") && is_valid_image_name(name)
 }
 
 /// Returns whether an image name is well formed. Upstream treats a malformed one as having no tag.
-fn is_repository(name: &str) -> bool {
+fn is_valid_image_name(name: &str) -> bool {
     const NAME_MAX: usize = 255;
     let (host, path) = name.split_once('/').unwrap_or(("", name));
     let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -243,8 +243,8 @@ mod tests {
         }], "volumes": [{"name": "v"}, {"name": "s", "secret": {"secretName": "x"}}]});
         let table = crate::object::schema::builtin();
         table.root_by_name("core.v1.PodSpec").unwrap().normalize(&mut value);
-        spec(&mut value);
-        pod_only(&mut value);
+        set_pod_spec_defaults(&mut value);
+        set_pod_only_defaults(&mut value);
         assert_eq!(
             value,
             json!({
@@ -271,8 +271,8 @@ mod tests {
             })
         );
         let once = value.clone();
-        spec(&mut value);
-        pod_only(&mut value);
+        set_pod_spec_defaults(&mut value);
+        set_pod_only_defaults(&mut value);
         assert_eq!(value, once, "defaults must be idempotent");
     }
 }

@@ -54,7 +54,7 @@ const BYTE_DIVISORS: &[&str] =
 
 /// Where a downward API reference is used.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum UsedIn {
+pub(super) enum DownwardApiLocation {
     Variable,
     Volume,
 }
@@ -62,10 +62,10 @@ pub(super) enum UsedIn {
 /// Validates a container's `env`.
 pub(super) fn validate_variables(list: &Field, out: &mut Errors) {
     for variable in list.items() {
-        validate::required_format(&variable.get("name"), names::env_name, out);
+        validate::required_format(&variable.get("name"), names::validate_env_var_name, out);
         let source = variable.get("valueFrom");
         if source.is_set() {
-            validate_value_from(&source, variable.get("value").text(), out);
+            validate_value_from(&source, variable.get("value").str_or_empty(), out);
         }
     }
 }
@@ -79,8 +79,10 @@ fn validate_value_from(source: &Field, value: &str, out: &mut Errors) {
         }
         sources += 1;
         match name {
-            "fieldRef" => validate_field_reference(&field, UsedIn::Variable, out),
-            "resourceFieldRef" => validate_resource_reference(&field, UsedIn::Variable, out),
+            "fieldRef" => validate_field_reference(&field, DownwardApiLocation::Variable, out),
+            "resourceFieldRef" => {
+                validate_resource_reference(&field, DownwardApiLocation::Variable, out)
+            }
             "configMapKeyRef" | "secretKeyRef" => validate_key_reference(&field, out),
             "fileKeyRef" => validate_file_reference(&field, out),
             _ => sources -= 1,
@@ -96,25 +98,29 @@ fn validate_value_from(source: &Field, value: &str, out: &mut Errors) {
     } else {
         return;
     };
-    out.push(source.invalid_as("", message));
+    out.push(source.invalid_with_value("", message));
 }
 
 /// Validates a `fieldRef`.
-pub(super) fn validate_field_reference(field: &Field, used_in: UsedIn, out: &mut Errors) {
+pub(super) fn validate_field_reference(
+    field: &Field,
+    used_in: DownwardApiLocation,
+    out: &mut Errors,
+) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
-    if version.text().is_empty() {
+    if version.str_or_empty().is_empty() {
         out.push(version.required(""));
         return;
     }
-    if path.text().is_empty() {
+    if path.str_or_empty().is_empty() {
         out.push(path.required(""));
         return;
     }
-    let text = path.text();
+    let text = path.str_or_empty();
     let subscript = text.strip_suffix("']").and_then(|text| text.split_once("['"));
     let name = subscript.map_or(text, |(name, _)| name);
-    if version.text() != "v1" {
-        let version = version.text();
+    if version.str_or_empty() != "v1" {
+        let version = version.str_or_empty();
         let detail = format!("error converting fieldPath: unsupported pod version: {version}");
         out.push(path.invalid(detail));
         return;
@@ -124,30 +130,34 @@ pub(super) fn validate_field_reference(field: &Field, used_in: UsedIn, out: &mut
         out.push(path.invalid(detail));
         return;
     }
-    let allowed = if used_in == UsedIn::Variable { ENV_FIELDS } else { VOLUME_FIELDS };
+    let allowed = if used_in == DownwardApiLocation::Variable { ENV_FIELDS } else { VOLUME_FIELDS };
     match subscript {
         Some(("metadata.annotations", key)) => {
-            for message in names::qualified_name(&key.to_lowercase()) {
-                out.push(field.invalid_as(key.to_lowercase(), message));
+            for message in names::validate_qualified_name(&key.to_lowercase()) {
+                out.push(field.invalid_with_value(key.to_lowercase(), message));
             }
         }
         Some(("metadata.labels", key)) => {
-            for message in names::qualified_name(key) {
-                out.push(field.invalid_as(key, message));
+            for message in names::validate_qualified_name(key) {
+                out.push(field.invalid_with_value(key, message));
             }
         }
-        Some((name, _)) => out.push(field.invalid_as(name, "does not support subscript")),
+        Some((name, _)) => out.push(field.invalid_with_value(name, "does not support subscript")),
         None if !allowed.contains(&name) => out.push(path.not_supported(allowed)),
         None => {}
     }
 }
 
 /// Validates a `resourceFieldRef`.
-pub(super) fn validate_resource_reference(field: &Field, used_in: UsedIn, out: &mut Errors) {
+pub(super) fn validate_resource_reference(
+    field: &Field,
+    used_in: DownwardApiLocation,
+    out: &mut Errors,
+) {
     let (container, resource) = (field.get("containerName"), field.get("resource"));
-    let name = resource.text();
+    let name = resource.str_or_empty();
     let huge = name.starts_with("limits.hugepages-") || name.starts_with("requests.hugepages-");
-    if used_in == UsedIn::Volume && container.text().is_empty() {
+    if used_in == DownwardApiLocation::Volume && container.str_or_empty().is_empty() {
         out.push(container.required(""));
     } else if name.is_empty() {
         out.push(resource.required(""));
@@ -155,7 +165,7 @@ pub(super) fn validate_resource_reference(field: &Field, used_in: UsedIn, out: &
         out.push(resource.not_supported(RESOURCES));
     }
     let divisor = field.get("divisor");
-    let Some(amount) = validate::quantity(divisor.value()).filter(|amount| !amount.is_zero())
+    let Some(amount) = validate::parse_quantity(divisor.value()).filter(|amount| !amount.is_zero())
     else {
         return;
     };
@@ -169,43 +179,47 @@ pub(super) fn validate_resource_reference(field: &Field, used_in: UsedIn, out: &
     if !allowed.contains(&Quantity::to_string(&amount).as_str()) {
         let list = if kind == "cpu" { "1m and 1".to_owned() } else { BYTE_DIVISORS.join(", ") };
         let detail = format!("only divisor's values {list} are supported with the {kind} resource");
-        out.push(divisor.invalid_as(name, detail));
+        out.push(divisor.invalid_with_value(name, detail));
     }
 }
 
 /// Validates a `configMapKeyRef` or `secretKeyRef`.
 fn validate_key_reference(field: &Field, out: &mut Errors) {
-    validate::format(&field.get("name"), names::dns_subdomain, out);
-    validate::required_format(&field.get("key"), names::config_key, out);
+    validate::string_format(&field.get("name"), names::validate_dns_subdomain, out);
+    validate::required_format(&field.get("key"), names::validate_config_map_key, out);
 }
 
 /// Validates a `fileKeyRef`, which reads a key from an env file in a volume.
 fn validate_file_reference(field: &Field, out: &mut Errors) {
-    validate::required_format(&field.get("key"), names::env_name, out);
-    validate::required_format(&field.get("volumeName"), names::dns_label, out);
+    validate::required_format(&field.get("key"), names::validate_env_var_name, out);
+    validate::required_format(&field.get("volumeName"), names::validate_dns_label, out);
     let path = field.get("path");
-    validate::required(&path, out);
-    validate::no_backsteps(&path, out);
+    validate::require_non_empty(&path, out);
+    validate::reject_dot_dot_segments(&path, out);
 }
 
 /// Validates a container's `envFrom`.
-pub(super) fn validate_sources(list: &Field, out: &mut Errors) {
+pub(super) fn validate_env_from(list: &Field, out: &mut Errors) {
     for source in list.items() {
-        validate::optional_format(&source.get("prefix"), names::env_name, out);
+        validate::optional_format(&source.get("prefix"), names::validate_env_var_name, out);
         let mut count = 0;
         for name in ["configMapRef", "secretRef"] {
             let reference = source.get(name);
             if reference.is_set() {
                 count += 1;
-                validate::required_format(&reference.get("name"), names::dns_subdomain, out);
+                validate::required_format(
+                    &reference.get("name"),
+                    names::validate_dns_subdomain,
+                    out,
+                );
             }
         }
         if count == 0 {
             let detail = "must specify one of: `configMapRef` or `secretRef`";
-            out.push(list.invalid_as("", detail));
+            out.push(list.invalid_with_value("", detail));
         } else if count > 1 {
             let detail = "may not have more than one field specified at a time";
-            out.push(list.invalid_as("", detail));
+            out.push(list.invalid_with_value("", detail));
         }
     }
 }

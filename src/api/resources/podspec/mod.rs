@@ -23,7 +23,7 @@ pub(super) use spec::{validate, validate_pod_annotations, validate_pod_only, val
 
 /// Whether a PodSpec belongs to a Pod or a template. Pods are validated more strictly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum PodSpecOwner {
     Pod,
     Template,
 }

@@ -35,7 +35,7 @@ pub(super) fn validate_probes_and_hooks(
         if name != "readinessProbe" {
             // Pod templates stored by earlier releases may have `successThreshold: 0`, which defaults to
             // 1 in their pods.
-            if !matches!(successes.int(), Some(0 | 1)) {
+            if !matches!(successes.as_integer(), Some(0 | 1)) {
                 out.push(successes.invalid("must be 1"));
             }
         } else if field.get("terminationGracePeriodSeconds").is_set() {
@@ -71,7 +71,7 @@ fn validate_probe(field: &Field, out: &mut Errors) {
     ];
     validate::all_non_negative(field, &numbers, out);
     let grace = field.get("terminationGracePeriodSeconds");
-    if grace.int().is_some_and(|seconds| seconds <= 0) {
+    if grace.as_integer().is_some_and(|seconds| seconds <= 0) {
         out.push(grace.invalid("must be greater than 0"));
     }
 }
@@ -89,7 +89,7 @@ fn validate_handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut
         }
         found = true;
         match *name {
-            "exec" => validate::required(&item.get("command"), out),
+            "exec" => validate::require_non_empty(&item.get("command"), out),
             "httpGet" => validate_http(&item, out),
             "sleep" => validate_sleep(&item, grace, out),
             "grpc" => validate::port_number(&item.get("port"), out),
@@ -102,40 +102,40 @@ fn validate_handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut
 }
 
 fn validate_http(field: &Field, out: &mut Errors) {
-    validate::required(&field.get("path"), out);
+    validate::require_non_empty(&field.get("path"), out);
     validate::port_number_or_name(&field.get("port"), out);
     let scheme = field.get("scheme");
-    if !matches!(scheme.text(), "HTTP" | "HTTPS") {
+    if !matches!(scheme.str_or_empty(), "HTTP" | "HTTPS") {
         out.push(scheme.not_supported(&["HTTP", "HTTPS"]));
     }
     let headers = field.get("httpHeaders");
     for header in headers.items() {
-        let name = header.get("name").text().to_owned();
-        for message in names::header_name(&name) {
-            out.push(headers.invalid_as(name.as_str(), message));
+        let name = header.get("name").str_or_empty().to_owned();
+        for message in names::validate_http_header_name(&name) {
+            out.push(headers.invalid_with_value(name.as_str(), message));
         }
     }
 }
 
 fn validate_sleep(field: &Field, grace: Option<i64>, out: &mut Errors) {
-    let seconds = field.get("seconds").int().unwrap_or(0);
+    let seconds = field.get("seconds").as_integer().unwrap_or(0);
     if let Some(grace) = grace.filter(|grace| seconds < 0 || seconds > *grace) {
         let detail =
             format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-        out.push(field.invalid_as(seconds, detail));
+        out.push(field.invalid_with_value(seconds, detail));
     }
 }
 
 fn validate_stop_signal(signal: &Field, os: &Field, out: &mut Errors) {
-    match os.get("name").text() {
+    match os.get("name").str_or_empty() {
         "" => {
             let detail = "may not be set for containers with empty `spec.os.name`";
             out.push(signal.forbidden(detail));
         }
-        "windows" if !matches!(signal.text(), "SIGKILL" | "SIGTERM") => {
+        "windows" if !matches!(signal.str_or_empty(), "SIGKILL" | "SIGTERM") => {
             out.push(signal.not_supported(&["SIGKILL", "SIGTERM"]));
         }
-        "linux" if !is_linux_signal(signal.text()) => {
+        "linux" if !is_linux_signal(signal.str_or_empty()) => {
             out.push(signal.not_supported(LINUX_SIGNALS));
         }
         _ => {}

@@ -7,10 +7,10 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::defaulting::{child_mut, list_mut};
+use super::super::defaulting::{existing_map_mut, list_items_mut};
 use super::super::field::{Errors, Field};
 use super::super::validate;
-use super::{Owner, each_container, security};
+use super::{PodSpecOwner, each_container, security};
 use crate::object::{Value, meta};
 
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
@@ -18,7 +18,7 @@ const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 
 /// Converts an annotation value to the equivalent profile field.
-fn profile(annotation: &str) -> Option<Value> {
+fn profile_from_annotation(annotation: &str) -> Option<Value> {
     Some(match annotation {
         "unconfined" => json!({"type": "Unconfined"}),
         "runtime/default" => json!({"type": "RuntimeDefault"}),
@@ -29,11 +29,15 @@ fn profile(annotation: &str) -> Option<Value> {
 }
 
 fn seccomp_profile(annotation: &str) -> Option<Value> {
-    profile(if annotation == "docker/default" { "runtime/default" } else { annotation })
+    profile_from_annotation(if annotation == "docker/default" {
+        "runtime/default"
+    } else {
+        annotation
+    })
 }
 
 /// Copies a new Pod's AppArmor annotations to the containers that have no profile.
-pub(in super::super) fn copy_apparmor(pod: &mut Value) {
+pub(in super::super) fn copy_apparmor_annotations(pod: &mut Value) {
     const FIELD: &[&str] = &["securityContext", "appArmorProfile"];
     let annotations =
         meta::annotations(pod).filter(|all| all.keys().any(|key| key.starts_with(APPARMOR)));
@@ -42,11 +46,12 @@ pub(in super::super) fn copy_apparmor(pod: &mut Value) {
         return;
     }
     let inherited = meta::at(&pod["spec"], FIELD).cloned();
-    let Some(spec) = child_mut(pod, &["spec"]) else { return };
+    let Some(spec) = existing_map_mut(pod, &["spec"]) else { return };
     for list in ["initContainers", "containers"] {
-        for container in list_mut(spec, list) {
+        for container in list_items_mut(spec, list) {
             let key = format!("{APPARMOR}{}", meta::text(container, &["name"]));
-            let Some(annotated) = annotations.get(&key).and_then(|text| profile(text.as_str()?))
+            let Some(annotated) =
+                annotations.get(&key).and_then(|text| profile_from_annotation(text.as_str()?))
             else {
                 continue;
             };
@@ -69,22 +74,25 @@ pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Err
     }
     let mut containers = HashSet::new();
     each_container(spec, |container| {
-        containers.insert(container.get("name").text());
+        containers.insert(container.get("name").str_or_empty());
     });
     for (key, value) in annotations.entries() {
         if let Some(container) = key.strip_prefix(APPARMOR) {
             if !containers.contains(container) {
-                out.push(value.invalid_as(container, "container not found"));
+                out.push(value.invalid_with_value(container, "container not found"));
             }
-            if !value.is_empty() && profile(value.text()).is_none() {
+            if !value.is_empty() && profile_from_annotation(value.str_or_empty()).is_none() {
                 out.push(
-                    value.invalid(format!("invalid AppArmor profile name: {:?}", value.text())),
+                    value.invalid(format!(
+                        "invalid AppArmor profile name: {:?}",
+                        value.str_or_empty()
+                    )),
                 );
             }
         } else if key == POD_SECCOMP || key.starts_with(SECCOMP) {
-            match seccomp_profile(value.text()) {
-                Some(profile) => validate::descending_path(
-                    &annotations.named(key, &profile["localhostProfile"]),
+            match seccomp_profile(value.str_or_empty()) {
+                Some(profile) => validate::relative_volume_path(
+                    &annotations.named_child(key, &profile["localhostProfile"]),
                     out,
                 ),
                 None => out.push(annotations.get(key).invalid("must be a valid seccomp profile")),
@@ -100,13 +108,16 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
         return;
     }
     let mut compare = |what: &str, key: &str, field: &Field| {
-        let annotation = annotations.key(key);
+        let annotation = annotations.map_entry(key);
         if !annotation.is_set()
-            || !matches!(field.get("type").text(), "Unconfined" | "RuntimeDefault" | "Localhost")
+            || !matches!(
+                field.get("type").str_or_empty(),
+                "Unconfined" | "RuntimeDefault" | "Localhost"
+            )
         {
             return;
         }
-        let annotated = seccomp_profile(annotation.text()).unwrap_or_default();
+        let annotated = seccomp_profile(annotation.str_or_empty()).unwrap_or_default();
         let parts = [("type", "type"), ("localhostProfile", "profile")];
         if let Some((name, part)) =
             parts.into_iter().find(|(name, _)| annotated[*name] != field.value()[*name])
@@ -121,7 +132,8 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
     let pod = spec.get("securityContext");
     compare("seccomp", POD_SECCOMP, &pod.get("seccompProfile"));
     each_container(spec, |container| {
-        let (name, context) = (container.get("name").text(), container.get("securityContext"));
+        let (name, context) =
+            (container.get("name").str_or_empty(), container.get("securityContext"));
         compare("seccomp", &format!("{SECCOMP}{name}"), &context.get("seccompProfile"));
         let container_profile = context.get("appArmorProfile");
         let effective = if container_profile.is_set() {
@@ -132,20 +144,25 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
         compare(
             "apparmor",
             &format!("{APPARMOR}{name}"),
-            &context.named("appArmorProfile", effective),
+            &context.named_child("appArmorProfile", effective),
         );
     });
 }
 
 /// Warns about deprecated annotations that should be replaced by fields.
-pub(super) fn warnings(annotations: &Field, spec: &Field, owner: Owner, out: &mut Vec<String>) {
+pub(super) fn warn_deprecated_annotations(
+    annotations: &Field,
+    spec: &Field,
+    owner: PodSpecOwner,
+    out: &mut Vec<String>,
+) {
     const NO_EFFECT: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     const DEPRECATED: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
     if annotations.is_empty() {
         return;
     }
     let mut warn = |key: &str, text: &str| {
-        let annotation = annotations.key(key);
+        let annotation = annotations.map_entry(key);
         if annotation.is_set() {
             out.push(format!("{}: {text}", annotation.path()));
         }
@@ -155,15 +172,17 @@ pub(super) fn warnings(annotations: &Field, spec: &Field, owner: Owner, out: &mu
         warn(POD_SECCOMP, NO_EFFECT);
     }
     each_container(spec, |container| {
-        let (name, context) = (container.get("name").text(), container.get("securityContext"));
+        let (name, context) =
+            (container.get("name").str_or_empty(), container.get("securityContext"));
         if !context.get("seccompProfile").is_set() {
             warn(&format!("{SECCOMP}{name}"), NO_EFFECT);
         }
         let key = format!("{APPARMOR}{name}");
-        let inherited = profile(annotations.key(&key).text()).as_ref()
+        let inherited = profile_from_annotation(annotations.map_entry(&key).str_or_empty())
+            .as_ref()
             == Some(pod.get("appArmorProfile").value());
         // In a Pod, the field may have been copied from the annotation, so warn anyway.
-        if !inherited && (owner == Owner::Pod || !context.get("appArmorProfile").is_set()) {
+        if !inherited && (owner == PodSpecOwner::Pod || !context.get("appArmorProfile").is_set()) {
             warn(&key, DEPRECATED);
         }
     });

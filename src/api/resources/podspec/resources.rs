@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::super::defaulting::map_mut;
+use super::super::defaulting::get_or_create_map;
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
@@ -28,16 +28,16 @@ pub(super) fn validate_container(field: &Field, claims: &HashSet<&str>, out: &mu
     validate_requirements(field, validate_container_resource_name, out);
     let (mut used, mut requests) = (HashSet::new(), HashSet::new());
     for claim in field.get("claims").items() {
-        let (name, request) = (claim.get("name").text(), claim.get("request"));
+        let (name, request) = (claim.get("name").str_or_empty(), claim.get("request"));
         if name.is_empty() {
             out.push(claim.required(""));
             continue;
         }
-        validate::optional_format(&request, names::dns_label, out);
+        validate::optional_format(&request, names::validate_dns_label, out);
         // A container may list a resource claim either once without `request`, or once per distinct
         // `request`.
         let overlaps = !used.insert(name) && (request.is_empty() || requests.contains(&(name, "")));
-        if !requests.insert((name, request.text())) || overlaps {
+        if !requests.insert((name, request.str_or_empty())) || overlaps {
             out.push(FieldError::duplicate(claim.path(), name));
         }
         if !claims.contains(name) {
@@ -58,26 +58,31 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     }
     validate_requirements(&field, validate_pod_resource_name, out);
     let (requests, limits) = (field.get("requests"), field.get("limits"));
-    let (sums, _) = totals(spec.value());
+    let (sums, _) = total_requests_and_limits(spec.value());
     for (name, amount) in requests.entries() {
-        let value = validate::quantity(amount.value());
+        let value = validate::parse_quantity(amount.value());
         if let (Some(sum), Some(value)) = (sums.get(name), value)
             && *sum > value
         {
-            out.push(amount.invalid_as(
+            out.push(amount.invalid_with_value(
                 value.to_string(),
                 format!("must be greater than or equal to aggregate container requests of {sum}"),
             ));
         }
     }
-    for container in field.named("containers", spec.get("containers").value()).items() {
+    for container in field.named_child("containers", spec.get("containers").value()).items() {
         for (name, amount) in container.get("resources").get("limits").entries() {
-            let limit = validate::quantity(limits.key(name).value());
-            if let (Some(limit), Some(value)) = (limit, validate::quantity(amount.value()))
+            let limit = validate::parse_quantity(limits.map_entry(name).value());
+            if let (Some(limit), Some(value)) = (limit, validate::parse_quantity(amount.value()))
                 && value > limit
             {
                 let detail = format!("must be less than or equal to pod limits of {limit}");
-                out.push(container.key(name).get("limits").invalid_as(value.to_string(), detail));
+                out.push(
+                    container
+                        .map_entry(name)
+                        .get("limits")
+                        .invalid_with_value(value.to_string(), detail),
+                );
             }
         }
     }
@@ -85,7 +90,7 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
 
 /// Validates `overhead`, whose entries follow the rules for limits.
 pub(in super::super) fn validate_overhead(field: &Field, out: &mut Errors) {
-    let limits = field.named("limits", field.value());
+    let limits = field.named_child("limits", field.value());
     for (name, amount) in limits.entries() {
         validate_container_resource_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
@@ -123,14 +128,14 @@ fn validate_request_within_limit(
     limits: &Field,
     out: &mut Errors,
 ) {
-    let limit = limits.key(name);
+    let limit = limits.map_entry(name);
     if !limit.is_set() {
         if !may_overcommit(name) {
             out.push(limits.required("Limit must be set for non overcommitable resources"));
         }
         return;
     }
-    let pair = (validate::quantity(amount.value()), validate::quantity(limit.value()));
+    let pair = (validate::parse_quantity(amount.value()), validate::parse_quantity(limit.value()));
     let (Some(amount), Some(limit)) = pair else { return };
     let relation = if amount != limit && !may_overcommit(name) {
         "equal to"
@@ -140,17 +145,17 @@ fn validate_request_within_limit(
         return;
     };
     let detail = format!("must be {relation} {name} limit of {limit}");
-    out.push(requests.invalid_as(amount.to_string(), detail));
+    out.push(requests.invalid_with_value(amount.to_string(), detail));
 }
 
 fn validate_huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
     let Some(size) = name.strip_prefix(HUGE_PAGES) else { return };
-    let pair = (Quantity::parse(size).ok(), validate::quantity(field.value()));
+    let pair = (Quantity::parse(size).ok(), validate::parse_quantity(field.value()));
     let (Some(size), Some(amount)) = pair else { return };
     let (size, units) = (size.units(), amount.units());
     if size <= 0 || units < 0 || units % size != 0 {
         let detail = format!("{amount} is not positive integer multiple of {name}");
-        out.push(field.invalid_as(amount.to_string(), detail));
+        out.push(field.invalid_with_value(amount.to_string(), detail));
     }
 }
 
@@ -161,20 +166,22 @@ pub(in super::super) fn validate_resource_name(
     field: &Field,
     out: &mut Errors,
 ) -> bool {
-    let messages = names::qualified_name(name);
+    let messages = names::validate_qualified_name(name);
     let valid = messages.is_empty();
     for message in messages {
-        out.push(field.invalid_as(name, message));
+        out.push(field.invalid_with_value(name, message));
     }
-    if valid && !name.contains('/') && !is_standard(name) {
-        out.push(field.invalid_as(name, "must be a standard resource type or fully qualified"));
+    if valid && !name.contains('/') && !is_standard_resource_name(name) {
+        out.push(
+            field.invalid_with_value(name, "must be a standard resource type or fully qualified"),
+        );
         return false;
     }
     valid
 }
 
 /// Returns whether `name` is a standard resource name without a domain.
-pub(in super::super) fn is_standard(name: &str) -> bool {
+pub(in super::super) fn is_standard_resource_name(name: &str) -> bool {
     name.starts_with(HUGE_PAGES)
         || name.starts_with("requests.hugepages-")
         || matches!(
@@ -212,10 +219,10 @@ pub(in super::super) fn validate_container_resource_name(
     if !name.contains('/') {
         let known = matches!(name, "cpu" | "memory" | "ephemeral-storage");
         if !known && !name.starts_with(HUGE_PAGES) {
-            out.push(field.invalid_as(name, "must be a standard resource for containers"));
+            out.push(field.invalid_with_value(name, "must be a standard resource for containers"));
         }
     } else if !validate::is_native_resource(name) && !validate::is_extended_resource(name) {
-        out.push(field.invalid_as(name, "doesn't follow extended resource name standard"));
+        out.push(field.invalid_with_value(name, "doesn't follow extended resource name standard"));
     }
 }
 
@@ -231,17 +238,17 @@ type Amounts = BTreeMap<String, Quantity>;
 
 /// Returns the aggregate requests and limits: the sum of regular and sidecar containers, or the peak
 /// during initialization if that is higher.
-fn totals(spec: &Value) -> (Amounts, Amounts) {
-    (total(spec, "requests"), total(spec, "limits"))
+fn total_requests_and_limits(spec: &Value) -> (Amounts, Amounts) {
+    (sum_container_resources(spec, "requests"), sum_container_resources(spec, "limits"))
 }
 
-fn total(spec: &Value, which: &str) -> Amounts {
+fn sum_container_resources(spec: &Value, which: &str) -> Amounts {
     let amounts = |container: &Value| -> Vec<(String, Quantity)> {
         let map = container.get("resources").and_then(|resources| resources.get(which));
         map.and_then(Value::as_object)
             .into_iter()
             .flatten()
-            .filter_map(|(name, value)| Some((name.clone(), validate::quantity(value)?)))
+            .filter_map(|(name, value)| Some((name.clone(), validate::parse_quantity(value)?)))
             .collect()
     };
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
@@ -280,8 +287,8 @@ pub(super) fn default_pod_level(spec: &mut Map) {
         return;
     }
     let snapshot = Value::Object(spec.clone());
-    let (container_requests, container_limits) = totals(&snapshot);
-    let Some(resources) = map_mut(spec, "resources") else { return };
+    let (container_requests, container_limits) = total_requests_and_limits(&snapshot);
+    let Some(resources) = get_or_create_map(spec, "resources") else { return };
     let empty = |map: Option<&Value>| map.and_then(Value::as_object).is_none_or(Map::is_empty);
     if empty(resources.get("limits")) && empty(resources.get("requests")) {
         return;
@@ -290,7 +297,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
     for (name, amount) in &container_limits {
         if name.starts_with(HUGE_PAGES)
             && requests.get(name).is_none()
-            && let Some(limits) = map_mut(resources, "limits")
+            && let Some(limits) = get_or_create_map(resources, "limits")
         {
             limits.entry(name.clone()).or_insert_with(|| amount.to_string().into());
         }
@@ -301,7 +308,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
     if limits.is_empty() {
         return;
     }
-    let Some(requests) = map_mut(resources, "requests") else { return };
+    let Some(requests) = get_or_create_map(resources, "requests") else { return };
     for (name, amount) in container_requests {
         if is_pod_level(&name) && may_overcommit(&name) {
             requests.entry(name).or_insert_with(|| amount.to_string().into());
@@ -342,7 +349,7 @@ fn add_cpu_and_memory(owner: &Value, which: &str, sum: &mut Amounts) -> usize {
     let map = owner.get("resources").and_then(|resources| resources.get(which));
     let mut found = 0;
     for name in POD_LEVEL {
-        let amount = map.and_then(|map| validate::quantity(map.get(*name)?));
+        let amount = map.and_then(|map| validate::parse_quantity(map.get(*name)?));
         if let Some(amount) = amount.filter(|amount| *amount > Quantity::ZERO) {
             found += 1;
             let entry = sum.entry((*name).to_owned()).or_insert(Quantity::ZERO);
@@ -357,18 +364,21 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn class(resources: Value) -> &'static str {
+    fn qos_class_of(resources: Value) -> &'static str {
         quality_of_service(&json!({"containers": [{"resources": resources}]}))
     }
 
     #[test]
     fn qos_class_follows_requests_and_limits() {
-        assert_eq!(class(json!({})), "BestEffort");
-        assert_eq!(class(json!({"requests": {"cpu": "1"}})), "Burstable");
+        assert_eq!(qos_class_of(json!({})), "BestEffort");
+        assert_eq!(qos_class_of(json!({"requests": {"cpu": "1"}})), "Burstable");
         let all = json!({"cpu": "1", "memory": "1Gi"});
-        assert_eq!(class(json!({"requests": all, "limits": all})), "Guaranteed");
-        assert_eq!(class(json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}})), "Burstable");
-        assert_eq!(class(json!({"limits": {"storage": "1"}})), "BestEffort");
+        assert_eq!(qos_class_of(json!({"requests": all, "limits": all})), "Guaranteed");
+        assert_eq!(
+            qos_class_of(json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}})),
+            "Burstable"
+        );
+        assert_eq!(qos_class_of(json!({"limits": {"storage": "1"}})), "BestEffort");
     }
 
     #[test]

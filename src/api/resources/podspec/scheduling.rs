@@ -35,8 +35,11 @@ pub(super) fn validate_affinity(field: &Field, out: &mut Errors) {
 
 fn validate_weight(parent: &Field, out: &mut Errors) {
     let weight = parent.get("weight");
-    if !(1..=100).contains(&weight.int().unwrap_or(0)) {
-        out.push(weight.invalid_as(weight.int().unwrap_or(0), "must be in the range 1-100"));
+    if !(1..=100).contains(&weight.as_integer().unwrap_or(0)) {
+        out.push(
+            weight
+                .invalid_with_value(weight.as_integer().unwrap_or(0), "must be in the range 1-100"),
+        );
     }
 }
 
@@ -52,7 +55,7 @@ pub(in super::super) fn validate_node_selector(field: &Field, out: &mut Errors) 
 fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
         let (operator, values) = (requirement.get("operator"), requirement.get("values"));
-        match operator.text() {
+        match operator.str_or_empty() {
             "In" | "NotIn" if values.is_empty() => {
                 let detail = "must be specified when `operator` is 'In' or 'NotIn'";
                 out.push(values.required(detail));
@@ -66,27 +69,31 @@ fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Error
                 out.push(values.required(detail));
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-            other => out.push(operator.invalid_as(other, "not a valid selector operator")),
+            other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
-        validate::format(&requirement.get("key"), names::qualified_name, out);
+        validate::string_format(&requirement.get("key"), names::validate_qualified_name, out);
         if check_values {
-            values.items().for_each(|value| validate::format(&value, names::label_value, out));
+            values.items().for_each(|value| {
+                validate::string_format(&value, names::validate_label_value, out)
+            });
         }
     }
     for requirement in term.get("matchFields").items() {
         let (operator, values, key) =
             (requirement.get("operator"), requirement.get("values"), requirement.get("key"));
-        match operator.text() {
+        match operator.str_or_empty() {
             "In" | "NotIn" if values.len() == 1 => {}
             "In" | "NotIn" => out.push(values.required(
                 "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
             )),
-            other => out.push(operator.invalid_as(other, "not a valid selector operator")),
+            other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
-        if key.text() == "metadata.name" {
-            values.items().for_each(|value| validate::format(&value, names::dns_subdomain, out));
+        if key.str_or_empty() == "metadata.name" {
+            values.items().for_each(|value| {
+                validate::string_format(&value, names::validate_dns_subdomain, out)
+            });
         } else {
-            out.push(key.invalid_as(key.text(), "not a valid field selector key"));
+            out.push(key.invalid_with_value(key.str_or_empty(), "not a valid field selector key"));
         }
     }
 }
@@ -95,16 +102,16 @@ fn validate_pod_term(term: &Field, out: &mut Errors) {
     validate::label_selector(&term.get("labelSelector"), out);
     validate::label_selector(&term.get("namespaceSelector"), out);
     for namespace in term.get("namespaces").items() {
-        for message in names::dns_label(namespace.text()) {
-            out.push(term.get("namespace").invalid_as(namespace.text(), message));
+        for message in names::validate_dns_label(namespace.str_or_empty()) {
+            out.push(term.get("namespace").invalid_with_value(namespace.str_or_empty(), message));
         }
     }
     validate_label_keys(term, out);
     let topology = term.get("topologyKey");
-    if topology.text().is_empty() {
+    if topology.str_or_empty().is_empty() {
         out.push(topology.required("can not be empty"));
     }
-    validate::format(&topology, names::qualified_name, out);
+    validate::string_format(&topology, names::validate_qualified_name, out);
 }
 
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`.
@@ -119,30 +126,31 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
             out.push(keys.forbidden("must not be specified when labelSelector is not set"));
             continue;
         }
-        keys.items().for_each(|key| validate::format(&key, names::qualified_name, out));
+        keys.items()
+            .for_each(|key| validate::string_format(&key, names::validate_qualified_name, out));
     }
     let matched: HashMap<&str, usize> =
-        parent.get("matchLabelKeys").items().map(|key| key.text()).zip(0..).collect();
+        parent.get("matchLabelKeys").items().map(|key| key.str_or_empty()).zip(0..).collect();
     // A Pod's `matchLabelKeys` are already merged into its `labelSelector`, so only a second occurrence
     // of a key is an error.
     let mut seen: HashSet<&str> =
         selector.get("matchLabels").entries().map(|(key, _)| key).collect();
     for expression in selector.get("matchExpressions").items() {
-        let key = expression.get("key").text();
+        let key = expression.get("key").str_or_empty();
         if !seen.insert(key)
             && let Some(at) = matched.get(key)
         {
             out.push(
                 parent
-                    .index(*at)
-                    .invalid_as(key, "exists in both matchLabelKeys and labelSelector"),
+                    .list_item(*at)
+                    .invalid_with_value(key, "exists in both matchLabelKeys and labelSelector"),
             );
         }
     }
     let mismatched: HashSet<&str> =
-        parent.get("mismatchLabelKeys").items().map(|key| key.text()).collect();
+        parent.get("mismatchLabelKeys").items().map(|key| key.str_or_empty()).collect();
     for key in parent.get("matchLabelKeys").items() {
-        if mismatched.contains(key.text()) {
+        if mismatched.contains(key.str_or_empty()) {
             out.push(key.invalid("exists in both matchLabelKeys and mismatchLabelKeys"));
         }
     }
@@ -153,34 +161,34 @@ pub(in super::super) fn validate_tolerations(list: &Field, out: &mut Errors) {
     for toleration in list.items() {
         let (key, operator) = (toleration.get("key"), toleration.get("operator"));
         let (value, effect) = (toleration.get("value"), toleration.get("effect"));
-        validate::optional_format(&key, names::qualified_name, out);
-        if key.text().is_empty() && operator.text() != "Exists" {
-            out.push(operator.invalid_as(
-                operator.text(),
+        validate::optional_format(&key, names::validate_qualified_name, out);
+        if key.str_or_empty().is_empty() && operator.str_or_empty() != "Exists" {
+            out.push(operator.invalid_with_value(
+                operator.str_or_empty(),
                 "operator must be Exists when `key` is empty, which means \"match all values and \
                  all keys\"",
             ));
         }
-        if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
+        if toleration.get("tolerationSeconds").is_set() && effect.str_or_empty() != "NoExecute" {
             let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            out.push(effect.invalid_as(effect.text(), detail));
+            out.push(effect.invalid_with_value(effect.str_or_empty(), detail));
         }
-        match operator.text() {
+        match operator.str_or_empty() {
             "Equal" | "" => {
-                let messages = names::label_value(value.text());
+                let messages = names::validate_label_value(value.str_or_empty());
                 if !messages.is_empty() {
-                    out.push(operator.invalid_as(value.text(), messages.join(";")));
+                    out.push(operator.invalid_with_value(value.str_or_empty(), messages.join(";")));
                 }
             }
-            "Exists" if !value.text().is_empty() => {
+            "Exists" if !value.str_or_empty().is_empty() => {
                 let detail = "value must be empty when `operator` is 'Exists'";
-                out.push(operator.invalid_as(value.text(), detail));
+                out.push(operator.invalid_with_value(value.str_or_empty(), detail));
             }
             "Exists" => {}
             "Lt" | "Gt" => out.push(operator.not_supported(&["Equal", "Exists", "Lt", "Gt"])),
             _ => out.push(operator.not_supported(&["Equal", "Exists"])),
         }
-        if !effect.text().is_empty() && !EFFECTS.contains(&effect.text()) {
+        if !effect.str_or_empty().is_empty() && !EFFECTS.contains(&effect.str_or_empty()) {
             out.push(effect.not_supported(EFFECTS));
         }
     }
@@ -191,13 +199,13 @@ pub(in super::super) fn validate_taints(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for taint in list.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
-        validate::format(&key, names::qualified_name, out);
-        let messages = names::label_value(value.text());
+        validate::string_format(&key, names::validate_qualified_name, out);
+        let messages = names::validate_label_value(value.str_or_empty());
         if !messages.is_empty() {
-            out.push(value.invalid_as(value.text(), messages.join(";")));
+            out.push(value.invalid_with_value(value.str_or_empty(), messages.join(";")));
         }
-        validate::one_of(&effect, EFFECTS, out);
-        let pair = (effect.text(), key.text());
+        validate::require_one_of(&effect, EFFECTS, out);
+        let pair = (effect.str_or_empty(), key.str_or_empty());
         if !seen.insert(pair) {
             let mut error: FieldError = taint.duplicate();
             "taints must be unique by key and effect pair".clone_into(&mut error.detail);
@@ -209,23 +217,25 @@ pub(in super::super) fn validate_taints(list: &Field, out: &mut Errors) {
 /// Validates a pod's `topologySpreadConstraints`.
 pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
     let pair = |constraint: &Field<'_, '_>| {
-        let key = constraint.get("topologyKey").text().to_owned();
-        (key, constraint.get("whenUnsatisfiable").text().to_owned())
+        let key = constraint.get("topologyKey").str_or_empty().to_owned();
+        (key, constraint.get("whenUnsatisfiable").str_or_empty().to_owned())
     };
     let last: HashMap<_, usize> = list.items().map(|item| pair(&item)).zip(0..).collect();
     for (at, constraint) in list.items().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let action = constraint.get("whenUnsatisfiable");
-        if skew.int().unwrap_or(0) <= 0 {
-            out.push(skew.invalid_as(skew.int().unwrap_or(0), validate::NOT_POSITIVE));
+        if skew.as_integer().unwrap_or(0) <= 0 {
+            out.push(
+                skew.invalid_with_value(skew.as_integer().unwrap_or(0), validate::NOT_POSITIVE),
+            );
         }
-        if key.text().is_empty() {
+        if key.str_or_empty().is_empty() {
             out.push(key.required("can not be empty"));
         }
-        if !matches!(action.text(), "DoNotSchedule" | "ScheduleAnyway") {
+        if !matches!(action.str_or_empty(), "DoNotSchedule" | "ScheduleAnyway") {
             let error = FieldError::not_supported(
                 action.path(),
-                action.text(),
+                action.str_or_empty(),
                 &["DoNotSchedule", "ScheduleAnyway"],
             );
             out.push(error);
@@ -236,12 +246,12 @@ pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
             out.push(FieldError::duplicate(path, format!("{{{}, {}}}", identity.0, identity.1)));
         }
         let domains = constraint.get("minDomains");
-        if let Some(count) = domains.int() {
+        if let Some(count) = domains.as_integer() {
             if count <= 0 {
                 out.push(domains.invalid(validate::NOT_POSITIVE));
             }
-            if action.text() != "DoNotSchedule" {
-                let action = action.text();
+            if action.str_or_empty() != "DoNotSchedule" {
+                let action = action.str_or_empty();
                 out.push(domains.invalid(format!(
                     "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}"
                 )));
@@ -256,12 +266,12 @@ pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
 }
 
 /// Validates a pod's `schedulingGates`.
-pub(super) fn validate_gates(list: &Field, out: &mut Errors) {
+pub(super) fn validate_scheduling_gates(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for gate in list.items() {
-        let name = gate.get("name").text().to_owned();
-        for message in names::qualified_name(&name) {
-            out.push(gate.invalid_as(name.as_str(), message));
+        let name = gate.get("name").str_or_empty().to_owned();
+        for message in names::validate_qualified_name(&name) {
+            out.push(gate.invalid_with_value(name.as_str(), message));
         }
         let text = gate.value().get("name").and_then(|name| name.as_str()).unwrap_or("");
         if !seen.insert(text) {

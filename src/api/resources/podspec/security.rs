@@ -22,8 +22,8 @@ pub(super) fn validate_pod(spec: &Field, out: &mut Errors) {
     let groups = field.get("supplementalGroups");
     groups.items().for_each(|group| validate::in_range(&group, 0, ID_MAX, out));
     let shared = spec.get("shareProcessNamespace");
-    if shared.flag() && spec.get("hostPID").flag() {
-        let displayed = field.named("shareProcessNamespace", shared.value());
+    if shared.is_true() && spec.get("hostPID").is_true() {
+        let displayed = field.named_child("shareProcessNamespace", shared.value());
         out.push(displayed.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
     }
     validate_sysctls(spec, &field.get("sysctls"), out);
@@ -50,7 +50,7 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
     };
     for sysctl in list.items() {
         let name = sysctl.get("name");
-        let text = name.text();
+        let text = name.str_or_empty();
         if text.is_empty() {
             out.push(name.required(""));
         } else if text.len() > SYSCTL_NAME_MAX || !text.split(['.', '/']).all(segment) {
@@ -63,12 +63,12 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
         }
         // Segments may be separated by dots or slashes.
         let dotted = text.replace('/', ".");
-        if spec.get("hostNetwork").flag() && dotted.starts_with("net.") {
+        if spec.get("hostNetwork").is_true() && dotted.starts_with("net.") {
             out.push(name.invalid("may not be specified when 'hostNetwork' is true"));
         }
         let ipc = dotted.starts_with("fs.mqueue.")
             || ["kernel.shm", "kernel.msg", "kernel.sem"].iter().any(|it| dotted.starts_with(it));
-        if spec.get("hostIPC").flag() && ipc {
+        if spec.get("hostIPC").is_true() && ipc {
             out.push(name.invalid("may not be specified when 'hostIPC' is true"));
         }
         seen.insert(text);
@@ -82,20 +82,20 @@ pub(super) fn validate_container(field: &Field, host_users: bool, out: &mut Erro
     }
     let proc_mount = field.get("procMount");
     validate::optional_one_of(&proc_mount, &["Default", "Unmasked"], out);
-    if host_users && proc_mount.text() == "Unmasked" {
+    if host_users && proc_mount.str_or_empty() == "Unmasked" {
         out.push(proc_mount.invalid("`hostUsers` must be false to use `Unmasked`"));
     }
     validate_seccomp(&field.get("seccompProfile"), out);
     let escalation = field.get("allowPrivilegeEscalation");
-    if escalation.is_set() && !escalation.flag() {
-        if field.get("privileged").flag() {
+    if escalation.is_set() && !escalation.is_true() {
+        if field.get("privileged").is_true() {
             out.push(field.invalid(
                 "cannot set `allowPrivilegeEscalation` to false and `privileged` to true",
             ));
         }
         let capabilities = field.get("capabilities");
         let added = capabilities.get("add");
-        if added.items().any(|capability| capability.text() == "CAP_SYS_ADMIN") {
+        if added.items().any(|capability| capability.str_or_empty() == "CAP_SYS_ADMIN") {
             out.push(field.invalid(
                 "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` \
                  CAP_SYS_ADMIN",
@@ -108,9 +108,9 @@ pub(super) fn validate_container(field: &Field, host_users: bool, out: &mut Erro
 
 fn validate_profile_type(field: &Field, required: &str, out: &mut Errors) {
     let kind = field.get("type");
-    if kind.text().is_empty() {
+    if kind.str_or_empty().is_empty() {
         out.push(kind.required(required));
-    } else if !PROFILE_TYPES.contains(&kind.text()) {
+    } else if !PROFILE_TYPES.contains(&kind.str_or_empty()) {
         out.push(kind.not_supported(PROFILE_TYPES));
     }
 }
@@ -121,15 +121,15 @@ fn validate_seccomp(field: &Field, out: &mut Errors) {
     }
     validate_profile_type(field, "type is required when seccompProfile is set", out);
     let profile = field.get("localhostProfile");
-    if field.get("type").text() == "Localhost" {
+    if field.get("type").str_or_empty() == "Localhost" {
         if profile.is_set() {
-            validate::descending_path(&profile, out);
+            validate::relative_volume_path(&profile, out);
         } else {
             out.push(profile.required("must be set when seccomp type is Localhost"));
         }
     } else if profile.is_set() {
         let detail = "can only be set when seccomp type is Localhost";
-        out.push(profile.invalid_as(field.value().clone(), detail));
+        out.push(profile.invalid_with_value(field.value().clone(), detail));
     }
 }
 
@@ -140,13 +140,13 @@ pub(super) fn validate_apparmor(field: &Field, out: &mut Errors) {
     }
     validate_profile_type(field, "type is required when appArmorProfile is set", out);
     let profile = field.get("localhostProfile");
-    if field.get("type").text() != "Localhost" {
-        if profile.is_set() && PROFILE_TYPES.contains(&field.get("type").text()) {
+    if field.get("type").str_or_empty() != "Localhost" {
+        if profile.is_set() && PROFILE_TYPES.contains(&field.get("type").str_or_empty()) {
             out.push(profile.invalid("can only be set when AppArmor type is Localhost"));
         }
         return;
     }
-    let text = profile.text();
+    let text = profile.str_or_empty();
     if text.trim() != text {
         out.push(profile.invalid("must not be padded with whitespace"));
     } else if text.is_empty() {

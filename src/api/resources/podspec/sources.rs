@@ -50,20 +50,20 @@ const HOST_PATH_TYPES: &[&str] = &[
 ];
 
 /// Validates the volume source of type `name`.
-pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
+pub(in super::super) fn validate_volume_source(name: &str, source: &Field, out: &mut Errors) {
     let required =
         SOURCES.iter().filter(|(known, _)| *known == name).flat_map(|(_, fields)| *fields);
-    required.for_each(|field| validate::required(&source.get(field), out));
+    required.for_each(|field| validate::require_non_empty(&source.get(field), out));
     let path = source.get("path");
     match name {
         "hostPath" if !path.is_empty() => {
-            validate::no_backsteps(&path, out);
+            validate::reject_dot_dot_segments(&path, out);
             validate::optional_one_of(&source.get("type"), HOST_PATH_TYPES, out);
         }
-        "nfs" if !path.text().starts_with('/') => {
-            out.push(path.invalid_as(path.text(), "must be an absolute path"))
+        "nfs" if !path.str_or_empty().starts_with('/') => {
+            out.push(path.invalid_with_value(path.str_or_empty(), "must be an absolute path"))
         }
-        "gitRepo" => validate::descending_path(&source.get("directory"), out),
+        "gitRepo" => validate::relative_volume_path(&source.get("directory"), out),
         "gcePersistentDisk" | "awsElasticBlockStore" => {
             validate::in_range(&source.get("partition"), 0, 255, out)
         }
@@ -76,7 +76,7 @@ pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
         "cinder" => validate_secret_reference(&source.get("secretRef"), out),
         "storageos" => {
             for name in ["volumeName", "volumeNamespace"] {
-                validate::optional_format(&source.get(name), names::dns_label, out);
+                validate::optional_format(&source.get(name), names::validate_dns_label, out);
             }
             validate_secret_reference(&source.get("secretRef"), out);
         }
@@ -84,8 +84,8 @@ pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
             validate_driver_name(&source.get("driver"), out);
             let secret = source.get("nodePublishSecretRef");
             validate_secret_reference(&secret, out);
-            let name = source.named("name", secret.get("name").value());
-            validate::optional_format(&name, names::dns_subdomain, out);
+            let name = source.named_child("name", secret.get("name").value());
+            validate::optional_format(&name, names::validate_dns_subdomain, out);
         }
         _ => {}
     }
@@ -93,17 +93,21 @@ pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
 
 fn validate_secret_reference(reference: &Field, out: &mut Errors) {
     if reference.is_set() {
-        validate::required(&reference.get("name"), out);
+        validate::require_non_empty(&reference.get("name"), out);
     }
 }
 
 /// Validates the name of a CSI or DRA driver.
 pub(in super::super) fn validate_driver_name(field: &Field, out: &mut Errors) {
     const BYTES_MAX: usize = 63;
-    if field.text().len() > BYTES_MAX {
+    if field.str_or_empty().len() > BYTES_MAX {
         out.push(field.too_long(BYTES_MAX));
     }
-    validate::required_format(field, |name| names::dns_subdomain(&name.to_lowercase()), out);
+    validate::required_format(
+        field,
+        |name| names::validate_dns_subdomain(&name.to_lowercase()),
+        out,
+    );
 }
 
 /// Validates an iSCSI source, except for its required fields.
@@ -111,12 +115,12 @@ pub(in super::super) fn validate_iscsi(source: &Field, out: &mut Errors) {
     validate::optional_format(&source.get("iqn"), iscsi_name_errors, out);
     validate::in_range(&source.get("lun"), 0, 255, out);
     let secret = source.get("secretRef");
-    if (source.get("chapAuthDiscovery").flag() || source.get("chapAuthSession").flag())
+    if (source.get("chapAuthDiscovery").is_true() || source.get("chapAuthSession").is_true())
         && !secret.is_set()
     {
         out.push(secret.required(""));
     }
-    let initiator = source.named("initiatorname", source.get("initiatorName").value());
+    let initiator = source.named_child("initiatorname", source.get("initiatorName").value());
     validate::format_if_set(&initiator, iscsi_name_errors, out);
 }
 
@@ -125,7 +129,7 @@ fn iscsi_name_errors(text: &str) -> Vec<String> {
         text.len() == 4 + length && text.bytes().skip(4).all(|byte| byte.is_ascii_alphanumeric())
     };
     let valid = match text.get(..3) {
-        Some("iqn") => is_iqn(text),
+        Some("iqn") => is_iscsi_qualified_name(text),
         Some("eui") => is_id(16),
         Some("naa") => is_id(32),
         _ => return vec!["must be valid format starting with iqn, eui, or naa".to_owned()],
@@ -134,7 +138,7 @@ fn iscsi_name_errors(text: &str) -> Vec<String> {
 }
 
 /// Matches an iSCSI qualified name such as `iqn.2001-04.com.example:disk`.
-fn is_iqn(text: &str) -> bool {
+fn is_iscsi_qualified_name(text: &str) -> bool {
     const START: &str = "iqn.0000-00.";
     let Some((start, rest)) = text.split_at_checked(START.len()) else { return false };
     let (authority, name) = rest.split_once(':').unwrap_or_default();
@@ -168,20 +172,22 @@ fn validate_flocker(source: &Field, out: &mut Errors) {
         (true, true) => out.push(source.required("one of datasetName and datasetUUID is required")),
         (false, false) => {
             let detail = "datasetName and datasetUUID can not be specified simultaneously";
-            out.push(source.invalid_as("resource", detail));
+            out.push(source.invalid_with_value("resource", detail));
         }
         _ => {}
     }
-    if name.text().contains('/') {
+    if name.str_or_empty().contains('/') {
         out.push(name.invalid("must not contain '/'"));
     }
 }
 
 fn validate_quobyte(source: &Field, out: &mut Errors) {
     let (registry, tenant) = (source.get("registry"), source.get("tenant"));
-    if tenant.text().len() > 64 {
+    if tenant.str_or_empty().len() > 64 {
         out.push(tenant.required("must be a UUID and may not exceed a length of 64 characters"));
-    } else if !registry.is_empty() && !registry.text().split(',').all(|pair| pair.contains(':')) {
+    } else if !registry.is_empty()
+        && !registry.str_or_empty().split(',').all(|pair| pair.contains(':'))
+    {
         out.push(
             registry.invalid("must be a host:port pair or multiple pairs separated by commas"),
         );
@@ -193,7 +199,9 @@ pub(in super::super) fn validate_flex_options(source: &Field, out: &mut Errors) 
     for (key, option) in source.get("options").entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
-            out.push(option.invalid_as(key, "kubernetes.io and k8s.io namespaces are reserved"));
+            out.push(
+                option.invalid_with_value(key, "kubernetes.io and k8s.io namespaces are reserved"),
+            );
         }
     }
 }
@@ -206,9 +214,12 @@ fn validate_azure_disk(source: &Field, out: &mut Errors) {
     let (kind, uri) = (source.get("kind"), source.get("diskURI"));
     validate::optional_one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], out);
     validate::optional_one_of(&kind, &["Dedicated", "Managed", "Shared"], out);
-    let (start, form) =
-        if kind.text() == "Managed" { ("/subscriptions/", MANAGED) } else { ("https://", BLOB) };
-    if !uri.text().starts_with(start) {
+    let (start, form) = if kind.str_or_empty() == "Managed" {
+        ("/subscriptions/", MANAGED)
+    } else {
+        ("https://", BLOB)
+    };
+    if !uri.str_or_empty().starts_with(start) {
         out.push(uri.not_supported(&[form]));
     }
 }

@@ -6,8 +6,10 @@ use std::collections::{HashMap, HashSet};
 
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
-use super::containers::{self, Context};
-use super::{Owner, each_container, profiles, resources, scheduling, security, volumes, windows};
+use super::containers::{self, PodValidationContext};
+use super::{
+    PodSpecOwner, each_container, profiles, resources, scheduling, security, volumes, windows,
+};
 use crate::object::status::FieldError;
 
 const NAMESERVERS_MAX: usize = 3;
@@ -16,7 +18,7 @@ const SEARCH_CHARACTERS_MAX: usize = 2048;
 
 /// Validates a PodSpec. `pod` is the Pod's name, or `None` for a template.
 pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Errors) {
-    let owner = if pod.is_some() { Owner::Pod } else { Owner::Template };
+    let owner = if pod.is_some() { PodSpecOwner::Pod } else { PodSpecOwner::Template };
     let grace = spec.get("terminationGracePeriodSeconds");
     if !grace.is_set() {
         out.push(grace.required(""));
@@ -24,40 +26,42 @@ pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Erro
     let claims = validate_claims(spec, out);
     let host_users = spec.get("hostUsers");
     let volumes = volumes::validate_volumes(&spec.get("volumes"), pod, owner, out);
-    let context = Context {
+    let context = PodValidationContext {
         volumes: &volumes,
         claims: &claims,
-        grace: grace.int(),
-        host_users: !host_users.is_set() || host_users.flag(),
-        restart_policy: spec.get("restartPolicy").text(),
+        grace: grace.as_integer(),
+        host_users: !host_users.is_set() || host_users.is_true(),
+        restart_policy: spec.get("restartPolicy").str_or_empty(),
     };
     containers::validate_containers(spec, &context, out);
     resources::validate_pod_level(spec, out);
     validate_host_network(spec, owner, out);
-    validate::one_of(&spec.get("restartPolicy"), &["Always", "OnFailure", "Never"], out);
+    validate::require_one_of(&spec.get("restartPolicy"), &["Always", "OnFailure", "Never"], out);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
-    validate::one_of(&spec.get("dnsPolicy"), &policies, out);
+    validate::require_one_of(&spec.get("dnsPolicy"), &policies, out);
     validate::labels(&spec.get("nodeSelector"), out);
     security::validate_pod(spec, out);
     scheduling::validate_affinity(&spec.get("affinity"), out);
     validate_dns_config(spec, out);
     for gate in spec.get("readinessGates").items() {
-        validate::format(&gate.get("conditionType"), names::qualified_name, out);
+        validate::string_format(&gate.get("conditionType"), names::validate_qualified_name, out);
     }
-    scheduling::validate_gates(&spec.get("schedulingGates"), out);
+    scheduling::validate_scheduling_gates(&spec.get("schedulingGates"), out);
     scheduling::validate_topology_spread(&spec.get("topologySpreadConstraints"), out);
     validate_host_users(spec, out);
     validate_hostname_override(spec, out);
     validate_object_references(spec, out);
     let deadline = spec.get("activeDeadlineSeconds");
     validate::in_range(&deadline, 1, i64::from(i32::MAX), out);
-    validate::optional_format(&spec.get("hostname"), names::dns_label, out);
-    validate::optional_format(&spec.get("subdomain"), names::dns_label, out);
+    validate::optional_format(&spec.get("hostname"), names::validate_dns_label, out);
+    validate::optional_format(&spec.get("subdomain"), names::validate_dns_label, out);
     scheduling::validate_tolerations(&spec.get("tolerations"), out);
     for alias in spec.get("hostAliases").items() {
-        validate::format(&alias.get("ip"), names::ip, out);
+        validate::string_format(&alias.get("ip"), names::validate_ip_address, out);
         let hosts = alias.get("hostnames");
-        hosts.items().for_each(|host| validate::format(&host, names::dns_subdomain, out));
+        hosts
+            .items()
+            .for_each(|host| validate::string_format(&host, names::validate_dns_subdomain, out));
     }
     validate::optional_one_of(
         &spec.get("preemptionPolicy"),
@@ -72,9 +76,9 @@ pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Erro
 
 fn validate_object_references(spec: &Field, out: &mut Errors) {
     for name in ["serviceAccountName", "nodeName", "priorityClassName"] {
-        validate::optional_format(&spec.get(name), names::dns_subdomain, out);
+        validate::optional_format(&spec.get(name), names::validate_dns_subdomain, out);
     }
-    validate::format_if_set(&spec.get("runtimeClassName"), names::dns_subdomain, out);
+    validate::format_if_set(&spec.get("runtimeClassName"), names::validate_dns_subdomain, out);
 }
 
 /// Validates `resourceClaims` and returns their names.
@@ -82,8 +86,8 @@ fn validate_claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v st
     let mut seen = HashSet::new();
     for claim in spec.get("resourceClaims").items() {
         let name = claim.get("name");
-        if name.is_empty() || seen.insert(name.text()) {
-            validate::required_format(&name, names::dns_label, out);
+        if name.is_empty() || seen.insert(name.str_or_empty()) {
+            validate::required_format(&name, names::validate_dns_label, out);
         } else {
             out.push(name.duplicate());
         }
@@ -101,25 +105,25 @@ fn validate_claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v st
             }
             _ => {}
         }
-        validate::format_if_set(&direct, names::dns_subdomain, out);
-        validate::format_if_set(&template, names::dns_subdomain, out);
+        validate::format_if_set(&direct, names::validate_dns_subdomain, out);
+        validate::format_if_set(&template, names::validate_dns_subdomain, out);
     }
     seen
 }
 
 /// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may leave it unset.
-fn validate_host_network(spec: &Field, owner: Owner, out: &mut Errors) {
-    if !spec.get("hostNetwork").flag() {
+fn validate_host_network(spec: &Field, owner: PodSpecOwner, out: &mut Errors) {
+    if !spec.get("hostNetwork").is_true() {
         return;
     }
     for container in spec.get("containers").items() {
         for port in container.get("ports").items() {
             let host = port.get("hostPort");
-            let number = host.int().unwrap_or(0);
-            let differs = number != port.get("containerPort").int().unwrap_or(0);
-            if differs && (owner == Owner::Pod || number != 0) {
+            let number = host.as_integer().unwrap_or(0);
+            let differs = number != port.get("containerPort").as_integer().unwrap_or(0);
+            if differs && (owner == PodSpecOwner::Pod || number != 0) {
                 let detail = "must match `containerPort` when `hostNetwork` is true";
-                out.push(host.invalid_as(number, detail));
+                out.push(host.invalid_with_value(number, detail));
             }
         }
     }
@@ -128,7 +132,7 @@ fn validate_host_network(spec: &Field, owner: Owner, out: &mut Errors) {
 fn validate_dns_config(spec: &Field, out: &mut Errors) {
     let config = spec.get("dnsConfig");
     let (servers, searches) = (config.get("nameservers"), config.get("searches"));
-    if spec.get("dnsPolicy").text() == "None" {
+    if spec.get("dnsPolicy").str_or_empty() == "None" {
         if !config.is_set() {
             out.push(config.required("must provide `dnsConfig` when `dnsPolicy` is None"));
             return;
@@ -142,27 +146,29 @@ fn validate_dns_config(spec: &Field, out: &mut Errors) {
     if servers.len() > NAMESERVERS_MAX {
         out.push(servers.invalid(format!("must not have more than {NAMESERVERS_MAX} nameservers")));
     }
-    servers.items().for_each(|server| validate::format(&server, names::ip, out));
+    servers
+        .items()
+        .for_each(|server| validate::string_format(&server, names::validate_ip_address, out));
     if searches.len() > SEARCH_PATHS_MAX {
         let detail = format!("must not have more than {SEARCH_PATHS_MAX} search paths");
         out.push(searches.invalid(detail));
     }
-    let characters: usize = searches.items().map(|search| search.text().len() + 1).sum();
+    let characters: usize = searches.items().map(|search| search.str_or_empty().len() + 1).sum();
     if characters > SEARCH_CHARACTERS_MAX + 1 {
         out.push(searches.invalid(format!(
             "must not have more than {SEARCH_CHARACTERS_MAX} characters (including spaces) in the \
              search list"
         )));
     }
-    for search in searches.items().filter(|search| search.text() != ".") {
-        let text = search.text();
+    for search in searches.items().filter(|search| search.str_or_empty() != ".") {
+        let text = search.str_or_empty();
         let text = text.strip_suffix('.').unwrap_or(text);
         for message in names::dns_subdomain_with_underscore(text) {
-            out.push(search.invalid_as(text, message));
+            out.push(search.invalid_with_value(text, message));
         }
     }
     for option in config.get("options").items() {
-        if option.get("name").text().is_empty() {
+        if option.get("name").str_or_empty().is_empty() {
             out.push(option.required("must not be empty"));
         }
     }
@@ -171,13 +177,13 @@ fn validate_dns_config(spec: &Field, out: &mut Errors) {
 /// A pod with its own user namespace may not use host namespaces or volume devices.
 fn validate_host_users(spec: &Field, out: &mut Errors) {
     let users = spec.get("hostUsers");
-    if !users.is_set() || users.flag() {
+    if !users.is_set() || users.is_true() {
         return;
     }
     for (name, displayed) in
         [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
     {
-        if spec.get(name).flag() {
+        if spec.get(name).is_true() {
             out.push(spec.get(displayed).forbidden("when `hostUsers` is false"));
         }
     }
@@ -197,16 +203,16 @@ fn validate_hostname_override(spec: &Field, out: &mut Errors) {
     if !name.is_set() {
         return;
     }
-    if spec.get("setHostnameAsFQDN").flag() {
+    if spec.get("setHostnameAsFQDN").is_true() {
         out.push(name.forbidden("may not be specified when setHostnameAsFQDN is true"));
     }
-    if spec.get("hostNetwork").flag() {
+    if spec.get("hostNetwork").is_true() {
         out.push(name.forbidden("may not be specified when hostNetwork is true"));
     }
-    if name.text().len() > HOST_NAME_MAX {
+    if name.str_or_empty().len() > HOST_NAME_MAX {
         out.push(name.too_long(HOST_NAME_MAX));
     }
-    validate::format(&name, names::dns_subdomain, out);
+    validate::string_format(&name, names::validate_dns_subdomain, out);
 }
 
 fn validate_operating_system(spec: &Field, out: &mut Errors) {
@@ -215,14 +221,14 @@ fn validate_operating_system(spec: &Field, out: &mut Errors) {
         return;
     }
     let name = os.get("name");
-    match name.text() {
+    match name.str_or_empty() {
         "" => out.push(name.required("")),
         "linux" | "windows" => {}
         other => {
             out.push(FieldError::not_supported(os.path(), other, &["linux", "windows"]));
         }
     }
-    windows::validate_os_fields(spec, name.text(), out);
+    windows::validate_os_fields(spec, name.str_or_empty(), out);
 }
 
 /// Every `fileKeyRef` must refer to an emptyDir volume.
@@ -230,7 +236,7 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
     let volumes = spec.get("volumes");
     let is_empty_dir: HashMap<&str, bool> = volumes
         .items()
-        .map(|item| (item.get("name").text(), item.get("emptyDir").is_set()))
+        .map(|item| (item.get("name").str_or_empty(), item.get("emptyDir").is_set()))
         .collect();
     each_container(spec, |container| {
         for variable in container.get("env").items() {
@@ -240,8 +246,8 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
                 continue;
             }
             let name = reference.get("volumeName");
-            match is_empty_dir.get(name.text()) {
-                None => out.push(FieldError::not_found(name.path(), name.text())),
+            match is_empty_dir.get(name.str_or_empty()) {
+                None => out.push(FieldError::not_found(name.path(), name.str_or_empty())),
                 Some(false) => out.push(name.invalid("referenced volume must be of type emptyDir")),
                 Some(true) => {}
             }
@@ -251,7 +257,7 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
 
 /// Validates the rules that apply to Pods but not to templates.
 pub(in super::super) fn validate_pod_only(spec: &Field, out: &mut Errors) {
-    if spec.get("serviceAccountName").text().is_empty() {
+    if spec.get("serviceAccountName").str_or_empty().is_empty() {
         for volume in spec.get("volumes").items() {
             let projected = volume.get("projected");
             for source in projected.get("sources").items() {
@@ -278,17 +284,18 @@ pub(in super::super) fn validate_pod_annotations(
 ) {
     const MIRROR: &str = "kubernetes.io/config.mirror";
     const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-    let mirror = annotations.key(MIRROR);
-    if mirror.is_set() && spec.get("nodeName").text().is_empty() {
+    let mirror = annotations.map_entry(MIRROR);
+    if mirror.is_set() && spec.get("nodeName").str_or_empty().is_empty() {
         out.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
     }
-    let cost = annotations.key(DELETION_COST);
+    let cost = annotations.map_entry(DELETION_COST);
     // Upstream rejects a plus sign and leading zeros in the pod deletion cost.
     let plain = |text: &str| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !text.starts_with('+') && (digits == "0" || !digits.starts_with('0'))
     };
-    if cost.is_set() && !(plain(cost.text()) && cost.text().parse::<i32>().is_ok()) {
+    if cost.is_set() && !(plain(cost.str_or_empty()) && cost.str_or_empty().parse::<i32>().is_ok())
+    {
         out.push(cost.invalid("must be a 32bit integer"));
     }
     profiles::check_annotations(annotations, spec, out);
@@ -299,8 +306,8 @@ pub(in super::super) fn validate_template(template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let (labels, annotations) = (metadata.get("labels"), metadata.get("annotations"));
     // Upstream omits "metadata" from the field paths of a template's labels and annotations.
-    validate::labels(&template.named("labels", labels.value()), out);
-    let annotations = template.named("annotations", annotations.value());
+    validate::labels(&template.named_child("labels", labels.value()), out);
+    let annotations = template.named_child("annotations", annotations.value());
     validate::annotations(&annotations, out);
     let spec = template.get("spec");
     validate_pod_annotations(&annotations, &spec, out);

@@ -7,15 +7,15 @@ use std::collections::{HashMap, HashSet};
 use super::super::core::persistentvolumeclaim;
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
-use super::Owner;
-use super::env::{UsedIn, validate_field_reference, validate_resource_reference};
+use super::PodSpecOwner;
+use super::env::{DownwardApiLocation, validate_field_reference, validate_resource_reference};
 use super::sources::{self, SOURCES};
 
 /// The valid volumes by name.
-pub(super) type Volumes<'v> = HashMap<&'v str, Volume>;
+pub(super) type Volumes<'v> = HashMap<&'v str, ValidatedVolume>;
 
 /// A valid volume.
-pub(super) struct Volume {
+pub(super) struct ValidatedVolume {
     /// Whether it is backed by a PersistentVolumeClaim, and so may be used as a block device.
     pub(super) claim: bool,
 }
@@ -24,24 +24,25 @@ pub(super) struct Volume {
 pub(super) fn validate_volumes<'v>(
     list: &Field<'_, 'v>,
     pod: Option<&str>,
-    owner: Owner,
+    owner: PodSpecOwner,
     out: &mut Errors,
 ) -> Volumes<'v> {
     let mut valid = Volumes::new();
     let ephemeral = list.items().filter(|volume| volume.get("ephemeral").is_set());
-    let ephemeral: HashSet<&str> = ephemeral.map(|volume| volume.get("name").text()).collect();
+    let ephemeral: HashSet<&str> =
+        ephemeral.map(|volume| volume.get("name").str_or_empty()).collect();
     for volume in list.items() {
         let before = out.len();
         validate_source(&volume, pod, owner, out);
         let name = volume.get("name");
-        validate::required_format(&name, names::dns_label, out);
-        if valid.contains_key(name.text()) {
+        validate::required_format(&name, names::validate_dns_label, out);
+        if valid.contains_key(name.str_or_empty()) {
             out.push(name.duplicate());
         }
         if out.len() == before {
             let claim =
                 volume.get("persistentVolumeClaim").is_set() || volume.get("ephemeral").is_set();
-            valid.insert(name.text(), Volume { claim });
+            valid.insert(name.str_or_empty(), ValidatedVolume { claim });
         }
         validate_no_ephemeral_claim_reference(&ephemeral, &volume, pod, out);
     }
@@ -57,14 +58,14 @@ fn validate_no_ephemeral_claim_reference(
     let Some(pod) = pod.filter(|pod| !pod.is_empty()) else { return };
     let claim = volume.get("persistentVolumeClaim");
     let claim = claim.get("claimName");
-    let suffix = claim.text().strip_prefix(pod).and_then(|rest| rest.strip_prefix('-'));
+    let suffix = claim.str_or_empty().strip_prefix(pod).and_then(|rest| rest.strip_prefix('-'));
     if suffix.is_some_and(|volume| ephemeral.contains(volume)) {
         let detail = "must not reference a PVC that gets created for an ephemeral volume";
         out.push(claim.invalid(detail));
     }
 }
 
-fn validate_source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
+fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: &mut Errors) {
     let mut found = false;
     for (name, _) in SOURCES {
         let source = volume.get(name);
@@ -76,7 +77,7 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Er
             continue;
         }
         found = true;
-        sources::check(name, &source, out);
+        sources::validate_volume_source(name, &source, out);
         match *name {
             "emptyDir" => validate_empty_dir(&source, out),
 
@@ -86,7 +87,9 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Er
             }
             "iscsi" if source.get("initiatorName").is_set() => {
                 let name = volume.get("name");
-                if name.text().len() + 1 + source.get("targetPortal").text().len() > 64 {
+                if name.str_or_empty().len() + 1 + source.get("targetPortal").str_or_empty().len()
+                    > 64
+                {
                     out.push(name.invalid(
                         "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
                          characters if iscsi.initiatorName is specified.",
@@ -97,23 +100,23 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Er
                 validate::file_mode(&source.get("defaultMode"), out);
                 // Upstream omits the item's index from the field path.
                 source.get("items").items().for_each(|item| {
-                    validate_downward_file(&source.named("", item.value()), out);
+                    validate_downward_file(&source.named_child("", item.value()), out);
                 });
             }
             "projected" => validate_projected(&source, out),
             "ephemeral" => {
                 validate_claim_template(&source.get("volumeClaimTemplate"), out);
                 let (pod, name) = (pod.unwrap_or(""), volume.get("name"));
-                if !pod.is_empty() && !name.text().is_empty() {
-                    let claim = format!("{pod}-{}", name.text());
-                    for message in names::dns_subdomain(&claim) {
+                if !pod.is_empty() && !name.str_or_empty().is_empty() {
+                    let claim = format!("{pod}-{}", name.str_or_empty());
+                    for message in names::validate_dns_subdomain(&claim) {
                         out.push(name.invalid(format!("PVC name {claim:?}: {message}")));
                     }
                 }
             }
             "image" => {
-                if owner == Owner::Pod {
-                    validate::required(&source.get("reference"), out);
+                if owner == PodSpecOwner::Pod {
+                    validate::require_non_empty(&source.get("reference"), out);
                 }
                 super::containers::validate_pull_policy(&source.get("pullPolicy"), out);
             }
@@ -135,30 +138,30 @@ fn validate_claim_template(template: &Field, out: &mut Errors) {
 
 fn validate_empty_dir(source: &Field, out: &mut Errors) {
     let limit = source.get("sizeLimit");
-    if validate::quantity(limit.value()).is_some_and(|limit| limit.is_negative()) {
+    if validate::parse_quantity(limit.value()).is_some_and(|limit| limit.is_negative()) {
         out.push(limit.forbidden("SizeLimit field must be a valid resource quantity"));
     }
 }
 
 fn validate_key_to_path(item: &Field, out: &mut Errors) {
-    validate::required(&item.get("key"), out);
-    validate::required(&item.get("path"), out);
-    validate::unreserved_path(&item.get("path"), out);
+    validate::require_non_empty(&item.get("key"), out);
+    validate::require_non_empty(&item.get("path"), out);
+    validate::non_reserved_volume_path(&item.get("path"), out);
     validate::file_mode(&item.get("mode"), out);
 }
 
 fn validate_downward_file(file: &Field, out: &mut Errors) {
-    validate::required(&file.get("path"), out);
-    validate::unreserved_path(&file.get("path"), out);
+    validate::require_non_empty(&file.get("path"), out);
+    validate::non_reserved_volume_path(&file.get("path"), out);
     let (field, resource) = (file.get("fieldRef"), file.get("resourceFieldRef"));
     if field.is_set() {
-        validate_field_reference(&field, UsedIn::Volume, out);
+        validate_field_reference(&field, DownwardApiLocation::Volume, out);
         if resource.is_set() {
             let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
-            out.push(file.invalid_as("resource", detail));
+            out.push(file.invalid_with_value("resource", detail));
         }
     } else if resource.is_set() {
-        validate_resource_reference(&resource, UsedIn::Volume, out);
+        validate_resource_reference(&resource, DownwardApiLocation::Volume, out);
     } else {
         out.push(file.required("one of fieldRef and resourceFieldRef is required"));
     }
@@ -178,13 +181,13 @@ fn validate_projected(projected: &Field, out: &mut Errors) {
             count += 1;
             match name {
                 "secret" | "configMap" => {
-                    validate::required(&field.get("name"), out);
+                    validate::require_non_empty(&field.get("name"), out);
                     for item in field.get("items").items() {
                         validate_key_to_path(&item, out);
-                        let displayed = field.get("name").text().to_owned();
+                        let displayed = field.get("name").str_or_empty().to_owned();
                         validate_unique_path(
                             projected,
-                            item.get("path").text(),
+                            item.get("path").str_or_empty(),
                             &displayed,
                             &mut paths,
                             out,
@@ -193,12 +196,12 @@ fn validate_projected(projected: &Field, out: &mut Errors) {
                 }
                 "downwardAPI" => {
                     for item in field.get("items").items() {
-                        validate_downward_file(&field.named("", item.value()), out);
-                        let path = item.get("path").text().to_owned();
+                        validate_downward_file(&field.named_child("", item.value()), out);
+                        let path = item.get("path").str_or_empty().to_owned();
                         validate_unique_path(projected, &path, &path, &mut paths, out);
                     }
                 }
-                "serviceAccountToken" => validate_token(projected, &field, out),
+                "serviceAccountToken" => validate_token_projection(projected, &field, out),
                 "clusterTrustBundle" => validate_trust_bundle(&field, out),
                 _ => {}
             }
@@ -220,22 +223,22 @@ fn validate_unique_path(
         return;
     }
     if !paths.insert(path.to_owned()) {
-        out.push(projected.invalid_as(displayed, "conflicting duplicate paths"));
+        out.push(projected.invalid_with_value(displayed, "conflicting duplicate paths"));
     }
 }
 
-fn validate_token(projected: &Field, token: &Field, out: &mut Errors) {
+fn validate_token_projection(projected: &Field, token: &Field, out: &mut Errors) {
     let seconds = token.get("expirationSeconds");
-    if seconds.int().unwrap_or(0) < 600 {
+    if seconds.as_integer().unwrap_or(0) < 600 {
         out.push(seconds.invalid("may not specify a duration less than 10 minutes"));
     }
-    if seconds.int().unwrap_or(0) > 1 << 32 {
+    if seconds.as_integer().unwrap_or(0) > 1 << 32 {
         out.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
     }
     // Upstream reports this under the volume's field path, not the source's.
-    let path = projected.named("path", token.get("path").value());
-    validate::required(&path, out);
-    validate::unreserved_path(&path, out);
+    let path = projected.named_child("path", token.get("path").value());
+    validate::require_non_empty(&path, out);
+    validate::non_reserved_volume_path(&path, out);
 }
 
 fn validate_trust_bundle(field: &Field, out: &mut Errors) {
@@ -250,6 +253,6 @@ fn validate_trust_bundle(field: &Field, out: &mut Errors) {
         }
         _ => validate::label_selector(&field.get("labelSelector"), out),
     }
-    validate::required(&field.get("path"), out);
-    validate::unreserved_path(&field.get("path"), out);
+    validate::require_non_empty(&field.get("path"), out);
+    validate::non_reserved_volume_path(&field.get("path"), out);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::super::field::Field;
 use super::super::{names, validate};
-use super::{Owner, each_container, profiles};
+use super::{PodSpecOwner, each_container, profiles};
 use crate::object::{Value, meta};
 
 /// Maximum number of warnings per object. They are sent as response headers, whose number and size
@@ -15,14 +15,18 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 /// Returns the warnings for a new Pod.
-pub(in super::super) fn pod(pod: &Value) -> Vec<String> {
+pub(in super::super) fn pod_warnings(pod: &Value) -> Vec<String> {
     let mut out = Vec::from_iter(name_warning(pod, "the Pod's hostname"));
-    template(&Field::root(pod), Owner::Pod, &mut out);
+    warn_pod_template(&Field::root(pod), PodSpecOwner::Pod, &mut out);
     truncate_warnings(out)
 }
 
 /// Returns the warnings for a new or changed workload whose pod template is at `path`.
-pub(in super::super) fn workload(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
+pub(in super::super) fn workload_warnings(
+    new: &Value,
+    old: Option<&Value>,
+    path: &[&str],
+) -> Vec<String> {
     let mut out = Vec::new();
     match old {
         Some(old) if meta::generation(old) == meta::generation(new) => return out,
@@ -32,13 +36,13 @@ pub(in super::super) fn workload(new: &Value, old: Option<&Value>, path: &[&str]
         _ => {}
     }
     let root = Field::root(new);
-    template(
-        &root.named(&path.join("."), meta::at(new, path).unwrap_or(&Value::Null)),
-        Owner::Template,
+    warn_pod_template(
+        &root.named_child(&path.join("."), meta::at(new, path).unwrap_or(&Value::Null)),
+        PodSpecOwner::Template,
         &mut out,
     );
     for item in root.get("spec").get("volumeClaimTemplates").items() {
-        claim(&item.named("", item.get("spec").value()), &mut out);
+        warn_fractional_storage(&item.named_child("", item.get("spec").value()), &mut out);
     }
     truncate_warnings(out)
 }
@@ -50,14 +54,14 @@ fn truncate_warnings(all: Vec<String>) -> Vec<String> {
         .collect()
 }
 
-fn warn(field: &Field, text: &str, out: &mut Vec<String>) {
+fn add_field_warning(field: &Field, text: &str, out: &mut Vec<String>) {
     if out.len() < WARNINGS_MAX {
         out.push(format!("{}: {text}", field.path()));
     }
 }
 
 fn name_warning(object: &Value, used_in: &str) -> Option<String> {
-    let errors = names::dns_label(meta::name(object)).join(" ");
+    let errors = names::validate_dns_label(meta::name(object)).join(" ");
     (!errors.is_empty()).then(|| {
         format!(
             "metadata.name: this is used in {used_in}, which can result in surprising behavior; a \
@@ -66,7 +70,7 @@ fn name_warning(object: &Value, used_in: &str) -> Option<String> {
     })
 }
 
-fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
+fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String>) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
     let annotations = metadata.get("annotations");
     warn_scheduling(&spec, out);
@@ -78,40 +82,51 @@ fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
             _ => continue,
         };
         let text = format!("non-functional in v1.{version}+; use the {field:?} field instead");
-        warn(&annotation, &text, out);
+        add_field_warning(&annotation, &text, out);
     }
     for volume in spec.get("volumes").items() {
         warn_removed_plugins(&volume, out);
-        claim(&volume.get("ephemeral").get("volumeClaimTemplate").get("spec"), out);
+        warn_fractional_storage(
+            &volume.get("ephemeral").get("volumeClaimTemplate").get("spec"),
+            out,
+        );
         warn_overlapping_paths(&volume, out);
     }
     for (list, member) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut seen = HashSet::new();
         for item in spec.get(list).items() {
             let key = item.get(member);
-            if !seen.insert(key.text()) {
-                warn(&key, &format!("duplicate {member} {:?}", key.text()), out);
+            if !seen.insert(key.str_or_empty()) {
+                add_field_warning(
+                    &key,
+                    &format!("duplicate {member} {:?}", key.str_or_empty()),
+                    out,
+                );
             }
             if key.is_empty() {
-                warn(&key, &format!("invalid empty {member} \"\""), out);
+                add_field_warning(&key, &format!("invalid empty {member} \"\""), out);
             }
         }
     }
     warn_fractional_bytes(&spec.get("overhead"), out);
-    profiles::warnings(&annotations, &spec, owner, out);
+    profiles::warn_deprecated_annotations(&annotations, &spec, owner, out);
     each_container(&spec, |container| {
         warn_resources(container, out);
         warn_duplicate_env(container, out);
     });
     warn_port_conflicts(&spec, out);
     let grace = spec.get("terminationGracePeriodSeconds");
-    if grace.int().is_some_and(|seconds| seconds < 0) {
-        warn(&grace, "must be >= 0; negative values are invalid and will be treated as 1", out);
+    if grace.as_integer().is_some_and(|seconds| seconds < 0) {
+        add_field_warning(
+            &grace,
+            "must be >= 0; negative values are invalid and will be treated as 1",
+            out,
+        );
     }
 }
 
 /// Returns the deprecation notice for a node label, if it is deprecated.
-pub(in super::super) fn deprecated_label(key: &str) -> Option<String> {
+pub(in super::super) fn label_deprecation_notice(key: &str) -> Option<String> {
     let (version, instead) = match key {
         "beta.kubernetes.io/arch" => (14, "\"kubernetes.io/arch\""),
         "beta.kubernetes.io/os" => (14, "\"kubernetes.io/os\""),
@@ -129,8 +144,8 @@ pub(in super::super) fn deprecated_label(key: &str) -> Option<String> {
 }
 
 fn warn_deprecated_label(key: &Field, out: &mut Vec<String>) {
-    if let Some(text) = deprecated_label(key.text()) {
-        warn(key, &format!("{} is {text}", key.text()), out);
+    if let Some(text) = label_deprecation_notice(key.str_or_empty()) {
+        add_field_warning(key, &format!("{} is {text}", key.str_or_empty()), out);
     }
 }
 
@@ -139,8 +154,12 @@ pub(in super::super) fn node_selector_term(term: &Field, out: &mut Vec<String>) 
     for expression in term.get("matchExpressions").items() {
         warn_deprecated_label(&expression.get("key"), out);
         for value in expression.get("values").items() {
-            for detail in names::label_value(value.text()) {
-                warn(&value, &format!("{} is invalid, {detail}", value.text()), out);
+            for detail in names::validate_label_value(value.str_or_empty()) {
+                add_field_warning(
+                    &value,
+                    &format!("{} is invalid, {detail}", value.str_or_empty()),
+                    out,
+                );
             }
         }
     }
@@ -150,12 +169,12 @@ fn warn_scheduling(spec: &Field, out: &mut Vec<String>) {
     let null_selector = |term: &Field, out: &mut Vec<String>| {
         let selector = term.get("labelSelector");
         if !selector.is_set() {
-            warn(&selector, "a null labelSelector results in matching no pod", out);
+            add_field_warning(&selector, "a null labelSelector results in matching no pod", out);
         }
     };
     for (key, label) in spec.get("nodeSelector").entries() {
-        if let Some(text) = deprecated_label(key) {
-            warn(&label, &text, out);
+        if let Some(text) = label_deprecation_notice(key) {
+            add_field_warning(&label, &text, out);
         }
     }
     let affinity = spec.get("affinity");
@@ -189,12 +208,12 @@ fn warn_removed_plugins(volume: &Field, out: &mut Vec<String>) {
             _ => continue,
         };
         let displayed = if name == "storageos" { "storageOS" } else { name };
-        warn(&volume.get(displayed), &format!("deprecated in {text}"), out);
+        add_field_warning(&volume.get(displayed), &format!("deprecated in {text}"), out);
     }
 }
 
 /// Warns about fractional byte values in a PersistentVolumeClaim spec.
-pub(in super::super) fn claim(spec: &Field, out: &mut Vec<String>) {
+pub(in super::super) fn warn_fractional_storage(spec: &Field, out: &mut Vec<String>) {
     warn_resources(spec, out);
 }
 
@@ -205,11 +224,12 @@ fn warn_resources(owner: &Field, out: &mut Vec<String>) {
 }
 
 fn warn_fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
-    for field in ["memory", "ephemeral-storage", "storage"].map(|name| amounts.key(name)) {
-        if let Some(amount) = validate::quantity(field.value()).filter(|amount| !amount.is_whole())
+    for field in ["memory", "ephemeral-storage", "storage"].map(|name| amounts.map_entry(name)) {
+        if let Some(amount) =
+            validate::parse_quantity(field.value()).filter(|amount| !amount.is_whole())
         {
             let text = format!("fractional byte value \"{amount}\" is invalid, must be an integer");
-            warn(&field, &text, out);
+            add_field_warning(&field, &text, out);
         }
     }
 }
@@ -217,7 +237,8 @@ fn warn_fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
 fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
     let mut seen = HashSet::new();
     for variable in container.get("env").items() {
-        let (name, value) = (variable.get("name").text(), variable.get("value").text());
+        let (name, value) =
+            (variable.get("name").str_or_empty(), variable.get("value").str_or_empty());
         if seen.insert(name) {
             continue;
         }
@@ -227,7 +248,7 @@ fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
             let text = format!(
                 "hides previous definition of {name:?}, which may be dropped when using apply"
             );
-            warn(&variable, &text, out);
+            add_field_warning(&variable, &text, out);
         }
     }
 }
@@ -238,15 +259,15 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
     each_container(spec, |container| {
         for port in container.get("ports").items() {
             let [name, protocol, ip] =
-                ["name", "protocol", "hostIP"].map(|member| port.get(member).text());
-            let [number, host] =
-                ["containerPort", "hostPort"].map(|member| port.get(member).int().unwrap_or(0));
+                ["name", "protocol", "hostIP"].map(|member| port.get(member).str_or_empty());
+            let [number, host] = ["containerPort", "hostPort"]
+                .map(|member| port.get(member).as_integer().unwrap_or(0));
             if !ip.is_empty() && host == 0 {
                 let text = format!(
                     "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{number} \
                      Protocol:{protocol} HostIP:{ip}}}"
                 );
-                warn(&port, &text, out);
+                add_field_warning(&port, &text, out);
             }
             let earlier = by_number.entry((number, protocol)).or_default();
             for (path, other_ip, other_host) in
@@ -258,7 +279,7 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
                     (true, _) if ip.is_empty() || other_ip.is_empty() => "dangerously ambiguous",
                     _ => continue,
                 };
-                warn(&port, &format!("{how} port definition with {path}"), out);
+                add_field_warning(&port, &format!("{how} port definition with {path}"), out);
             }
             earlier.push((port.path(), ip, host));
             if let Some(first) = by_name.get(name) {
@@ -266,7 +287,7 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
                     "duplicate port name {name:?} with {first}, services and probes that select \
                      ports by name will use {first}"
                 );
-                warn(&port, &text, out);
+                add_field_warning(&port, &text, out);
             } else if !name.is_empty() {
                 by_name.insert(name, port.path());
             }
@@ -275,9 +296,10 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
 }
 
 /// Describes a volume or projection source for a warning.
-fn describe(kind: &str, source: &Field) -> String {
-    let name =
-        source.get(if source.get("secretName").is_set() { "secretName" } else { "name" }).text();
+fn describe_volume_source(kind: &str, source: &Field) -> String {
+    let name = source
+        .get(if source.get("secretName").is_set() { "secretName" } else { "name" })
+        .str_or_empty();
     match kind {
         "configMap" => format!("ConfigMap {name:?}"),
         "secret" => format!("Secret {name:?}"),
@@ -290,26 +312,30 @@ fn describe(kind: &str, source: &Field) -> String {
 
 /// Warns about files in a volume whose paths are equal or nested.
 fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
-    let name = volume.get("name").text();
+    let name = volume.get("name").str_or_empty();
     for (kind, source) in volume.entries() {
-        let mut files: Vec<_> =
-            source.get("items").items().map(|item| (item.get("path").text(), None)).collect();
+        let mut files: Vec<_> = source
+            .get("items")
+            .items()
+            .map(|item| (item.get("path").str_or_empty(), None))
+            .collect();
         for projection in source.get("sources").items() {
             if projection.is_empty() && out.len() < WARNINGS_MAX {
                 out.push(format!("volume {name:?} (Projected) has no sources provided"));
             }
             for (kind, part) in projection.entries() {
                 let origin = Some((kind, part.value()));
-                files.push((part.get("path").text(), origin));
+                files.push((part.get("path").str_or_empty(), origin));
                 files.extend(
-                    part.get("items").items().map(|item| (item.get("path").text(), origin)),
+                    part.get("items").items().map(|item| (item.get("path").str_or_empty(), origin)),
                 );
             }
         }
         let show = |at: usize| {
             let (path, origin) = files[at];
-            let origin =
-                origin.map(|(kind, part)| format!(" ({})", describe(kind, &Field::root(part))));
+            let origin = origin.map(|(kind, part)| {
+                format!(" ({})", describe_volume_source(kind, &Field::root(part)))
+            });
             format!("{:?}{}", path.trim_end_matches('/'), origin.unwrap_or_default())
         };
         // With a trailing slash, a directory sorts directly before its contents.
@@ -323,7 +349,8 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
             for (_, other) in
                 ancestor.into_iter().chain(descendants).take(WARNINGS_MAX.saturating_sub(out.len()))
             {
-                let (what, this, other) = (describe(kind, &source), show(at), show(*other));
+                let (what, this, other) =
+                    (describe_volume_source(kind, &source), show(at), show(*other));
                 out.push(format!(
                     "volume {name:?} ({what}): overlapping paths: {this} with {other}"
                 ));

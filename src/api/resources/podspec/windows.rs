@@ -45,11 +45,15 @@ pub(super) fn validate_os_fields(spec: &Field, os: &str, out: &mut Errors) {
 
 /// Validates the `windowsOptions` of a security context.
 pub(super) fn validate_options(field: &Field, out: &mut Errors) {
-    validate::format_if_set(&field.get("gmsaCredentialSpecName"), names::dns_subdomain, out);
+    validate::format_if_set(
+        &field.get("gmsaCredentialSpecName"),
+        names::validate_dns_subdomain,
+        out,
+    );
     let credential = field.get("gmsaCredentialSpec");
     if credential.is_set() && credential.is_empty() {
         out.push(credential.invalid("gmsaCredentialSpec cannot be an empty string"));
-    } else if credential.text().len() > CREDENTIAL_BYTES_MAX {
+    } else if credential.str_or_empty().len() > CREDENTIAL_BYTES_MAX {
         out.push(credential.invalid_omitting_value("gmsaCredentialSpec size must be under 64 KiB"));
     }
     validate::format_if_set(&field.get("runAsUserName"), user_name_errors, out);
@@ -91,10 +95,10 @@ pub(super) fn validate_host_process(spec: &Field, out: &mut Errors) {
     if any && !all {
         let detail = "If pod contains any hostProcess containers then all containers must be \
                    HostProcess containers";
-        out.push(spec.invalid_as("", detail));
+        out.push(spec.invalid_with_value("", detail));
     }
-    if any && !spec.get("hostNetwork").flag() {
+    if any && !spec.get("hostNetwork").is_true() {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
-        out.push(spec.get("hostNetwork").invalid_as(false, detail));
+        out.push(spec.get("hostNetwork").invalid_with_value(false, detail));
     }
 }

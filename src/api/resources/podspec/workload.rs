@@ -8,7 +8,7 @@ use crate::object::{Value, meta};
 /// Applies PodSpec defaults to the template spec at `path`.
 pub(in super::super) fn default_template(object: &mut Value, path: &[&str]) {
     if let Some(spec) = path.iter().try_fold(object, |value, step| value.get_mut(step)) {
-        super::defaults::spec(spec);
+        super::defaults::set_pod_spec_defaults(spec);
     }
 }
 
@@ -29,7 +29,7 @@ pub(in super::super) fn validate_selector(spec: &Field, kind: &str, out: &mut Er
 pub(in super::super) fn validate_template(spec: &Field, kind: &str, out: &mut Errors) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     match validate::parse_selector(&selector) {
-        Some(selector) => validate::template_matches(&selector, &template, out),
+        Some(selector) => validate::template_matches_selector(&selector, &template, out),
         None => {
             out.push(selector.invalid("invalid label selector"));
             return;
@@ -43,7 +43,7 @@ pub(in super::super) fn validate_template(spec: &Field, kind: &str, out: &mut Er
 pub(in super::super) fn validate_long_running(template: &Field, kind: &str, out: &mut Errors) {
     let spec = template.get("spec");
     let (policy, deadline) = (spec.get("restartPolicy"), spec.get("activeDeadlineSeconds"));
-    if policy.text() != "Always" {
+    if policy.str_or_empty() != "Always" {
         out.push(policy.not_supported(&["Always"]));
     }
     if deadline.is_set() {
@@ -63,15 +63,15 @@ pub(in super::super) fn validate_status_counters(
     validate::all_non_negative(status, &["replicas", "observedGeneration"], out);
     validate::all_non_negative(status, parts, out);
     validate::all_non_negative(status, others, out);
-    let replicas = status.get("replicas").int().unwrap_or(0);
+    let replicas = status.get("replicas").as_integer().unwrap_or(0);
     for name in parts {
         let part = status.get(name);
-        if part.int().unwrap_or(0) > replicas {
+        if part.as_integer().unwrap_or(0) > replicas {
             out.push(part.invalid("cannot be greater than status.replicas"));
         }
     }
     let (available, ready) = (status.get("availableReplicas"), status.get("readyReplicas"));
-    if available.int().unwrap_or(0) > ready.int().unwrap_or(0) {
+    if available.as_integer().unwrap_or(0) > ready.as_integer().unwrap_or(0) {
         out.push(available.invalid(available_text));
     }
 }
@@ -80,7 +80,9 @@ pub(in super::super) fn validate_status_counters(
 pub(in super::super) fn validate_collision_count(status: &Field, old: &Value, out: &mut Errors) {
     let current = status.get("collisionCount");
     let before = meta::at(old, &["status", "collisionCount"]).and_then(Value::as_i64);
-    if before.is_some_and(|before| current.int().is_none_or(|current| current < before)) {
-        out.push(current.invalid_as(current.int().unwrap_or(0), "cannot be decremented"));
+    if before.is_some_and(|before| current.as_integer().is_none_or(|current| current < before)) {
+        out.push(
+            current.invalid_with_value(current.as_integer().unwrap_or(0), "cannot be decremented"),
+        );
     }
 }

@@ -2,27 +2,27 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, int};
+use super::super::columns::{AGE, CellSource, integer_column, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 
 pub(in super::super) const POD_DISRUPTION_BUDGET: DeclarativeStrategy = DeclarativeStrategy {
-    name: names::path_segment,
+    name: names::validate_path_segment,
     rules: &[
-        ("spec", Rule::Check(check)),
-        ("spec.selector", Rule::Selector),
+        ("spec", FieldValidationRule::Check(validate_budget_spec)),
+        ("spec.selector", FieldValidationRule::Selector),
         (
             "spec.unhealthyPodEvictionPolicy",
-            Rule::OptionalOneOf(&["AlwaysAllow", "IfHealthyBudget"]),
+            FieldValidationRule::OptionalOneOf(&["AlwaysAllow", "IfHealthyBudget"]),
         ),
     ],
     status_rules: &[
-        ("status.disruptionsAllowed", Rule::NonNegative),
-        ("status.currentHealthy", Rule::NonNegative),
-        ("status.desiredHealthy", Rule::NonNegative),
-        ("status.expectedPods", Rule::NonNegative),
+        ("status.disruptionsAllowed", FieldValidationRule::NonNegative),
+        ("status.currentHealthy", FieldValidationRule::NonNegative),
+        ("status.desiredHealthy", FieldValidationRule::NonNegative),
+        ("status.expectedPods", FieldValidationRule::NonNegative),
     ],
     generation: true,
     unconditional: false,
@@ -31,17 +31,22 @@ pub(in super::super) const POD_DISRUPTION_BUDGET: DeclarativeStrategy = Declarat
             "disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0,
         }))
     },
-    columns: &[col("Min Available"), col("Max Unavailable"), int("Allowed Disruptions"), AGE],
+    columns: &[
+        string_column("Min Available"),
+        string_column("Max Unavailable"),
+        integer_column("Allowed Disruptions"),
+        AGE,
+    ],
     cells: &[
-        Cell::Or(&["spec", "minAvailable"], "N/A"),
-        Cell::Or(&["spec", "maxUnavailable"], "N/A"),
-        Cell::Int(&["status", "disruptionsAllowed"]),
-        Cell::Age,
+        CellSource::Or(&["spec", "minAvailable"], "N/A"),
+        CellSource::Or(&["spec", "maxUnavailable"], "N/A"),
+        CellSource::Int(&["status", "disruptionsAllowed"]),
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn check(spec: &Field, out: &mut Errors) {
+fn validate_budget_spec(spec: &Field, out: &mut Errors) {
     let (min, max) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
     if min.is_set() && max.is_set() {
         out.push(spec.invalid("minAvailable and maxUnavailable cannot be both set"));

@@ -2,30 +2,32 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, col, list, wide};
-use super::super::defaulting::{child_mut, list_mut, set_default, set_default_if_zero};
+use super::super::columns::{AGE, list_at, string_column, wide_column};
+use super::super::defaulting::{
+    existing_map_mut, list_items_mut, set_default, set_default_if_zero,
+};
 use super::super::field::{Errors, Field};
-use super::super::validate::supported;
+use super::super::validate::supported_value;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
 /// The strategy for RoleBinding and ClusterRoleBinding.
-pub(in super::super) struct Binding {
+pub(in super::super) struct RoleBindingStrategy {
     /// True for a RoleBinding.
     pub(in super::super) namespaced: bool,
 }
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-impl Strategy for Binding {
+impl Strategy for RoleBindingStrategy {
     fn default(&self, object: &mut Value) {
-        if let Some(reference) = child_mut(object, &["roleRef"]) {
+        if let Some(reference) = existing_map_mut(object, &["roleRef"]) {
             set_default_if_zero(reference, "apiGroup", GROUP);
         }
         let Some(map) = object.as_object_mut() else { return };
-        for subject in list_mut(map, "subjects").filter_map(Value::as_object_mut) {
+        for subject in list_items_mut(map, "subjects").filter_map(Value::as_object_mut) {
             if subject.get("kind").is_some_and(|kind| kind == "User" || kind == "Group") {
                 set_default(subject, "apiGroup", GROUP);
             }
@@ -48,7 +50,7 @@ impl Strategy for Binding {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(&Field::root(object), self.namespaced, &mut out);
+        validate_role_binding(&Field::root(object), self.namespaced, &mut out);
         out
     }
 
@@ -63,12 +65,17 @@ impl Strategy for Binding {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(names::path_segment, name)
+        names::first_validation_error(names::validate_path_segment, name)
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] =
-            &[col("Role"), AGE, wide("Users"), wide("Groups"), wide("ServiceAccounts")];
+        const COLUMNS: &[Column] = &[
+            string_column("Role"),
+            AGE,
+            wide_column("Users"),
+            wide_column("Groups"),
+            wide_column("ServiceAccounts"),
+        ];
         COLUMNS
     }
 
@@ -76,7 +83,7 @@ impl Strategy for Binding {
         let (kind, name) =
             (meta::text(object, &["roleRef", "kind"]), meta::text(object, &["roleRef", "name"]));
         let subjects = |kind: &str| -> Value {
-            let own = list(object, &["subjects"]).iter();
+            let own = list_at(object, &["subjects"]).iter();
             let displayed: Vec<String> = own
                 .filter(|subject| meta::text(subject, &["kind"]) == kind)
                 .map(|subject| match kind {
@@ -100,26 +107,26 @@ impl Strategy for Binding {
     }
 }
 
-fn check(root: &Field, namespaced: bool, out: &mut Errors) {
+fn validate_role_binding(root: &Field, namespaced: bool, out: &mut Errors) {
     let reference = root.get("roleRef");
     let (group, kind) = (reference.get("apiGroup"), reference.get("kind"));
     let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-    supported(&group, &[GROUP], out);
-    supported(&kind, kinds, out);
-    validate::required_format(&reference.get("name"), names::path_segment, out);
+    supported_value(&group, &[GROUP], out);
+    supported_value(&kind, kinds, out);
+    validate::required_format(&reference.get("name"), names::validate_path_segment, out);
     for subject in root.get("subjects").items() {
         let (name, group) = (subject.get("name"), subject.get("apiGroup"));
-        validate::required(&name, out);
-        match subject.get("kind").text() {
+        validate::require_non_empty(&name, out);
+        match subject.get("kind").str_or_empty() {
             "ServiceAccount" => {
-                validate::optional_format(&name, names::dns_subdomain, out);
-                supported(&group, &[""], out);
+                validate::optional_format(&name, names::validate_dns_subdomain, out);
+                supported_value(&group, &[""], out);
                 if !namespaced {
-                    validate::required(&subject.get("namespace"), out);
+                    validate::require_non_empty(&subject.get("namespace"), out);
                 }
             }
-            "User" | "Group" => supported(&group, &[GROUP], out),
-            _ => supported(&subject.get("kind"), &["ServiceAccount", "User", "Group"], out),
+            "User" | "Group" => supported_value(&group, &[GROUP], out),
+            _ => supported_value(&subject.get("kind"), &["ServiceAccount", "User", "Group"], out),
         }
     }
 }
@@ -127,14 +134,14 @@ fn check(root: &Field, namespaced: bool, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, created, update_errors};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
     use serde_json::json;
 
     #[test]
     fn role_ref_is_immutable() {
-        let binding = Binding { namespaced: true };
+        let binding = RoleBindingStrategy { namespaced: true };
         let make = |name: &str| {
-            created(
+            prepared_for_create(
                 &binding,
                 json!({"roleRef": {"kind": "Role", "name": name},
                        "subjects": [{"kind": "User", "name": "u"},
@@ -148,7 +155,7 @@ mod tests {
         assert!(texts[0].ends_with(": cannot change roleRef"), "{texts:?}");
         let cells = binding.cells(&old, Timestamp::UNIX_EPOCH);
         assert_eq!(Value::from(cells), json!(["Role/a", "<unknown>", "u", "", "n/s"]));
-        let cluster = Binding { namespaced: false };
+        let cluster = RoleBindingStrategy { namespaced: false };
         let texts = create_errors(&cluster, &old);
         assert_eq!(
             texts,

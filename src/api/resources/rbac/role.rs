@@ -1,25 +1,28 @@
 //! Role and ClusterRole validation.
 
-use super::super::columns::{CREATED_AT, Cell};
+use super::super::columns::{CREATED_AT, CellSource};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::names;
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::validate;
 
 pub(in super::super) const ROLE: DeclarativeStrategy = DeclarativeStrategy {
-    name: names::path_segment,
-    rules: &[("rules[]", Rule::Check(|rule, out| validate_policy_rule(rule, true, out)))],
+    name: names::validate_path_segment,
+    rules: &[(
+        "rules[]",
+        FieldValidationRule::Check(|rule, out| validate_policy_rule(rule, true, out)),
+    )],
     create_on_update: true,
     columns: &[CREATED_AT],
-    cells: &[Cell::CREATED_AT],
+    cells: &[CellSource::CREATED_AT],
     ..DeclarativeStrategy::DEFAULT
 };
 
 pub(in super::super) const CLUSTER_ROLE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("rules[]", Rule::Check(|rule, out| validate_policy_rule(rule, false, out))),
-        ("aggregationRule", Rule::Check(validate_aggregation)),
+        ("rules[]", FieldValidationRule::Check(|rule, out| validate_policy_rule(rule, false, out))),
+        ("aggregationRule", FieldValidationRule::Check(validate_aggregation)),
     ],
     ..ROLE
 };

@@ -1,10 +1,10 @@
 //! The API strategy for DeviceClass.
 
 use super::super::declarative::DeclarativeStrategy;
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 
 pub(in super::super) const DEVICE_CLASS: DeclarativeStrategy = DeclarativeStrategy {
-    rules: &[("spec", Rule::Check(super::devices::validate_class))],
+    rules: &[("spec", FieldValidationRule::Check(super::devices::validate_class))],
     generation: true,
     ..DeclarativeStrategy::DEFAULT
 };

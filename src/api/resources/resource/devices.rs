@@ -21,21 +21,21 @@ const ATTRIBUTE_BYTES_MAX: usize = 64;
 
 type Check<'a> = &'a dyn Fn(&Field, &mut Errors);
 
-fn validate_each(list: &Field, max: usize, check: Check, out: &mut Errors) {
+fn validate_bounded_list(list: &Field, max: usize, check: Check, out: &mut Errors) {
     if list.len() > max {
         return out.push(list.too_many(max));
     }
     list.items().for_each(|item| check(&item, out));
 }
 
-/// Like [`validate_each`], and also requires the strings or item names to be unique.
+/// Like [`validate_bounded_list`], and also requires the strings or item names to be unique.
 fn validate_each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
-    validate_each(list, max, check, out);
+    validate_bounded_list(list, max, check, out);
     let mut seen = HashSet::new();
     for item in list.items().take(max) {
-        let name = item.value().as_str().unwrap_or(item.get("name").text());
+        let name = item.value().as_str().unwrap_or(item.get("name").str_or_empty());
         if item.value().is_object() {
-            validate::format(&item.get("name"), names::dns_label, out);
+            validate::string_format(&item.get("name"), names::validate_dns_label, out);
         }
         if !seen.insert(name) {
             out.push(FieldError::duplicate(item.path(), name));
@@ -50,21 +50,21 @@ pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
     validate_each_distinct(&requests, ITEMS_MAX, &validate_request, out);
     let mut known = HashSet::new();
     for request in requests.items() {
-        let name = request.get("name").text();
+        let name = request.get("name").str_or_empty();
         known.insert((name, None));
         known.extend(
             request
                 .get("firstAvailable")
                 .items()
                 .take(SUBREQUESTS_MAX)
-                .map(|sub| (name, Some(sub.get("name").text()))),
+                .map(|sub| (name, Some(sub.get("name").str_or_empty()))),
         );
     }
     let reference = |field: &Field, out: &mut Errors| {
         let key = field
-            .text()
+            .str_or_empty()
             .split_once('/')
-            .map_or((field.text(), None), |(name, sub)| (name, Some(sub)));
+            .map_or((field.str_or_empty(), None), |(name, sub)| (name, Some(sub)));
         if !known.contains(&key) {
             out.push(field.invalid(
                 "must be the name of a request in the claim or the name of a request and a \
@@ -79,16 +79,16 @@ pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
             validate_each_distinct(&item.get("requests"), ITEMS_MAX, &reference, out);
             check(item, out);
         };
-        validate_each(&devices.get(list), ITEMS_MAX, &check, out);
+        validate_bounded_list(&devices.get(list), ITEMS_MAX, &check, out);
     }
 }
 
 /// Validates a DeviceClass spec.
 pub(super) fn validate_class(spec: &Field, out: &mut Errors) {
-    validate_each(&spec.get("selectors"), ITEMS_MAX, &validate_selector, out);
-    validate_each(&spec.get("config"), ITEMS_MAX, &validate_configuration, out);
+    validate_bounded_list(&spec.get("selectors"), ITEMS_MAX, &validate_selector, out);
+    validate_bounded_list(&spec.get("config"), ITEMS_MAX, &validate_configuration, out);
     let resource = spec.get("extendedResourceName");
-    if resource.is_set() && !validate::is_extended_resource(resource.text()) {
+    if resource.is_set() && !validate::is_extended_resource(resource.str_or_empty()) {
         out.push(resource.invalid("must be a valid extended resource name"));
     }
 }
@@ -115,9 +115,9 @@ fn validate_request(request: &Field, out: &mut Errors) {
 
 fn validate_exact_request(request: &Field, out: &mut Errors) {
     let (mode, count) = (request.get("allocationMode"), request.get("count"));
-    validate::required_format(&request.get("deviceClassName"), names::dns_subdomain, out);
-    validate_each(&request.get("selectors"), ITEMS_MAX, &validate_selector, out);
-    match (mode.text(), count.int().unwrap_or(0)) {
+    validate::required_format(&request.get("deviceClassName"), names::validate_dns_subdomain, out);
+    validate_bounded_list(&request.get("selectors"), ITEMS_MAX, &validate_selector, out);
+    match (mode.str_or_empty(), count.as_integer().unwrap_or(0)) {
         ("All", 0) | ("ExactCount", 1..) => {}
         ("All", _) => out.push(count.invalid("must not be specified when allocationMode is 'All'")),
         ("ExactCount", _) => out.push(count.invalid(validate::NOT_POSITIVE)),
@@ -130,16 +130,19 @@ fn validate_selector(selector: &Field, out: &mut Errors) {
     let expression = cel.get("expression");
     if !cel.is_set() {
         out.push(cel.required(""));
-    } else if expression.text().len() > BYTES_MAX {
+    } else if expression.str_or_empty().len() > BYTES_MAX {
         out.push(expression.too_long(BYTES_MAX));
     } else {
         let globals = [("device", Some(Type::Dyn(0)))];
-        match Expression::compile(expression.text(), Env { globals: &globals, ..Env::default() }) {
+        match Expression::compile(
+            expression.str_or_empty(),
+            Env { globals: &globals, ..Env::default() },
+        ) {
             Ok(compiled) if matches!(compiled.result_type(), Type::Bool | Type::Dyn(_)) => {}
             Ok(_) => out.push(expression.invalid("must evaluate to bool or the unknown type")),
             // Accept the `cel.bind` macro: Kubernetes allows it in device selectors, but our CEL compiler
             // does not support it.
-            Err(_) if expression.text().contains("cel.bind(") => {}
+            Err(_) if expression.str_or_empty().contains("cel.bind(") => {}
             Err(detail) => out.push(expression.invalid(format!("compilation failed: {detail}"))),
         }
     }
@@ -151,8 +154,8 @@ fn validate_constraint(constraint: &Field, out: &mut Errors) {
         let detail = "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required";
         return out.push(constraint.required(detail));
     };
-    validate_attribute_name(&attribute, attribute.text(), out);
-    if !attribute.text().contains('/') {
+    validate_attribute_name(&attribute, attribute.str_or_empty(), out);
+    if !attribute.str_or_empty().contains('/') {
         let detail = "a fully qualified name must be a domain and a name separated by a slash";
         out.push(attribute.invalid(detail));
     }
@@ -177,7 +180,7 @@ fn validate_configuration(config: &Field, out: &mut Errors) {
 fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
     let identifier = match name.split_once('/') {
         Some((domain, identifier)) => {
-            validate_driver_name(&field.named("", &domain.into()), out);
+            validate_driver_name(&field.named_child("", &domain.into()), out);
             identifier
         }
         None => name,
@@ -190,7 +193,7 @@ fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
     {
         let detail = "a valid C identifier must start with alphabetic character or '_', followed by a \
                    string of alphanumeric characters or '_'";
-        out.push(field.invalid_as(identifier, detail));
+        out.push(field.invalid_with_value(identifier, detail));
     }
 }
 
@@ -200,7 +203,7 @@ fn validate_device(device: &Field, out: &mut Errors) {
     if count > ITEMS_MAX {
         let detail =
             format!("the total number of attributes and capacities must not exceed {ITEMS_MAX}");
-        out.push(device.invalid_as(count, detail));
+        out.push(device.invalid_with_value(count, detail));
     }
     for map in [&attributes, &capacity] {
         map.entries().for_each(|(name, _)| validate_attribute_name(map, name, out));
@@ -210,11 +213,11 @@ fn validate_device(device: &Field, out: &mut Errors) {
             out.push(attribute.invalid("exactly one value must be specified"));
         }
         let version = attribute.get("version");
-        if version.is_set() && semver::Version::parse(version.text()).is_err() {
+        if version.is_set() && semver::Version::parse(version.str_or_empty()).is_err() {
             out.push(version.invalid("must be a string compatible with semver.org spec 2.0.0"));
         }
         for value in [attribute.get("string"), version] {
-            if value.text().len() > ATTRIBUTE_BYTES_MAX {
+            if value.str_or_empty().len() > ATTRIBUTE_BYTES_MAX {
                 out.push(value.too_long(ATTRIBUTE_BYTES_MAX));
             }
         }

@@ -6,23 +6,23 @@ pub(super) mod resourceclaim;
 pub(super) mod resourceclaimtemplate;
 pub(super) mod resourceslice;
 
-use super::defaulting::{list_mut, set_default};
+use super::defaulting::{list_items_mut, set_default};
 use crate::object::{Map, Value};
 
 /// Applies the defaults of a claim's device requests.
 fn default_claim(spec: &mut Map) {
     let Some(devices) = spec.get_mut("devices").and_then(Value::as_object_mut) else { return };
-    for request in list_mut(devices, "requests").filter_map(Value::as_object_mut) {
+    for request in list_items_mut(devices, "requests").filter_map(Value::as_object_mut) {
         if let Some(exactly) = request.get_mut("exactly").and_then(Value::as_object_mut) {
-            default_count(exactly);
+            default_allocation_mode(exactly);
         }
-        list_mut(request, "firstAvailable")
+        list_items_mut(request, "firstAvailable")
             .filter_map(Value::as_object_mut)
-            .for_each(default_count);
+            .for_each(default_allocation_mode);
     }
 }
 
-fn default_count(request: &mut Map) {
+fn default_allocation_mode(request: &mut Map) {
     set_default(request, "allocationMode", "ExactCount");
     if request.get("allocationMode").is_some_and(|mode| mode == "ExactCount") {
         set_default(request, "count", 1);

@@ -2,27 +2,27 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, list};
+use super::super::columns::{AGE, CellSource, list_at, string_column};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::child_mut;
-use super::super::rules::Rule;
+use super::super::defaulting::existing_map_mut;
+use super::super::rules::FieldValidationRule;
 use crate::object::{Value, meta};
 
 pub(in super::super) const RESOURCE_CLAIM: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = existing_map_mut(object, &["spec"]) {
             super::default_claim(spec);
         }
     },
-    rules: &[("spec", Rule::Check(super::devices::validate_claim))],
+    rules: &[("spec", FieldValidationRule::Check(super::devices::validate_claim))],
     immutable: &["spec"],
     new_status: || Some(json!({})),
-    columns: &[col("State"), AGE],
-    cells: &[Cell::Computed(state), Cell::Age],
+    columns: &[string_column("State"), AGE],
+    cells: &[CellSource::Computed(state_cell), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn state(object: &Value) -> Value {
+fn state_cell(object: &Value) -> Value {
     let mut states = Vec::new();
     let deleting = meta::is_deleting(object);
     if deleting {
@@ -30,7 +30,7 @@ fn state(object: &Value) -> Value {
     }
     if meta::at(object, &["status", "allocation"]).is_some() {
         states.push("allocated");
-        if !list(object, &["status", "reservedFor"]).is_empty() {
+        if !list_at(object, &["status", "reservedFor"]).is_empty() {
             states.push("reserved");
         }
     } else if !deleting {

@@ -1,27 +1,27 @@
 //! The API strategy for ResourceSlice.
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::podspec::{scheduling, sources};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 
 pub(in super::super) const RESOURCE_SLICE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.driver", Rule::Check(sources::validate_driver_name)),
-        ("spec.pool", Rule::Check(validate_pool)),
-        ("spec.devices", Rule::Check(super::devices::validate_slice_devices)),
-        ("spec", Rule::Check(validate_node_selection)),
+        ("spec.driver", FieldValidationRule::Check(sources::validate_driver_name)),
+        ("spec.pool", FieldValidationRule::Check(validate_pool)),
+        ("spec.devices", FieldValidationRule::Check(super::devices::validate_slice_devices)),
+        ("spec", FieldValidationRule::Check(validate_node_selection)),
     ],
     immutable: &["spec.nodeName", "spec.driver", "spec.pool.name"],
     generation: true,
-    columns: &[col("Node"), col("Driver"), col("Pool"), AGE],
+    columns: &[string_column("Node"), string_column("Driver"), string_column("Pool"), AGE],
     cells: &[
-        Cell::Text(&["spec", "nodeName"]),
-        Cell::Text(&["spec", "driver"]),
-        Cell::Text(&["spec", "pool", "name"]),
-        Cell::Age,
+        CellSource::Text(&["spec", "nodeName"]),
+        CellSource::Text(&["spec", "driver"]),
+        CellSource::Text(&["spec", "pool", "name"]),
+        CellSource::Age,
     ],
     selectable: &["spec.nodeName", "spec.driver"],
     ..DeclarativeStrategy::DEFAULT
@@ -30,7 +30,7 @@ pub(in super::super) const RESOURCE_SLICE: DeclarativeStrategy = DeclarativeStra
 fn validate_node_selection(spec: &Field, out: &mut Errors) {
     const TEXT: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
                         `perDeviceNodeSelection` is required";
-    validate::format_if_set(&spec.get("nodeName"), names::dns_subdomain, out);
+    validate::format_if_set(&spec.get("nodeName"), names::validate_dns_subdomain, out);
     let selector = spec.get("nodeSelector");
     if selector.is_set() {
         scheduling::validate_node_selector(&selector, out);
@@ -40,7 +40,7 @@ fn validate_node_selection(spec: &Field, out: &mut Errors) {
         }
     }
     for flag in [spec.get("allNodes"), spec.get("perDeviceNodeSelection")] {
-        if flag.is_set() && !flag.flag() {
+        if flag.is_set() && !flag.is_true() {
             out.push(flag.invalid("must be either unset or set to true"));
         }
     }
@@ -59,15 +59,15 @@ fn validate_node_selection(spec: &Field, out: &mut Errors) {
 fn validate_pool(pool: &Field, out: &mut Errors) {
     const NAME_MAX: usize = 253;
     let (name, count) = (pool.get("name"), pool.get("resourceSliceCount"));
-    if name.text().len() > NAME_MAX {
+    if name.str_or_empty().len() > NAME_MAX {
         out.push(name.too_long(NAME_MAX));
     }
     validate::required_format(
         &name,
-        |name| name.split('/').flat_map(names::dns_subdomain).take(1).collect(),
+        |name| name.split('/').flat_map(names::validate_dns_subdomain).take(1).collect(),
         out,
     );
-    if count.int().unwrap_or(0) <= 0 {
+    if count.as_integer().unwrap_or(0) <= 0 {
         out.push(count.invalid(validate::NOT_POSITIVE));
     }
     validate::non_negative(&pool.get("generation"), out);

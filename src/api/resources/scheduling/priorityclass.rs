@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, boolean, col, int, number};
+use super::super::columns::{AGE, boolean_column, integer_at, integer_column, string_column};
 use super::super::defaulting::set_default;
 use super::super::field::{Errors, Field};
 use super::super::validate;
@@ -37,7 +37,7 @@ impl Strategy for PriorityClass {
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         let root = Field::root(object);
-        let value = root.get("value").int().unwrap_or(0);
+        let value = root.get("value").as_integer().unwrap_or(0);
         if meta::name(object).starts_with(SYSTEM_PREFIX) {
             if let Some(detail) = system_class_error(object, value) {
                 out.push(FieldError::forbidden(
@@ -55,14 +55,14 @@ impl Strategy for PriorityClass {
         }
         let policies = ["PreemptLowerPriority", "Never"];
         if root.get("preemptionPolicy").is_set() {
-            validate::one_of(&root.get("preemptionPolicy"), &policies, &mut out);
+            validate::require_one_of(&root.get("preemptionPolicy"), &policies, &mut out);
         }
         out
     }
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        if number(new, &["value"]) != number(old, &["value"]) {
+        if integer_at(new, &["value"]) != integer_at(old, &["value"]) {
             out.push(FieldError::forbidden("value", "may not be changed in an update."));
         }
         validate::immutable_at(new, old, &["preemptionPolicy"], &mut out);
@@ -70,14 +70,18 @@ impl Strategy for PriorityClass {
     }
 
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] =
-            &[int("Value"), boolean("Global-Default"), AGE, col("PreemptionPolicy")];
+        const COLUMNS: &[Column] = &[
+            integer_column("Value"),
+            boolean_column("Global-Default"),
+            AGE,
+            string_column("PreemptionPolicy"),
+        ];
         COLUMNS
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         vec![
-            number(object, &["value"]).into(),
+            integer_at(object, &["value"]).into(),
             is_default(object).into(),
             age(object, now).into(),
             meta::text(object, &["preemptionPolicy"]).into(),

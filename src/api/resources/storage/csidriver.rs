@@ -4,54 +4,57 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, boolean, col, list, texts};
+use super::super::columns::{AGE, CellSource, boolean_column, list_at, string_column, strings_at};
 use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{map_mut, set_default};
+use super::super::defaulting::{get_or_create_map, set_default};
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::validate;
-use super::strategy::StorageKind;
+use super::strategy::StorageKindStrategy;
 use crate::object::{Value, meta};
 
-pub(in super::super) const CSI_DRIVER: StorageKind =
-    StorageKind { update: validate_update, declared: DECLARED };
+pub(in super::super) const CSI_DRIVER: StorageKindStrategy =
+    StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
-    defaults,
+    defaults: set_defaults,
     warnings,
     rules: &[
-        ("spec.fsGroupPolicy", Rule::OptionalOneOf(&["File", "None", "ReadWriteOnceWithFSType"])),
-        ("spec.tokenRequests", Rule::Check(validate_tokens)),
-        ("spec", Rule::Check(validate_spec)),
+        (
+            "spec.fsGroupPolicy",
+            FieldValidationRule::OptionalOneOf(&["File", "None", "ReadWriteOnceWithFSType"]),
+        ),
+        ("spec.tokenRequests", FieldValidationRule::Check(validate_token_requests)),
+        ("spec", FieldValidationRule::Check(validate_spec)),
     ],
     immutable: &["spec.volumeLifecycleModes"],
     generation: true,
     unconditional: false,
     columns: &[
-        boolean("AttachRequired"),
-        boolean("PodInfoOnMount"),
-        boolean("StorageCapacity"),
-        col("TokenRequests"),
-        boolean("RequiresRepublish"),
-        col("Modes"),
+        boolean_column("AttachRequired"),
+        boolean_column("PodInfoOnMount"),
+        boolean_column("StorageCapacity"),
+        string_column("TokenRequests"),
+        boolean_column("RequiresRepublish"),
+        string_column("Modes"),
         AGE,
     ],
     cells: &[
-        Cell::Bool(&["spec", "attachRequired"]),
-        Cell::Bool(&["spec", "podInfoOnMount"]),
-        Cell::Bool(&["spec", "storageCapacity"]),
-        Cell::Computed(|object| {
-            let audiences: Vec<&str> = list(object, &["spec", "tokenRequests"])
+        CellSource::Bool(&["spec", "attachRequired"]),
+        CellSource::Bool(&["spec", "podInfoOnMount"]),
+        CellSource::Bool(&["spec", "storageCapacity"]),
+        CellSource::Computed(|object| {
+            let audiences: Vec<&str> = list_at(object, &["spec", "tokenRequests"])
                 .iter()
                 .map(|request| meta::text(request, &["audience"]))
                 .collect();
             list_cell_or_placeholder(&audiences)
         }),
-        Cell::Bool(&["spec", "requiresRepublish"]),
-        Cell::Computed(|object| {
-            list_cell_or_placeholder(&texts(object, &["spec", "volumeLifecycleModes"]))
+        CellSource::Bool(&["spec", "requiresRepublish"]),
+        CellSource::Computed(|object| {
+            list_cell_or_placeholder(&strings_at(object, &["spec", "volumeLifecycleModes"]))
         }),
-        Cell::Age,
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -60,8 +63,10 @@ fn list_cell_or_placeholder(texts: &[&str]) -> Value {
     if texts.is_empty() { "<unset>".into() } else { texts.join(",").into() }
 }
 
-fn defaults(object: &mut Value) {
-    let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) else { return };
+fn set_defaults(object: &mut Value) {
+    let Some(spec) = object.as_object_mut().and_then(|it| get_or_create_map(it, "spec")) else {
+        return;
+    };
     set_default(spec, "attachRequired", true);
     set_default(spec, "podInfoOnMount", false);
     set_default(spec, "storageCapacity", false);
@@ -74,18 +79,18 @@ fn defaults(object: &mut Value) {
     spec.remove("preventPodSchedulingIfMissing");
 }
 
-fn validate_tokens(list: &Field, out: &mut Errors) {
+fn validate_token_requests(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for request in list.items() {
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
-        if !seen.insert(audience.text()) {
+        if !seen.insert(audience.str_or_empty()) {
             out.push(audience.duplicate());
             continue;
         }
-        if seconds.int().is_some_and(|seconds| seconds < 600) {
+        if seconds.as_integer().is_some_and(|seconds| seconds < 600) {
             out.push(seconds.invalid("may not specify a duration less than 10 minutes"));
         }
-        if seconds.int().is_some_and(|seconds| seconds > 1 << 32) {
+        if seconds.as_integer().is_some_and(|seconds| seconds > 1 << 32) {
             out.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
         }
     }
@@ -94,11 +99,11 @@ fn validate_tokens(list: &Field, out: &mut Errors) {
 fn validate_spec(spec: &Field, out: &mut Errors) {
     const MODES: &[&str] = &["Persistent", "Ephemeral"];
     let modes = spec.get("volumeLifecycleModes");
-    for mode in modes.items().filter(|mode| !MODES.contains(&mode.text())) {
-        out.push(modes.named("", mode.value()).not_supported(MODES));
+    for mode in modes.items().filter(|mode| !MODES.contains(&mode.str_or_empty())) {
+        out.push(modes.named_child("", mode.value()).not_supported(MODES));
     }
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
-    if period.int().is_some_and(|seconds| seconds < 10) {
+    if period.as_integer().is_some_and(|seconds| seconds < 10) {
         out.push(period.invalid("must be greater than or equal to 10 seconds"));
     }
     let in_secrets = spec.get("serviceAccountTokenInSecrets");
@@ -111,7 +116,7 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     // Upstream misspells `attachRequired` in this error's field path.
-    let attach = new.named("attachedRequired", new.get("attachRequired").value());
+    let attach = new.named_child("attachedRequired", new.get("attachRequired").value());
     if old.get("attachRequired").is_set() {
         validate::immutable(&attach, &old.get("attachRequired"), out);
     }
@@ -119,7 +124,7 @@ fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
 
 fn warnings(driver: &Value, _old: Option<&Value>) -> Vec<String> {
     let unset = driver["spec"]["serviceAccountTokenInSecrets"].is_null()
-        && !list(driver, &["spec", "tokenRequests"]).is_empty();
+        && !list_at(driver, &["spec", "tokenRequests"]).is_empty();
     let text = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set \
                 to true to prevent possible logging of tokens in volume attributes";
     let selinux = "spec.seLinuxMount: nodes do not pass SELinux mount options yet";

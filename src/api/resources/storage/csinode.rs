@@ -2,23 +2,23 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::columns::{AGE, Cell, int};
+use super::super::columns::{AGE, CellSource, integer_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
-use super::strategy::StorageKind;
+use super::strategy::StorageKindStrategy;
 
 const NODE_ID_BYTES_MAX: usize = 256;
 
-pub(in super::super) const CSI_NODE: StorageKind =
-    StorageKind { update: validate_update, declared: DECLARED };
+pub(in super::super) const CSI_NODE: StorageKindStrategy =
+    StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
-    rules: &[("spec.drivers", Rule::Check(validate_drivers))],
+    rules: &[("spec.drivers", FieldValidationRule::Check(validate_drivers))],
     unconditional: false,
-    columns: &[int("Drivers"), AGE],
-    cells: &[Cell::Count(&["spec", "drivers"]), Cell::Age],
+    columns: &[integer_column("Drivers"), AGE],
+    cells: &[CellSource::Count(&["spec", "drivers"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 
@@ -27,23 +27,23 @@ fn validate_drivers(list: &Field, out: &mut Errors) {
     for driver in list.items() {
         let (name, id) = (driver.get("name"), driver.get("nodeID"));
         super::validate_driver_name(&name, out);
-        if !seen.insert(name.text()) {
+        if !seen.insert(name.str_or_empty()) {
             out.push(name.duplicate());
         }
-        validate::required(&id, out);
-        if id.text().len() > NODE_ID_BYTES_MAX {
+        validate::require_non_empty(&id, out);
+        if id.str_or_empty().len() > NODE_ID_BYTES_MAX {
             out.push(id.invalid(format!("must be {NODE_ID_BYTES_MAX} characters or less")));
         }
         validate::non_negative(&driver.get("allocatable").get("count"), out);
         let keys = driver.get("topologyKeys");
         let mut seen = HashSet::new();
         // Upstream reports these errors on the driver, not on the key.
-        for key in keys.items().map(|key| driver.named("", key.value())) {
-            validate::required(&key, out);
-            if !seen.insert(key.text()) {
+        for key in keys.items().map(|key| driver.named_child("", key.value())) {
+            validate::require_non_empty(&key, out);
+            if !seen.insert(key.str_or_empty()) {
                 out.push(key.duplicate());
             }
-            validate::format(&key, names::qualified_name, out);
+            validate::string_format(&key, names::validate_qualified_name, out);
         }
     }
 }
@@ -52,12 +52,13 @@ fn validate_drivers(list: &Field, out: &mut Errors) {
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     let (new, old) = (new.get("drivers"), old.get("drivers"));
-    let known: HashMap<_, _> = old.items().map(|it| (it.get("name").text(), it.value())).collect();
+    let known: HashMap<_, _> =
+        old.items().map(|it| (it.get("name").str_or_empty(), it.value())).collect();
     for driver in new.items() {
-        let Some(before) = known.get(driver.get("name").text()) else { continue };
+        let Some(before) = known.get(driver.get("name").str_or_empty()) else { continue };
         let same = |name: &str| validate::semantic_eq(driver.get(name).value(), &before[name]);
         if !same("nodeID") || !same("topologyKeys") {
-            out.push(new.invalid_as(driver.value().clone(), validate::IMMUTABLE));
+            out.push(new.invalid_with_value(driver.value().clone(), validate::IMMUTABLE));
         }
     }
 }

@@ -20,13 +20,13 @@ const PARAMETERS_MAX: usize = 512;
 
 /// Validates the name of a provisioner or driver.
 fn validate_provisioner(field: &Field, out: &mut Errors) {
-    if field.text().is_empty() {
+    if field.str_or_empty().is_empty() {
         out.push(field.required(""));
         return;
     }
-    let lower = field.text().to_lowercase();
-    names::qualified_name(&lower).into_iter().for_each(|message| {
-        out.push(field.invalid_as(lower.as_str(), message));
+    let lower = field.str_or_empty().to_lowercase();
+    names::validate_qualified_name(&lower).into_iter().for_each(|message| {
+        out.push(field.invalid_with_value(lower.as_str(), message));
     });
 }
 
@@ -37,9 +37,9 @@ fn validate_parameters(field: &Field, out: &mut Errors) {
     let mut bytes = 0;
     for (key, value) in field.entries() {
         if key.is_empty() {
-            out.push(field.invalid_as("", "field can not be empty."));
+            out.push(field.invalid_with_value("", "field can not be empty."));
         }
-        bytes += key.len() + value.text().len();
+        bytes += key.len() + value.str_or_empty().len();
     }
     if bytes > PARAMETER_BYTES_MAX {
         out.push(field.too_long(PARAMETER_BYTES_MAX));
@@ -48,5 +48,5 @@ fn validate_parameters(field: &Field, out: &mut Errors) {
 
 /// Validates a reference by name. An empty name is reported as invalid, not as missing.
 fn validate_object_name(field: &Field, out: &mut Errors) {
-    super::validate::format(field, names::dns_subdomain, out);
+    super::validate::string_format(field, names::validate_dns_subdomain, out);
 }

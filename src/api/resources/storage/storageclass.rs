@@ -4,18 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::super::columns::{AGE, Cell, col, name_column};
+use super::super::columns::{AGE, CellSource, name_column, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::defaulting::set_default;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
-use super::strategy::StorageKind;
+use super::strategy::StorageKindStrategy;
 use crate::object::storage_class::{ENFORCE_SIZE, PROVISIONER, is_built_in, is_default};
 use crate::object::{Value, meta};
 
-pub(in super::super) const STORAGE_CLASS: StorageKind =
-    StorageKind { update: validate_update, declared: DECLARED };
+pub(in super::super) const STORAGE_CLASS: StorageKindStrategy =
+    StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
@@ -25,40 +25,43 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
         }
     },
     rules: &[
-        ("provisioner", Rule::Check(super::validate_provisioner)),
-        ("parameters", Rule::Check(super::validate_parameters)),
+        ("provisioner", FieldValidationRule::Check(super::validate_provisioner)),
+        ("parameters", FieldValidationRule::Check(super::validate_parameters)),
         (
             "reclaimPolicy",
-            Rule::Check(|policy, out| {
+            FieldValidationRule::Check(|policy, out| {
                 if !policy.is_empty() {
-                    validate::one_of(policy, &["Delete", "Retain"], out);
+                    validate::require_one_of(policy, &["Delete", "Retain"], out);
                 }
             }),
         ),
-        ("volumeBindingMode", Rule::OptionalOneOf(&["Immediate", "WaitForFirstConsumer"])),
-        ("allowedTopologies", Rule::Check(validate_topologies)),
-        ("", Rule::Check(validate_local_path_options)),
+        (
+            "volumeBindingMode",
+            FieldValidationRule::OptionalOneOf(&["Immediate", "WaitForFirstConsumer"]),
+        ),
+        ("allowedTopologies", FieldValidationRule::Check(validate_topologies)),
+        ("", FieldValidationRule::Check(validate_local_path_options)),
     ],
     columns: &[
         name_column(0),
-        col("Provisioner"),
-        col("ReclaimPolicy"),
-        col("VolumeBindingMode"),
-        col("AllowVolumeExpansion"),
+        string_column("Provisioner"),
+        string_column("ReclaimPolicy"),
+        string_column("VolumeBindingMode"),
+        string_column("AllowVolumeExpansion"),
         AGE,
     ],
     cells: &[
-        Cell::Computed(name),
-        Cell::Text(&["provisioner"]),
-        Cell::Or(&["reclaimPolicy"], "Delete"),
-        Cell::Or(&["volumeBindingMode"], "Immediate"),
-        Cell::Bool(&["allowVolumeExpansion"]),
-        Cell::Age,
+        CellSource::Computed(name_cell),
+        CellSource::Text(&["provisioner"]),
+        CellSource::Or(&["reclaimPolicy"], "Delete"),
+        CellSource::Or(&["volumeBindingMode"], "Immediate"),
+        CellSource::Bool(&["allowVolumeExpansion"]),
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn name(object: &Value) -> Value {
+fn name_cell(object: &Value) -> Value {
     let name = meta::name(object);
     if is_default(object) { format!("{name} (default)").into() } else { name.into() }
 }
@@ -82,12 +85,15 @@ fn validate_topologies(terms: &Field, out: &mut Errors) {
         for expression in expressions.items() {
             let (key, values, mut distinct) =
                 (expression.get("key"), expression.get("values"), BTreeSet::new());
-            validate::required(&values, out);
+            validate::require_non_empty(&values, out);
             out.extend(
-                values.items().filter(|it| !distinct.insert(it.text())).map(|it| it.duplicate()),
+                values
+                    .items()
+                    .filter(|it| !distinct.insert(it.str_or_empty()))
+                    .map(|it| it.duplicate()),
             );
-            validate::format(&key, names::qualified_name, out);
-            if labels.insert(key.text(), distinct).is_some() {
+            validate::string_format(&key, names::validate_qualified_name, out);
+            if labels.insert(key.str_or_empty(), distinct).is_some() {
                 out.push(key.duplicate());
             }
         }
@@ -99,7 +105,7 @@ fn validate_topologies(terms: &Field, out: &mut Errors) {
 
 /// Rejects options that the built-in local-path provisioner does not support.
 fn validate_local_path_options(class: &Field, out: &mut Errors) {
-    if class.get("provisioner").text() != PROVISIONER {
+    if class.get("provisioner").str_or_empty() != PROVISIONER {
         return;
     }
     let parameters = class.get("parameters");
@@ -110,8 +116,8 @@ fn validate_local_path_options(class: &Field, out: &mut Errors) {
         }
     }
     let options = class.get("mountOptions");
-    if !options.is_empty() && parameters.key(ENFORCE_SIZE).text() != "true" {
+    if !options.is_empty() && parameters.map_entry(ENFORCE_SIZE).str_or_empty() != "true" {
         out.push(options.forbidden(format!("requires the parameter {ENFORCE_SIZE}: \"true\"")));
     }
-    validate::one_of(&class.get("volumeBindingMode"), &["WaitForFirstConsumer"], out);
+    validate::require_one_of(&class.get("volumeBindingMode"), &["WaitForFirstConsumer"], out);
 }

@@ -7,13 +7,13 @@ use super::super::field::{Errors, Field};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::{Value, meta};
 
-pub(in super::super) struct StorageKind {
+pub(in super::super) struct StorageKindStrategy {
     pub(super) declared: DeclarativeStrategy,
     /// Validates an update, given the new and the old object.
     pub(super) update: fn(&Field, &Field, &mut Errors),
 }
 
-impl Strategy for StorageKind {
+impl Strategy for StorageKindStrategy {
     fn default(&self, object: &mut Value) {
         self.declared.default(object);
     }

@@ -2,44 +2,44 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, boolean, col};
-use super::super::core::persistentvolume::spec::check_inline;
+use super::super::columns::{AGE, CellSource, boolean_column, string_column};
+use super::super::core::persistentvolume::spec::validate_inline_volume_spec;
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
+use super::super::rules::FieldValidationRule;
 use super::super::validate;
-use super::strategy::StorageKind;
+use super::strategy::StorageKindStrategy;
 use crate::api::kind::Column;
 
 const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-pub(in super::super) const VOLUME_ATTACHMENT: StorageKind =
-    StorageKind { declared: DECLARED, update: |_, _, _| {} };
+pub(in super::super) const VOLUME_ATTACHMENT: StorageKindStrategy =
+    StorageKindStrategy { declared: DECLARED, update: |_, _, _| {} };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.attacher", Rule::Check(super::validate_driver_name)),
-        ("spec.source", Rule::Check(validate_source)),
-        ("spec.nodeName", Rule::Check(super::validate_object_name)),
+        ("spec.attacher", FieldValidationRule::Check(super::validate_driver_name)),
+        ("spec.source", FieldValidationRule::Check(validate_source)),
+        ("spec.nodeName", FieldValidationRule::Check(super::validate_object_name)),
     ],
-    status_rules: &[("status", Rule::Check(validate_status))],
+    status_rules: &[("status", FieldValidationRule::Check(validate_status))],
     immutable: &["spec"],
     unconditional: false,
     new_status: || Some(json!({ "attached": false })),
     columns: &[
-        Column { format: "name", ..col("Attacher") },
-        col("PV"),
-        col("Node"),
-        boolean("Attached"),
+        Column { format: "name", ..string_column("Attacher") },
+        string_column("PV"),
+        string_column("Node"),
+        boolean_column("Attached"),
         AGE,
     ],
     cells: &[
-        Cell::Text(&["spec", "attacher"]),
-        Cell::Text(&["spec", "source", "persistentVolumeName"]),
-        Cell::Text(&["spec", "nodeName"]),
-        Cell::Bool(&["status", "attached"]),
-        Cell::Age,
+        CellSource::Text(&["spec", "attacher"]),
+        CellSource::Text(&["spec", "source", "persistentVolumeName"]),
+        CellSource::Text(&["spec", "nodeName"]),
+        CellSource::Bool(&["status", "attached"]),
+        CellSource::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
@@ -50,10 +50,10 @@ fn validate_source(source: &Field, out: &mut Errors) {
     match (inline.is_set(), name.is_set()) {
         (false, false) => out.push(source.required(ONE)),
         (true, true) => out.push(source.forbidden(ONE)),
-        (false, true) if name.text().is_empty() => {
+        (false, true) if name.str_or_empty().is_empty() => {
             out.push(name.required("must specify non empty persistentVolumeName"));
         }
-        (true, false) => check_inline(&inline, out),
+        (true, false) => validate_inline_volume_spec(&inline, out),
         _ => {}
     }
     if name.is_set() {
@@ -63,12 +63,13 @@ fn validate_source(source: &Field, out: &mut Errors) {
 
 fn validate_status(status: &Field, out: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
-    let bytes: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
+    let bytes: usize =
+        metadata.entries().map(|(key, value)| key.len() + value.str_or_empty().len()).sum();
     if bytes > METADATA_BYTES_MAX {
         out.push(metadata.too_long(METADATA_BYTES_MAX));
     }
     for error in [status.get("attachError"), status.get("detachError")] {
-        if error.get("message").text().len() > MESSAGE_BYTES_MAX {
+        if error.get("message").str_or_empty().len() > MESSAGE_BYTES_MAX {
             out.push(error.get("message").too_long(MESSAGE_BYTES_MAX));
         }
         validate::in_range(&error.get("errorCode"), 0, i32::MAX.into(), out);

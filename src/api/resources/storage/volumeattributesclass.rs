@@ -1,21 +1,21 @@
 //! The API strategy for VolumeAttributesClass.
 
-use super::super::columns::{AGE, Cell, col};
+use super::super::columns::{AGE, CellSource, string_column};
 use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::rules::Rule;
-use super::strategy::StorageKind;
+use super::super::rules::FieldValidationRule;
+use super::strategy::StorageKindStrategy;
 
-pub(in super::super) const VOLUME_ATTRIBUTES_CLASS: StorageKind =
-    StorageKind { update: validate_update, declared: DECLARED };
+pub(in super::super) const VOLUME_ATTRIBUTES_CLASS: StorageKindStrategy =
+    StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("driverName", Rule::Check(super::validate_provisioner)),
-        ("parameters", Rule::Check(validate_parameters)),
+        ("driverName", FieldValidationRule::Check(super::validate_provisioner)),
+        ("parameters", FieldValidationRule::Check(validate_parameters)),
     ],
-    columns: &[col("DriverName"), AGE],
-    cells: &[Cell::Text(&["driverName"]), Cell::Age],
+    columns: &[string_column("DriverName"), AGE],
+    cells: &[CellSource::Text(&["driverName"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
 

@@ -1,7 +1,7 @@
 //! Describes a Deployment, including its ReplicaSets, which show where a rollout is stuck.
 
 use super::pod;
-use super::writer::{DescribeWriter, format_time, items, number, scalar, text};
+use super::writer::{DescribeWriter, format_scalar, format_time, items, number, text};
 use crate::client::ListOptions;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
@@ -17,7 +17,7 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     out.field(0, "Namespace", meta::namespace(object));
     let created = format_time(meta::text(object, &["metadata", "creationTimestamp"]));
     out.field(0, "CreationTimestamp", created);
-    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
     out.annotations(meta::at(object, &["metadata", "annotations"]));
     out.field(0, "Selector", &selector);
     let count = |field: &str| number(status, &[field]);
@@ -34,22 +34,22 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     out.field(0, "MinReadySeconds", number(spec, &["minReadySeconds"]));
     if let Some(rolling) = meta::at(spec, &["strategy", "rollingUpdate"]) {
         let (unavailable, surge) =
-            (scalar(&rolling["maxUnavailable"]), scalar(&rolling["maxSurge"]));
+            (format_scalar(&rolling["maxUnavailable"]), format_scalar(&rolling["maxSurge"]));
         let text = format!("{unavailable} max unavailable, {surge} max surge");
         out.field(0, "RollingUpdateStrategy", text);
     }
     pod::write_template(&mut out, &spec["template"]);
     let mut conditions = items(status, &["conditions"]).peekable();
     if conditions.peek().is_some() {
-        out.line(0, "Conditions:\n  Type\tStatus\tReason");
-        out.line(1, "----\t------\t------");
+        out.write_line(0, "Conditions:\n  Type\tStatus\tReason");
+        out.write_line(1, "----\t------\t------");
         for condition in conditions {
             let [kind, state, reason] =
                 ["type", "status", "reason"].map(|field| text(condition, field));
-            out.line(1, &format!("{kind} \t{state}\t{reason}"));
+            out.write_line(1, &format!("{kind} \t{state}\t{reason}"));
         }
     }
-    let (old, new) = replica_sets(session, object, selector).await?;
+    let (old, new) = old_and_new_replica_sets(session, object, selector).await?;
     if !old.is_empty() || !new.is_empty() {
         out.field(0, "OldReplicaSets", format_replica_sets(&old));
         out.field(0, "NewReplicaSet", format_replica_sets(&new));
@@ -57,7 +57,7 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     Ok(out)
 }
 
-async fn replica_sets(
+async fn old_and_new_replica_sets(
     session: &Session,
     object: &Value,
     selector: String,

@@ -15,19 +15,19 @@ use crate::client::ListOptions;
 use crate::ctl::commands::events;
 use crate::ctl::output;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{ObjectInfo, Selection};
+use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use writer::{DescribeWriter, since, text};
 
-pub use pod::template;
+pub use pod::describe_pod_template;
 
 /// Arguments of `ctl describe`.
 #[derive(Args, Clone, Debug)]
 pub struct Describe {
     #[command(flatten)]
-    selection: Selection,
+    selection: ObjectSelectionArgs,
     #[command(flatten)]
     files: Files,
     /// Select objects in all namespaces
@@ -88,13 +88,13 @@ async fn list_events(
 
 fn write_events(out: &mut DescribeWriter, events: Vec<Value>) {
     if events.is_empty() {
-        out.line(0, "Events:\t<none>");
+        out.write_line(0, "Events:\t<none>");
         return;
     }
     out.flush_section();
-    out.line(0, "Events:");
-    out.line(1, "Type\tReason\tAge\tFrom\tMessage");
-    out.line(1, "----\t------\t----\t----\t-------");
+    out.write_line(0, "Events:");
+    out.write_line(1, "Type\tReason\tAge\tFrom\tMessage");
+    out.write_line(1, "----\t------\t----\t----\t-------");
     for event in &events {
         let first = match text(event, "eventTime") {
             "" => since(text(event, "firstTimestamp")),
@@ -122,21 +122,21 @@ fn write_events(out: &mut DescribeWriter, events: Vec<Value>) {
             path => format!("{path}: {message}"),
         };
         let (event_type, reason) = (text(event, "type"), text(event, "reason"));
-        out.line(1, &format!("{event_type}\t{reason}\t{age}\t{source}\t{message}"));
+        out.write_line(1, &format!("{event_type}\t{reason}\t{age}\t{source}\t{message}"));
     }
 }
 
 /// Describes a kind without a dedicated layout: common metadata, then the rest as YAML.
 fn describe_generic(object: &Value) -> DescribeWriter {
     let mut out = DescribeWriter::default();
-    out.line(0, &format!("Name:\t{}", meta::name(object)));
+    out.write_line(0, &format!("Name:\t{}", meta::name(object)));
     if !meta::namespace(object).is_empty() {
-        out.line(0, &format!("Namespace:\t{}", meta::namespace(object)));
+        out.write_line(0, &format!("Namespace:\t{}", meta::namespace(object)));
     }
-    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
     out.annotations(meta::at(object, &["metadata", "annotations"]));
-    out.line(0, &format!("API Version:\t{}", text(object, "apiVersion")));
-    out.line(0, &format!("Kind:\t{}", text(object, "kind")));
+    out.write_line(0, &format!("API Version:\t{}", text(object, "apiVersion")));
+    out.write_line(0, &format!("Kind:\t{}", text(object, "kind")));
     out.flush_section();
     let mut rest = object.clone();
     for field in ["apiVersion", "kind"] {
@@ -157,7 +157,7 @@ fn describe_generic(object: &Value) -> DescribeWriter {
         }
     }
     for line in encode::yaml(&rest).lines() {
-        out.line(0, line);
+        out.write_line(0, line);
     }
     out.flush_section();
     out

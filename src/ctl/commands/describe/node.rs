@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::writer::{DescribeWriter, format_time, items, or_none, scalar, since, strings, text};
+use super::writer::{
+    DescribeWriter, format_scalar, format_time, items, none_placeholder_if_empty, since,
+    string_array_at, text,
+};
 use crate::client::ListOptions;
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
@@ -17,8 +20,8 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     out.field(0, "Name", meta::name(object));
     let labels = meta::labels(object).into_iter().flatten();
     let roles: Vec<&str> = labels.filter_map(|(name, _)| name.strip_prefix(ROLE)).collect();
-    out.field(0, "Roles", or_none(&roles.join(",")));
-    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.field(0, "Roles", none_placeholder_if_empty(&roles.join(",")));
+    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
     out.annotations(meta::at(object, &["metadata", "annotations"]));
     let created = format_time(meta::text(object, &["metadata", "creationTimestamp"]));
     out.field(0, "CreationTimestamp", created);
@@ -31,12 +34,16 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     out.list("Taints", &taints);
     let unschedulable = meta::at(object, &["spec", "unschedulable"]).and_then(Value::as_bool);
     out.field(0, "Unschedulable", unschedulable.unwrap_or(false));
-    lease(session, object, &mut out).await?;
+    write_node_lease(session, object, &mut out).await?;
     write_status(object, &mut out);
     for (title, field) in [("PodCIDR", "podCIDR"), ("ProviderID", "providerID")] {
-        out.optional_field(0, title, meta::text(object, &["spec", field]));
+        out.write_field_if_set(0, title, meta::text(object, &["spec", field]));
         if field == "podCIDR" {
-            out.optional_field(0, "PodCIDRs", &strings(object, &["spec", "podCIDRs"]).join(","));
+            out.write_field_if_set(
+                0,
+                "PodCIDRs",
+                &string_array_at(object, &["spec", "podCIDRs"]).join(","),
+            );
         }
     }
     let kind = session.kind("pods").await?;
@@ -46,18 +53,22 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     );
     let options = ListOptions { field_selector: fields, ..ListOptions::default() };
     let (pods, _) = session.list(kind, &session.target(kind, "", ""), &options).await?;
-    resources(object, &pods, &mut out);
+    write_allocated_resources(object, &pods, &mut out);
     Ok(out)
 }
 
-async fn lease(session: &Session, object: &Value, out: &mut DescribeWriter) -> anyhow::Result<()> {
+async fn write_node_lease(
+    session: &Session,
+    object: &Value,
+    out: &mut DescribeWriter,
+) -> anyhow::Result<()> {
     let kind = session.kind("leases.coordination.k8s.io").await?;
     let target = session.target(kind, "kube-node-lease", meta::name(object));
     match session.get(&target).await {
         Err(error) => out.field(0, "Lease", format!("Failed to get lease: {}", error.message)),
         Ok(lease) => {
             let spec = |field: &str| meta::text(&lease, &["spec", field]).to_owned();
-            out.line(0, "Lease:");
+            out.write_line(0, "Lease:");
             let holder = spec("holderIdentity");
             out.field(1, "HolderIdentity", if holder.is_empty() { "<unset>" } else { &holder });
             out.field(1, "AcquireTime", format_time(&spec("acquireTime")));
@@ -70,32 +81,34 @@ async fn lease(session: &Session, object: &Value, out: &mut DescribeWriter) -> a
 fn write_status(object: &Value, out: &mut DescribeWriter) {
     let mut conditions = items(object, &["status", "conditions"]).peekable();
     if conditions.peek().is_some() {
-        out.line(0, "Conditions:");
+        out.write_line(0, "Conditions:");
         let names = "Type\tStatus\tLastHeartbeatTime\tLastTransitionTime\tReason\tMessage";
-        out.line(1, names);
-        out.line(1, "----\t------\t-----------------\t------------------\t------\t-------");
+        out.write_line(1, names);
+        out.write_line(1, "----\t------\t-----------------\t------------------\t------\t-------");
         for condition in conditions {
             let [kind, state, reason, message] =
                 ["type", "status", "reason", "message"].map(|field| text(condition, field));
             let [heartbeat, transition] = ["lastHeartbeatTime", "lastTransitionTime"]
                 .map(|field| format_time(text(condition, field)));
-            out.line(
+            out.write_line(
                 1,
                 &format!("{kind} \t{state} \t{heartbeat} \t{transition} \t{reason} \t{message}"),
             );
         }
     }
-    out.line(0, "Addresses:");
+    out.write_line(0, "Addresses:");
     for address in items(object, &["status", "addresses"]) {
         out.field(1, text(address, "type"), text(address, "address"));
     }
     for (title, field) in [("Capacity", "capacity"), ("Allocatable", "allocatable")] {
         if let Some(quantities) = meta::at(object, &["status", field]).and_then(Value::as_object) {
-            out.line(0, &format!("{title}:"));
-            quantities.iter().for_each(|(name, quantity)| out.field(1, name, scalar(quantity)));
+            out.write_line(0, &format!("{title}:"));
+            quantities
+                .iter()
+                .for_each(|(name, quantity)| out.field(1, name, format_scalar(quantity)));
         }
     }
-    out.line(0, "System Info:");
+    out.write_line(0, "System Info:");
     for (title, field) in [
         ("Machine ID", "machineID"),
         ("System UUID", "systemUUID"),
@@ -113,7 +126,7 @@ fn write_status(object: &Value, out: &mut DescribeWriter) {
 
 type ResourceList = BTreeMap<String, Quantity>;
 
-fn add(to: &mut ResourceList, name: &str, quantity: Quantity) {
+fn add_resource_quantity(to: &mut ResourceList, name: &str, quantity: Quantity) {
     let sum = match to.get(name) {
         Some(before) => before.plus(&quantity),
         None => quantity,
@@ -121,11 +134,11 @@ fn add(to: &mut ResourceList, name: &str, quantity: Quantity) {
     to.insert(name.to_owned(), sum);
 }
 
-fn quantities(container: &Value, field: &str) -> ResourceList {
+fn container_resources(container: &Value, field: &str) -> ResourceList {
     let quantities = meta::at(container, &["resources", field]).and_then(Value::as_object);
     let quantities = quantities.into_iter().flatten();
     let read = |(name, quantity): (&String, &Value)| {
-        Some((name.clone(), Quantity::parse(&scalar(quantity)).ok()?))
+        Some((name.clone(), Quantity::parse(&format_scalar(quantity)).ok()?))
     };
     quantities.filter_map(read).collect()
 }
@@ -135,22 +148,22 @@ fn quantities(container: &Value, field: &str) -> ResourceList {
 fn pod_resources(pod: &Value, field: &str) -> ResourceList {
     let mut sum = ResourceList::new();
     for container in items(pod, &["spec", "containers"]) {
-        quantities(container, field)
+        container_resources(container, field)
             .into_iter()
-            .for_each(|(name, quantity)| add(&mut sum, &name, quantity));
+            .for_each(|(name, quantity)| add_resource_quantity(&mut sum, &name, quantity));
     }
     let mut sidecars = ResourceList::new();
     let mut init_max = ResourceList::new();
     for container in items(pod, &["spec", "initContainers"]) {
         let sidecar = text(container, "restartPolicy") == "Always";
-        for (name, quantity) in quantities(container, field) {
+        for (name, quantity) in container_resources(container, field) {
             let mut with_sidecars = quantity;
             if let Some(before) = sidecars.get(&name) {
                 with_sidecars = with_sidecars.plus(before);
             }
             if sidecar {
-                add(&mut sidecars, &name, quantity);
-                add(&mut sum, &name, quantity);
+                add_resource_quantity(&mut sidecars, &name, quantity);
+                add_resource_quantity(&mut sum, &name, quantity);
             }
             if init_max.get(&name).is_none_or(|init_max| init_max.millis() < with_sidecars.millis())
             {
@@ -169,7 +182,7 @@ fn pod_resources(pod: &Value, field: &str) -> ResourceList {
 fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Value) -> String {
     let zero = Some(Quantity::ZERO);
     let Some(quantity) = list.get(name).cloned().or(zero) else { return String::new() };
-    let total = Quantity::parse(&scalar(&allocatable[name])).map_or(0, |all| all.millis());
+    let total = Quantity::parse(&format_scalar(&allocatable[name])).map_or(0, |all| all.millis());
     let percent = match total {
         0 => 0,
         total => (quantity.millis() as i128 * 100 / i128::from(total)) as i64,
@@ -177,13 +190,13 @@ fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Value) 
     format!("{quantity} ({percent}%)")
 }
 
-fn resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
+fn write_allocated_resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
     let allocatable = &object["status"]["allocatable"];
     out.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
     let names = "CPU Requests\tCPU Limits\tMemory Requests\tMemory Limits\tAge";
-    out.line(1, &format!("Namespace\tName\t\t{names}"));
+    out.write_line(1, &format!("Namespace\tName\t\t{names}"));
     let lines = "------------\t----------\t---------------\t-------------\t---";
-    out.line(1, &format!("---------\t----\t\t{lines}"));
+    out.write_line(1, &format!("---------\t----\t\t{lines}"));
     let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
     for pod in pods {
         let (pod_requests, pod_limits) =
@@ -199,14 +212,18 @@ fn resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
             .collect();
         let age = since(meta::text(pod, &["metadata", "creationTimestamp"]));
         let name_cells = format!("{}\t{}", meta::namespace(pod), meta::name(pod));
-        out.line(1, &format!("{name_cells}\t\t{}\t{age}", cells.join("\t")));
-        pod_requests.into_iter().for_each(|(name, quantity)| add(&mut requests, &name, quantity));
-        pod_limits.into_iter().for_each(|(name, quantity)| add(&mut limits, &name, quantity));
+        out.write_line(1, &format!("{name_cells}\t\t{}\t{age}", cells.join("\t")));
+        pod_requests
+            .into_iter()
+            .for_each(|(name, quantity)| add_resource_quantity(&mut requests, &name, quantity));
+        pod_limits
+            .into_iter()
+            .for_each(|(name, quantity)| add_resource_quantity(&mut limits, &name, quantity));
     }
-    out.line(0, "Allocated resources:");
-    out.line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
-    out.line(1, "Resource\tRequests\tLimits");
-    out.line(1, "--------\t--------\t------");
+    out.write_line(0, "Allocated resources:");
+    out.write_line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
+    out.write_line(1, "Resource\tRequests\tLimits");
+    out.write_line(1, "--------\t--------\t------");
     let standard = ["cpu", "memory", "ephemeral-storage"];
     let others = allocatable.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     let others = others.filter(|name| !standard.contains(name) && *name != "pods");
@@ -215,7 +232,7 @@ fn resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
             format_with_percentage(&requests, name, allocatable),
             format_with_percentage(&limits, name, allocatable),
         );
-        out.line(1, &format!("{name}\t{pod_requests}\t{pod_limits}"));
+        out.write_line(1, &format!("{name}\t{pod_requests}\t{pod_limits}"));
     }
 }
 

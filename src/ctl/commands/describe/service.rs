@@ -1,8 +1,10 @@
 //! Describes a Service and its ready endpoints.
 
-use super::writer::{DescribeWriter, items, number, or_none, scalar, strings, text};
+use super::writer::{
+    DescribeWriter, format_scalar, items, none_placeholder_if_empty, number, string_array_at, text,
+};
 use crate::client::ListOptions;
-use crate::ctl::output::pairs;
+use crate::ctl::output::format_label_pairs;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -21,17 +23,25 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     let mut out = DescribeWriter::default();
     out.field(0, "Name", meta::name(object));
     out.field(0, "Namespace", meta::namespace(object));
-    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
     out.annotations(meta::at(object, &["metadata", "annotations"]));
-    out.field(0, "Selector", pairs(spec.get("selector")));
+    out.field(0, "Selector", format_label_pairs(spec.get("selector")));
     out.field(0, "Type", text(spec, "type"));
-    out.optional_field(0, "IP Family Policy", text(spec, "ipFamilyPolicy"));
-    out.field(0, "IP Families", or_none(&strings(spec, &["ipFamilies"]).join(",")));
+    out.write_field_if_set(0, "IP Family Policy", text(spec, "ipFamilyPolicy"));
+    out.field(
+        0,
+        "IP Families",
+        none_placeholder_if_empty(&string_array_at(spec, &["ipFamilies"]).join(",")),
+    );
     out.field(0, "IP", text(spec, "clusterIP"));
-    out.field(0, "IPs", or_none(&strings(spec, &["clusterIPs"]).join(",")));
-    out.optional_field(0, "External IPs", &strings(spec, &["externalIPs"]).join(","));
-    out.optional_field(0, "Desired LoadBalancer IP", text(spec, "loadBalancerIP"));
-    out.optional_field(0, "External Name", text(spec, "externalName"));
+    out.field(
+        0,
+        "IPs",
+        none_placeholder_if_empty(&string_array_at(spec, &["clusterIPs"]).join(",")),
+    );
+    out.write_field_if_set(0, "External IPs", &string_array_at(spec, &["externalIPs"]).join(","));
+    out.write_field_if_set(0, "Desired LoadBalancer IP", text(spec, "loadBalancerIP"));
+    out.write_field_if_set(0, "External Name", text(spec, "externalName"));
     let ingress = items(object, &["status", "loadBalancer", "ingress"]);
     let ingress: Vec<&str> = ingress
         .map(|item| match text(item, "ip") {
@@ -39,36 +49,36 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
             ip => ip,
         })
         .collect();
-    out.optional_field(0, "LoadBalancer Ingress", &ingress.join(", "));
+    out.write_field_if_set(0, "LoadBalancer Ingress", &ingress.join(", "));
     for port in items(spec, &["ports"]) {
         let name = match text(port, "name") {
             "" => "<unset>",
             name => name,
         };
         let protocol = text(port, "protocol");
-        out.line(0, &format!("Port:\t{name}\t{}/{protocol}", number(port, &["port"])));
-        out.field(0, "TargetPort", format!("{}/{protocol}", scalar(&port["targetPort"])));
-        out.optional_field(0, "AppProtocol", text(port, "appProtocol"));
+        out.write_line(0, &format!("Port:\t{name}\t{}/{protocol}", number(port, &["port"])));
+        out.field(0, "TargetPort", format!("{}/{protocol}", format_scalar(&port["targetPort"])));
+        out.write_field_if_set(0, "AppProtocol", text(port, "appProtocol"));
         let node_port = number(port, &["nodePort"]);
         if node_port != 0 {
-            out.line(0, &format!("NodePort:\t{name}\t{node_port}/{protocol}"));
+            out.write_line(0, &format!("NodePort:\t{name}\t{node_port}/{protocol}"));
         }
-        out.field(0, "Endpoints", endpoints(&slices, text(port, "name")));
+        out.field(0, "Endpoints", format_ready_endpoints(&slices, text(port, "name")));
     }
     out.field(0, "Session Affinity", text(spec, "sessionAffinity"));
-    out.optional_field(0, "External Traffic Policy", text(spec, "externalTrafficPolicy"));
-    out.optional_field(0, "Internal Traffic Policy", text(spec, "internalTrafficPolicy"));
+    out.write_field_if_set(0, "External Traffic Policy", text(spec, "externalTrafficPolicy"));
+    out.write_field_if_set(0, "Internal Traffic Policy", text(spec, "internalTrafficPolicy"));
     if number(spec, &["healthCheckNodePort"]) != 0 {
         out.field(0, "HealthCheck NodePort", number(spec, &["healthCheckNodePort"]));
     }
-    let ranges = strings(spec, &["loadBalancerSourceRanges"]).join(",");
-    out.optional_field(0, "LoadBalancer Source Ranges", &ranges);
-    out.optional_field(0, "Traffic Distribution", text(spec, "trafficDistribution"));
+    let ranges = string_array_at(spec, &["loadBalancerSourceRanges"]).join(",");
+    out.write_field_if_set(0, "LoadBalancer Source Ranges", &ranges);
+    out.write_field_if_set(0, "Traffic Distribution", text(spec, "trafficDistribution"));
     Ok(out)
 }
 
 /// Formats the ready endpoints of the named port.
-fn endpoints(slices: &[Value], port: &str) -> String {
+fn format_ready_endpoints(slices: &[Value], port: &str) -> String {
     let mut addresses = Vec::new();
     for slice in slices {
         for slice_port in
@@ -79,9 +89,9 @@ fn endpoints(slices: &[Value], port: &str) -> String {
                 if ready == Some(false) {
                     continue;
                 }
-                let address = strings(endpoint, &["addresses"]);
+                let address = string_array_at(endpoint, &["addresses"]);
                 let Some(address) = address.first() else { continue };
-                let number = scalar(&slice_port["port"]);
+                let number = format_scalar(&slice_port["port"]);
                 addresses.push(match address.contains(':') {
                     true => format!("[{address}]:{number}"),
                     false => format!("{address}:{number}"),
@@ -107,7 +117,7 @@ mod tests {
             {"addresses": ["10.0.0.2"], "conditions": {"ready": false}},
             {"addresses": ["fd00::1"]}]});
         let slices = [slice];
-        assert_eq!(endpoints(&slices, "http"), "10.0.0.1:80,[fd00::1]:80");
-        assert_eq!(endpoints(&slices, "other"), "");
+        assert_eq!(format_ready_endpoints(&slices, "http"), "10.0.0.1:80,[fd00::1]:80");
+        assert_eq!(format_ready_endpoints(&slices, "other"), "");
     }
 }

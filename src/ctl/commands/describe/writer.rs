@@ -25,7 +25,7 @@ pub struct DescribeWriter {
 
 impl DescribeWriter {
     /// Writes a line, indented by two spaces per `level`.
-    pub fn line(&mut self, level: usize, line: &str) {
+    pub fn write_line(&mut self, level: usize, line: &str) {
         self.lines.extend(std::iter::repeat_n("  ", level));
         self.lines.push_str(line);
         self.lines.push('\n');
@@ -33,11 +33,11 @@ impl DescribeWriter {
 
     /// Writes `name:` and a value.
     pub fn field(&mut self, level: usize, name: &str, value: impl std::fmt::Display) {
-        self.line(level, &format!("{name}:\t{value}"));
+        self.write_line(level, &format!("{name}:\t{value}"));
     }
 
     /// Writes `name:` and a value, unless the value is empty.
-    pub fn optional_field(&mut self, level: usize, name: &str, value: &str) {
+    pub fn write_field_if_set(&mut self, level: usize, name: &str, value: &str) {
         if !value.is_empty() {
             self.field(level, name, value);
         }
@@ -46,16 +46,16 @@ impl DescribeWriter {
     /// Writes `title:` and one value per line, or `<none>`.
     pub fn list(&mut self, title: &str, values: &[String]) {
         match values {
-            [] => self.line(0, &format!("{title}:\t<none>")),
+            [] => self.write_line(0, &format!("{title}:\t<none>")),
             [first, rest @ ..] => {
-                self.line(0, &format!("{title}:\t{first}"));
-                rest.iter().for_each(|value| self.line(0, &format!("\t{value}")));
+                self.write_line(0, &format!("{title}:\t{first}"));
+                rest.iter().for_each(|value| self.write_line(0, &format!("\t{value}")));
             }
         }
     }
 
     /// Writes a string map, one entry per line.
-    pub fn map(&mut self, title: &str, map: Option<&Value>, separator: &str) {
+    pub fn write_string_map(&mut self, title: &str, map: Option<&Value>, separator: &str) {
         let entries = map.and_then(Value::as_object).into_iter().flatten();
         let lines: Vec<String> = entries
             .map(|(name, value)| format!("{name}{separator}{}", value.as_str().unwrap_or("")))
@@ -112,7 +112,7 @@ pub fn items<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Va
 }
 
 /// Returns the strings of the array at `path`.
-pub fn strings(value: &Value, path: &[&str]) -> Vec<String> {
+pub fn string_array_at(value: &Value, path: &[&str]) -> Vec<String> {
     items(value, path).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
@@ -122,7 +122,7 @@ pub fn number(value: &Value, path: &[&str]) -> i64 {
 }
 
 /// Formats a scalar without JSON quotes. Null becomes "".
-pub fn scalar(value: &Value) -> String {
+pub fn format_scalar(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -131,7 +131,7 @@ pub fn scalar(value: &Value) -> String {
 }
 
 /// Returns `<none>` for an empty string.
-pub fn or_none(text: &str) -> &str {
+pub fn none_placeholder_if_empty(text: &str) -> &str {
     if text.is_empty() { "<none>" } else { text }
 }
 
@@ -162,8 +162,8 @@ mod tests {
     fn values_are_aligned() {
         let mut out = DescribeWriter::default();
         out.field(0, "Name", "a");
-        out.map("Labels", Some(&json!({"x": "1", "y": "2"})), "=");
-        out.map("Node-Selectors", None, "=");
+        out.write_string_map("Labels", Some(&json!({"x": "1", "y": "2"})), "=");
+        out.write_string_map("Node-Selectors", None, "=");
         assert_eq!(
             out.finish(),
             "Name:            a\nLabels:          x=1\n                 y=2\n\

@@ -37,7 +37,7 @@ pub struct Run {
     annotations: Vec<String>,
     /// Restart policy of the pod
     #[arg(long, value_enum, default_value = "Always", ignore_case = true)]
-    restart: Restart,
+    restart: RestartPolicyArg,
     /// Image pull policy of the container
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
     image_pull_policy: Option<String>,
@@ -74,7 +74,7 @@ pub struct Run {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 #[value(rename_all = "PascalCase")]
-enum Restart {
+enum RestartPolicyArg {
     Always,
     OnFailure,
     Never,
@@ -89,15 +89,15 @@ impl Run {
             "--dry-run=[server|client] can't be used with attached containers options (--attach, \
              --stdin, or --tty)"
         );
-        self.create(session, self.pod()?, attaches).await?;
+        self.create_pod(session, self.build_pod_manifest()?, attaches).await?;
         if let (true, Some(port)) = (self.expose, self.port) {
-            let labels = self.labels()?;
+            let labels = self.pod_labels()?;
             let port = json!({"port": port, "protocol": "TCP", "targetPort": port});
             if self.mutation.output == OutputFormat::Yaml {
                 output::print("---\n")?;
             }
             let service = expose::service(&self.name, &json!({}), &labels, vec![port]);
-            self.create(session, service, attaches).await?;
+            self.create_pod(session, service, attaches).await?;
         }
         if !attaches {
             return Ok(0);
@@ -105,13 +105,13 @@ impl Run {
         let foreground = Foreground {
             stdin: self.stdin,
             quiet: self.quiet,
-            wait_for_exit: !matches!(self.restart, Restart::Always),
+            wait_for_exit: !matches!(self.restart, RestartPolicyArg::Always),
             remove: self.rm,
         };
         foreground.run(session, &self.name).await
     }
 
-    async fn create(
+    async fn create_pod(
         &self,
         session: &Session,
         mut object: Value,
@@ -126,14 +126,14 @@ impl Run {
         if quiet { Ok(()) } else { self.mutation.print_result(kind, &object, "created") }
     }
 
-    fn labels(&self) -> anyhow::Result<Value> {
+    fn pod_labels(&self) -> anyhow::Result<Value> {
         match self.labels.as_str() {
             "" => Ok(json!({"run": self.name})),
             text => expose::labels(text),
         }
     }
 
-    fn pod(&self) -> anyhow::Result<Value> {
+    fn build_pod_manifest(&self) -> anyhow::Result<Value> {
         let mut container = json!({"name": self.name, "image": self.image});
         let env = self.env.iter().map(|pair| match pair.split_once('=') {
             Some((name, value)) if !name.is_empty() => Ok(json!({"name": name, "value": value})),
@@ -165,7 +165,7 @@ impl Run {
         }
         let restart = format!("{:?}", self.restart);
         let mut pod = json!({"apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": self.name, "labels": self.labels()?},
+            "metadata": {"name": self.name, "labels": self.pod_labels()?},
             "spec": {"containers": [container], "restartPolicy": restart}});
         for pair in &self.annotations {
             let split = pair.split_once('=').filter(|(name, _)| !name.is_empty());
@@ -183,7 +183,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Cli {
+    struct TestArgsParser {
         #[command(flatten)]
         run: Run,
     }
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn generated_pod_matches_kubectl() {
         let args = "run web --image i --env A=b=c --port 80 --restart=Never -- x y";
-        let pod = Cli::parse_from(args.split(' ')).run.pod().unwrap();
+        let pod = TestArgsParser::parse_from(args.split(' ')).run.build_pod_manifest().unwrap();
         assert_eq!(pod["metadata"]["labels"], json!({"run": "web"}));
         assert_eq!(pod["spec"]["restartPolicy"], "Never");
         let container = json!({"name": "web", "image": "i", "args": ["x", "y"],

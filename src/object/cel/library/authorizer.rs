@@ -3,7 +3,8 @@
 use std::rc::Rc;
 
 use super::{
-    Body, Cost, Function, Meter, Result, UNIT, Val, failed, function, no_overload, special,
+    CostMeter, Function, FunctionCostModel, FunctionImplementation, Result, UNIT, Val,
+    define_function_with_body, define_strict_function, evaluation_error, no_such_overload_error,
 };
 use crate::object::selector::{is_dns_label, is_dns_subdomain};
 
@@ -14,7 +15,7 @@ pub(crate) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck"
 
 /// The attributes of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Access {
+pub(crate) struct AuthorizationAttributes {
     /// The namespace and name of the ServiceAccount to check, or `None` for the user who sent the
     /// request.
     pub service_account: Option<(String, String)>,
@@ -32,7 +33,7 @@ pub(crate) struct Access {
 
 /// The result of a check.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Verdict {
+pub(crate) struct AuthorizationDecision {
     pub allowed: bool,
     pub reason: String,
 }
@@ -41,75 +42,98 @@ const NARROW: &str = ".ResourceCheck string > ResourceCheck";
 const CHECK: &str = ".PathCheck string > Decision; .ResourceCheck string > Decision";
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("serviceAccount", ".Authorizer string string > Authorizer", UNIT, service_account),
-    function("path", ".Authorizer string > PathCheck", UNIT, |a, meter| {
-        required(&a[1], "path").and(with_attribute(a, meter, |it| &mut it.path))
+    define_strict_function(
+        "serviceAccount",
+        ".Authorizer string string > Authorizer",
+        UNIT,
+        service_account_authorizer,
+    ),
+    define_strict_function("path", ".Authorizer string > PathCheck", UNIT, |a, meter| {
+        require_non_empty(&a[1], "path").and(with_attribute(a, meter, |it| &mut it.path))
     }),
-    function("group", ".Authorizer string > GroupCheck", UNIT, |a, meter| {
+    define_strict_function("group", ".Authorizer string > GroupCheck", UNIT, |a, meter| {
         with_attribute(a, meter, |it| &mut it.group)
     }),
-    function("resource", ".GroupCheck string > ResourceCheck", UNIT, |a, meter| {
-        required(&a[1], "resource").and(with_attribute(a, meter, |it| &mut it.resource))
+    define_strict_function("resource", ".GroupCheck string > ResourceCheck", UNIT, |a, meter| {
+        require_non_empty(&a[1], "resource").and(with_attribute(a, meter, |it| &mut it.resource))
     }),
-    function("subresource", NARROW, UNIT, |a, meter| {
+    define_strict_function("subresource", NARROW, UNIT, |a, meter| {
         with_attribute(a, meter, |it| &mut it.subresource)
     }),
-    function("namespace", NARROW, UNIT, |a, meter| {
+    define_strict_function("namespace", NARROW, UNIT, |a, meter| {
         with_attribute(a, meter, |it| &mut it.namespace)
     }),
-    function("name", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.name)),
-    function("fieldSelector", NARROW, Cost::Selector, |a, meter| {
+    define_strict_function("name", NARROW, UNIT, |a, meter| {
+        with_attribute(a, meter, |it| &mut it.name)
+    }),
+    define_strict_function("fieldSelector", NARROW, FunctionCostModel::Selector, |a, meter| {
         with_attribute(a, meter, |it| &mut it.field_selector)
     }),
-    function("labelSelector", NARROW, Cost::Selector, |a, meter| {
+    define_strict_function("labelSelector", NARROW, FunctionCostModel::Selector, |a, meter| {
         with_attribute(a, meter, |it| &mut it.label_selector)
     }),
-    special("check", CHECK, Cost::Fixed(350_000), Body::Authorize),
-    function("allowed", ".Decision > bool", UNIT, |a, _| Ok(verdict(&a[0])?.allowed.into())),
-    function("reason", ".Decision > string", UNIT, |a, _| {
-        Ok(Val::string(&*verdict(&a[0])?.reason))
+    define_function_with_body(
+        "check",
+        CHECK,
+        FunctionCostModel::Fixed(350_000),
+        FunctionImplementation::Authorize,
+    ),
+    define_strict_function("allowed", ".Decision > bool", UNIT, |a, _| {
+        Ok(as_authorization_decision(&a[0])?.allowed.into())
+    }),
+    define_strict_function("reason", ".Decision > string", UNIT, |a, _| {
+        Ok(Val::string(&*as_authorization_decision(&a[0])?.reason))
     }),
     // Authorizers work from in-memory state and cannot fail.
-    function("error", ".Decision > string", UNIT, |a, _| verdict(&a[0]).map(|_| Val::string(""))),
-    function("errored", ".Decision > bool", UNIT, |a, _| verdict(&a[0]).map(|_| false.into())),
+    define_strict_function("error", ".Decision > string", UNIT, |a, _| {
+        as_authorization_decision(&a[0]).map(|_| Val::string(""))
+    }),
+    define_strict_function("errored", ".Decision > bool", UNIT, |a, _| {
+        as_authorization_decision(&a[0]).map(|_| false.into())
+    }),
 ];
 
-fn required(value: &Val, what: &str) -> Result<()> {
-    match value.text()?.trim() {
-        "" => Err(failed(format!("{what} must not be empty"))),
+fn require_non_empty(value: &Val, what: &str) -> Result<()> {
+    match value.try_as_str()?.trim() {
+        "" => Err(evaluation_error(format!("{what} must not be empty"))),
         _ => Ok(()),
     }
 }
 
 fn with_attribute<'a>(
     args: &[Val],
-    meter: &mut Meter,
-    field: fn(&mut Access) -> &mut String,
+    meter: &mut CostMeter,
+    field: fn(&mut AuthorizationAttributes) -> &mut String,
 ) -> Result<Val<'a>> {
-    let Val::Access(access) = &args[0] else { return Err(no_overload()) };
+    let Val::Access(access) = &args[0] else { return Err(no_such_overload_error()) };
     let mut it = (**access).clone();
-    *field(&mut it) = args[1].text()?.to_owned();
+    *field(&mut it) = args[1].try_as_str()?.to_owned();
     let texts = [&it.path, &it.group, &it.resource, &it.subresource, &it.namespace, &it.name];
     let texts = texts.into_iter().chain([&it.field_selector, &it.label_selector]);
-    meter.bytes(size_of::<Access>() + texts.map(String::len).sum::<usize>())?;
+    meter.charge_bytes(
+        size_of::<AuthorizationAttributes>() + texts.map(String::len).sum::<usize>(),
+    )?;
     Ok(Val::Access(Rc::new(it)))
 }
 
-fn service_account<'a>(args: &[Val<'a>], _: &mut Meter) -> Result<Val<'a>> {
+fn service_account_authorizer<'a>(args: &[Val<'a>], _: &mut CostMeter) -> Result<Val<'a>> {
     let [Val::Access(_), Val::Str(namespace), Val::Str(name)] = args else {
-        return Err(no_overload());
+        return Err(no_such_overload_error());
     };
     if !is_dns_subdomain(name) {
-        return Err(failed("Invalid service account name"));
+        return Err(evaluation_error("Invalid service account name"));
     }
     if !is_dns_label(namespace) {
-        return Err(failed("Invalid service account namespace"));
+        return Err(evaluation_error("Invalid service account namespace"));
     }
     let service_account = Some(((**namespace).to_owned(), (**name).to_owned()));
-    Ok(Val::Access(Rc::new(Access { service_account, ..Access::default() })))
+    Ok(Val::Access(Rc::new(AuthorizationAttributes {
+        service_account,
+        ..AuthorizationAttributes::default()
+    })))
 }
 
-fn verdict<'v>(value: &'v Val) -> Result<&'v Verdict> {
-    let Val::Verdict(verdict) = value else { return Err(no_overload()) };
+fn as_authorization_decision<'v>(value: &'v Val) -> Result<&'v AuthorizationDecision> {
+    let Val::Verdict(verdict) = value else { return Err(no_such_overload_error()) };
     Ok(verdict)
 }

@@ -2,77 +2,100 @@
 
 use std::cmp::Ordering;
 
-use super::compare::{contains, equal, order, sorted};
-use super::{Cost, Function, Meter, Result, Val, failed, function, operators, strings};
+use super::compare::{compare_values, equal, list_contains, values_sorted_by_key};
+use super::{
+    CostMeter, Function, FunctionCostModel, Result, Val, define_strict_function, evaluation_error,
+    operators, strings,
+};
 
 const INDEX_OF: &str = ".[A] A > int; .string string > int; .string string int > int";
 const SETS: &str = "[A] [A] > bool";
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("isSorted", ".[ORD] > bool", Cost::Search, |a, _| {
+    define_strict_function("isSorted", ".[ORD] > bool", FunctionCostModel::Search, |a, _| {
         for (one, next) in a[0].items()?.zip(a[0].items()?.skip(1)) {
-            if order(&one?, &next?)?.is_gt() {
+            if compare_values(&one?, &next?)?.is_gt() {
                 return Ok(false.into());
             }
         }
         Ok(true.into())
     }),
-    function("sum", ".[SUM] > SUM", Cost::Search, |a, meter| {
+    define_strict_function("sum", ".[SUM] > SUM", FunctionCostModel::Search, |a, meter| {
         let sum = a[0].items()?.reduce(|sum, item| operators::add(&[sum?, item?], meter));
-        sum.unwrap_or(Ok(match a.get(1).map(Val::text) {
+        sum.unwrap_or(Ok(match a.get(1).map(Val::try_as_str) {
             Some(Ok("uint")) => Val::Uint(0),
             Some(Ok("double")) => Val::Double(0.0),
             Some(Ok("duration")) => Val::Duration(0),
             _ => Val::Int(0),
         }))
     }),
-    function("min", ".[ORD] > ORD", Cost::Search, |a, _| min_or_max(&a[0], "min", Ordering::Less)),
-    function("max", ".[ORD] > ORD", Cost::Search, |a, _| {
+    define_strict_function("min", ".[ORD] > ORD", FunctionCostModel::Search, |a, _| {
+        min_or_max(&a[0], "min", Ordering::Less)
+    }),
+    define_strict_function("max", ".[ORD] > ORD", FunctionCostModel::Search, |a, _| {
         min_or_max(&a[0], "max", Ordering::Greater)
     }),
-    function("indexOf", INDEX_OF, Cost::Search, |a, meter| position(a, false, meter)),
-    function("lastIndexOf", INDEX_OF, Cost::Search, |a, meter| position(a, true, meter)),
-    function("slice", ".[A] int int > [A]", Cost::Build, slice),
-    function("reverse", ".[A] > [A]", Cost::Build, |a, meter| {
-        meter.charge(a[0].weight() as u64)?;
+    define_strict_function("indexOf", INDEX_OF, FunctionCostModel::Search, |a, meter| {
+        list_index_of(a, false, meter)
+    }),
+    define_strict_function("lastIndexOf", INDEX_OF, FunctionCostModel::Search, |a, meter| {
+        list_index_of(a, true, meter)
+    }),
+    define_strict_function("slice", ".[A] int int > [A]", FunctionCostModel::Build, slice_list),
+    define_strict_function("reverse", ".[A] > [A]", FunctionCostModel::Build, |a, meter| {
+        meter.charge(a[0].length_or_one() as u64)?;
         Val::list(a[0].items()?.rev().collect::<Result<_>>()?)
     }),
-    function("lists.range", "int > [int]", Cost::Build, |a, meter| {
-        meter.charge(a[0].int()?.max(0) as u64)?;
-        Val::list((0..a[0].int()?).map(Val::Int).collect())
+    define_strict_function("lists.range", "int > [int]", FunctionCostModel::Build, |a, meter| {
+        meter.charge(a[0].try_as_int()?.max(0) as u64)?;
+        Val::list((0..a[0].try_as_int()?).map(Val::Int).collect())
     }),
-    function("flatten", ".[[A]] > [A]; .[dyn] int > [dyn]", Cost::Build, |a, meter| {
-        let depth = u64::try_from(a.get(1).map_or(Ok(1), Val::int)?);
-        let mut items = Vec::new();
-        flatten(
-            &a[0],
-            depth.map_err(|_| failed("level must be non-negative"))?,
-            &mut items,
-            meter,
-        )?;
-        Val::list(items)
+    define_strict_function(
+        "flatten",
+        ".[[A]] > [A]; .[dyn] int > [dyn]",
+        FunctionCostModel::Build,
+        |a, meter| {
+            let depth = u64::try_from(a.get(1).map_or(Ok(1), Val::try_as_int)?);
+            let mut items = Vec::new();
+            flatten(
+                &a[0],
+                depth.map_err(|_| evaluation_error("level must be non-negative"))?,
+                &mut items,
+                meter,
+            )?;
+            Val::list(items)
+        },
+    ),
+    define_strict_function("sort", ".[ORD] > [ORD]", FunctionCostModel::Sort, |a, _| {
+        values_sorted_by_key(
+            a[0].items()?.map(|item| item.map(|it| (it.clone(), it))).collect::<Result<_>>()?,
+        )
     }),
-    function("sort", ".[ORD] > [ORD]", Cost::Sort, |a, _| {
-        sorted(a[0].items()?.map(|item| item.map(|it| (it.clone(), it))).collect::<Result<_>>()?)
+    define_strict_function("distinct", ".[A] > [A]", FunctionCostModel::Sort, distinct_items),
+    define_strict_function("sets.contains", SETS, FunctionCostModel::Sets(1), |a, meter| {
+        Ok((!any_item_membership_is(&a[1], false, &a[0], meter)?).into())
     }),
-    function("distinct", ".[A] > [A]", Cost::Sort, distinct),
-    function("sets.contains", SETS, Cost::Sets(1), |a, meter| {
-        Ok((!any(&a[1], false, &a[0], meter)?).into())
+    define_strict_function("sets.intersects", SETS, FunctionCostModel::Sets(1), |a, meter| {
+        Ok(any_item_membership_is(&a[0], true, &a[1], meter)?.into())
     }),
-    function("sets.intersects", SETS, Cost::Sets(1), |a, meter| {
-        Ok(any(&a[0], true, &a[1], meter)?.into())
-    }),
-    function("sets.equivalent", SETS, Cost::Sets(2), |a, meter| {
-        Ok((!any(&a[0], false, &a[1], meter)? && !any(&a[1], false, &a[0], meter)?).into())
+    define_strict_function("sets.equivalent", SETS, FunctionCostModel::Sets(2), |a, meter| {
+        Ok((!any_item_membership_is(&a[0], false, &a[1], meter)?
+            && !any_item_membership_is(&a[1], false, &a[0], meter)?)
+        .into())
     }),
 ];
 
 /// Returns whether any item of `list` is in `other`, or, if `present` is false, whether any is missing
 /// from `other`.
-fn any<'a>(list: &Val<'a>, present: bool, other: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+fn any_item_membership_is<'a>(
+    list: &Val<'a>,
+    present: bool,
+    other: &Val<'a>,
+    meter: &mut CostMeter,
+) -> Result<bool> {
     for item in list.items()? {
-        meter.bytes(8)?;
-        if contains(other, &item?, meter)? == present {
+        meter.charge_bytes(8)?;
+        if list_contains(other, &item?, meter)? == present {
             return Ok(true);
         }
     }
@@ -82,16 +105,16 @@ fn any<'a>(list: &Val<'a>, present: bool, other: &Val<'a>, meter: &mut Meter) ->
 fn min_or_max<'a>(list: &Val<'a>, name: &str, better: Ordering) -> Result<Val<'a>> {
     let best = list.items()?.reduce(|best, item| {
         let (best, item) = (best?, item?);
-        Ok(if order(&item, &best)? == better { item } else { best })
+        Ok(if compare_values(&item, &best)? == better { item } else { best })
     });
-    best.unwrap_or_else(|| Err(failed(format!("{name} called on empty list"))))
+    best.unwrap_or_else(|| Err(evaluation_error(format!("{name} called on empty list"))))
 }
 
-fn position<'a>(args: &[Val<'a>], last: bool, meter: &mut Meter) -> Result<Val<'a>> {
+fn list_index_of<'a>(args: &[Val<'a>], last: bool, meter: &mut CostMeter) -> Result<Val<'a>> {
     if !args[0].is_list() {
-        return Ok(Val::Int(strings::position(args, last)?.map_or(-1, |at| at as i64)));
+        return Ok(Val::Int(strings::string_index_of(args, last)?.map_or(-1, |at| at as i64)));
     }
-    let length = args[0].weight();
+    let length = args[0].length_or_one();
     for at in (0..length).map(|at| if last { length - 1 - at } else { at }) {
         if equal(&args[0].item(at)?, &args[1], meter)? {
             return Ok(Val::Int(at as i64));
@@ -100,8 +123,9 @@ fn position<'a>(args: &[Val<'a>], last: bool, meter: &mut Meter) -> Result<Val<'
     Ok(Val::Int(-1))
 }
 
-fn slice<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
-    let (length, start, end) = (args[0].items()?.len() as i64, args[1].int()?, args[2].int()?);
+fn slice_list<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
+    let (length, start, end) =
+        (args[0].items()?.len() as i64, args[1].try_as_int()?, args[2].try_as_int()?);
     let cause = if start < 0 || end < 0 {
         "negative indexes not supported".to_owned()
     } else if start > end {
@@ -112,16 +136,16 @@ fn slice<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
         meter.charge((end - start) as u64)?;
         return Val::list((start..end).map(|at| args[0].item(at as usize)).collect::<Result<_>>()?);
     };
-    Err(failed(format!("cannot slice({start}, {end}), {cause}")))
+    Err(evaluation_error(format!("cannot slice({start}, {end}), {cause}")))
 }
 
 fn flatten<'a>(
     list: &Val<'a>,
     depth: u64,
     into: &mut Vec<Val<'a>>,
-    meter: &mut Meter,
+    meter: &mut CostMeter,
 ) -> Result<()> {
-    meter.values(list.weight())?;
+    meter.charge_value_allocation(list.length_or_one())?;
     for item in list.items()? {
         match item? {
             item if depth > 0 && item.is_list() => flatten(&item, depth - 1, into, meter)?,
@@ -131,7 +155,7 @@ fn flatten<'a>(
     Ok(())
 }
 
-fn distinct<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
+fn distinct_items<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
     let mut unique = Vec::new();
     'items: for item in args[0].items()? {
         let item = item?;

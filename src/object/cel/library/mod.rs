@@ -16,10 +16,10 @@ pub(super) mod time;
 pub(super) mod url;
 mod version;
 
-use super::meter::{Cost, Meter};
-use super::{Result, Val, compare, failed, no_overload};
+use super::meter::{CostMeter, FunctionCostModel};
+use super::{Result, Val, compare, evaluation_error, no_such_overload_error};
 
-const UNIT: Cost = Cost::Fixed(1);
+const UNIT: FunctionCostModel = FunctionCostModel::Fixed(1);
 
 static LIBRARIES: &[&[Function]] = &[
     operators::FUNCTIONS,
@@ -43,17 +43,17 @@ pub(super) struct Function {
     pub name: &'static str,
     /// The overloads, in the notation described in [`signature`].
     pub signatures: &'static str,
-    pub cost: Cost,
-    pub body: Body,
+    pub cost: FunctionCostModel,
+    pub body: FunctionImplementation,
 }
 
 /// A function whose arguments are evaluated before the call. Their number matches one of its signatures,
 /// but it must check their types.
-type Strict = for<'a> fn(&[Val<'a>], &mut Meter) -> Result<Val<'a>>;
+type Strict = for<'a> fn(&[Val<'a>], &mut CostMeter) -> Result<Val<'a>>;
 
 /// How a function is evaluated. All variants except `Strict` are implemented in the interpreter itself.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Body {
+pub(super) enum FunctionImplementation {
     Strict(Strict),
     /// `&&` or `||`, with its short-circuit value.
     Logic(bool),
@@ -65,33 +65,41 @@ pub(super) enum Body {
     Authorize,
 }
 
-const fn function(
+const fn define_strict_function(
     name: &'static str,
     signatures: &'static str,
-    cost: Cost,
+    cost: FunctionCostModel,
     body: Strict,
 ) -> Function {
-    special(name, signatures, cost, Body::Strict(body))
+    define_function_with_body(name, signatures, cost, FunctionImplementation::Strict(body))
 }
 
-const fn special(name: &'static str, signatures: &'static str, cost: Cost, body: Body) -> Function {
+const fn define_function_with_body(
+    name: &'static str,
+    signatures: &'static str,
+    cost: FunctionCostModel,
+    body: FunctionImplementation,
+) -> Function {
     Function { name, signatures, cost, body }
 }
 
-pub(super) fn all() -> impl Iterator<Item = &'static Function> {
+pub(super) fn all_functions() -> impl Iterator<Item = &'static Function> {
     LIBRARIES.iter().copied().flatten()
 }
 
-pub(super) fn find(name: &str) -> Option<&'static Function> {
-    all().find(|function| function.name == name)
+pub(super) fn find_function(name: &str) -> Option<&'static Function> {
+    all_functions().find(|function| function.name == name)
 }
 
 /// Reads an optional limit argument, such as that of `split`. A negative value means no limit.
-fn limit(arg: Option<&Val>) -> Result<usize> {
-    Ok(usize::try_from(arg.map_or(Ok(-1), Val::int)?).unwrap_or(usize::MAX))
+fn parse_limit_argument(arg: Option<&Val>) -> Result<usize> {
+    Ok(usize::try_from(arg.map_or(Ok(-1), Val::try_as_int)?).unwrap_or(usize::MAX))
 }
 
-fn string_list<'a>(parts: &mut dyn Iterator<Item = &str>, meter: &mut Meter) -> Result<Val<'a>> {
-    let parts = parts.map(|part| meter.bytes(48 + part.len()).map(|()| Val::string(part)));
+fn collect_string_list<'a>(
+    parts: &mut dyn Iterator<Item = &str>,
+    meter: &mut CostMeter,
+) -> Result<Val<'a>> {
+    let parts = parts.map(|part| meter.charge_bytes(48 + part.len()).map(|()| Val::string(part)));
     Val::list(parts.collect::<Result<_>>()?)
 }

@@ -2,30 +2,51 @@
 
 use ::regex::{Regex, RegexBuilder};
 
-use super::{Cost, Function, Meter, Result, Val, failed, function, limit, string_list};
+use super::{
+    CostMeter, Function, FunctionCostModel, Result, Val, collect_string_list,
+    define_strict_function, evaluation_error, parse_limit_argument,
+};
 
 const PATTERN_BYTES_MAX: usize = 100_000;
 const FIND_ALL: &str = ".string string > [string]; .string string int > [string]";
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("matches", ".string string > bool; string string > bool", Cost::Regex, |a, meter| {
-        Ok(compiled(&a[1], meter)?.is_match(a[0].text()?).into())
-    }),
-    function("find", ".string string > string", Cost::Regex, |a, meter| {
-        Ok(Val::string(compiled(&a[1], meter)?.find(a[0].text()?).map_or("", |it| it.as_str())))
-    }),
-    function("findAll", FIND_ALL, Cost::Regex, |a, meter| {
-        let found = compiled(&a[1], meter)?.find_iter(a[0].text()?).take(limit(a.get(2))?);
+    define_strict_function(
+        "matches",
+        ".string string > bool; string string > bool",
+        FunctionCostModel::Regex,
+        |a, meter| Ok(get_or_compile_regex(&a[1], meter)?.is_match(a[0].try_as_str()?).into()),
+    ),
+    define_strict_function(
+        "find",
+        ".string string > string",
+        FunctionCostModel::Regex,
+        |a, meter| {
+            Ok(Val::string(
+                get_or_compile_regex(&a[1], meter)?
+                    .find(a[0].try_as_str()?)
+                    .map_or("", |it| it.as_str()),
+            ))
+        },
+    ),
+    define_strict_function("findAll", FIND_ALL, FunctionCostModel::Regex, |a, meter| {
+        let found = get_or_compile_regex(&a[1], meter)?
+            .find_iter(a[0].try_as_str()?)
+            .take(parse_limit_argument(a.get(2))?);
         let found: Vec<&str> = found.map(|it| it.as_str()).collect();
-        string_list(&mut found.into_iter(), meter)
+        collect_string_list(&mut found.into_iter(), meter)
     }),
 ];
 
-fn compiled<'m>(pattern: &'m Val, meter: &'m mut Meter) -> Result<&'m Regex> {
+fn get_or_compile_regex<'m>(pattern: &'m Val, meter: &'m mut CostMeter) -> Result<&'m Regex> {
     if let Val::Pattern(literal) = pattern {
-        return literal.compiled.get_or_init(|| go_regex(&literal.source)).as_ref().map_err(failed);
+        return literal
+            .compiled
+            .get_or_init(|| compile_go_regex(&literal.source))
+            .as_ref()
+            .map_err(evaluation_error);
     }
-    let source = pattern.text()?;
+    let source = pattern.try_as_str()?;
     let entry = match meter.regex.take().filter(|(last, _)| last == source) {
         Some(entry) => entry,
         None => (source.to_owned(), compile_metered(source, meter)?),
@@ -35,44 +56,46 @@ fn compiled<'m>(pattern: &'m Val, meter: &'m mut Meter) -> Result<&'m Regex> {
 
 /// Compiles a pattern, retrying with larger size limits so that the meter is charged roughly for the size
 /// of the compiled regex.
-fn compile_metered(source: &str, meter: &mut Meter) -> Result<Regex> {
-    meter.bytes(100 * source.len())?;
+fn compile_metered(source: &str, meter: &mut CostMeter) -> Result<Regex> {
+    meter.charge_bytes(100 * source.len())?;
     for size in [8 << 10, 256 << 10] {
-        meter.bytes(size)?;
-        if let Ok(regex) = build(source, size) {
+        meter.charge_bytes(size)?;
+        if let Ok(regex) = compile_with_size_limit(source, size) {
             return Ok(regex);
         }
     }
-    meter.bytes(10 << 20)?;
-    go_regex(source).map_err(failed)
+    meter.charge_bytes(10 << 20)?;
+    compile_go_regex(source).map_err(evaluation_error)
 }
 
 /// Compiles a pattern with the semantics of Go's `regexp` package.
-pub(crate) fn go_regex(pattern: &str) -> Result<Regex, String> {
-    build(pattern, 32 << 20)
+pub(crate) fn compile_go_regex(pattern: &str) -> Result<Regex, String> {
+    compile_with_size_limit(pattern, 32 << 20)
 }
 
-fn build(pattern: &str, size_limit: usize) -> Result<Regex, String> {
+fn compile_with_size_limit(pattern: &str, size_limit: usize) -> Result<Regex, String> {
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(format!("error parsing regexp: longer than {PATTERN_BYTES_MAX} bytes"));
     }
-    RegexBuilder::new(&translate(pattern)).octal(true).size_limit(size_limit).build().map_err(
-        |error| {
+    RegexBuilder::new(&translate_go_syntax(pattern))
+        .octal(true)
+        .size_limit(size_limit)
+        .build()
+        .map_err(|error| {
             let error = error.to_string();
             let cause = error.lines().last().unwrap_or("").trim_start_matches("error: ");
             format!("error parsing regexp: {cause}: `{pattern}`")
-        },
-    )
+        })
 }
 
 /// Translates Go regex syntax to that of the `regex` crate. Go's character classes are ASCII-only, and Go
 /// treats as literals several characters that the crate reserves.
-fn translate(mut rest: &str) -> String {
+fn translate_go_syntax(mut rest: &str) -> String {
     let mut out = String::with_capacity(rest.len());
-    while let Some(character) = take(&mut rest) {
+    while let Some(character) = take_next_char(&mut rest) {
         match character {
-            '\\' => _ = escape(&mut rest, &mut out),
-            '[' => class(&mut rest, &mut out),
+            '\\' => _ = translate_escape(&mut rest, &mut out),
+            '[' => translate_character_class(&mut rest, &mut out),
             '{' if !is_repetition(rest) => out.push_str("\\{"),
             _ => out.push(character),
         }
@@ -80,7 +103,7 @@ fn translate(mut rest: &str) -> String {
     out
 }
 
-fn take(rest: &mut &str) -> Option<char> {
+fn take_next_char(rest: &mut &str) -> Option<char> {
     let character = rest.chars().next()?;
     *rest = &rest[character.len_utf8()..];
     Some(character)
@@ -95,8 +118,8 @@ fn is_repetition(rest: &str) -> bool {
 
 /// Translates an escape sequence, starting after the backslash. Returns whether it denotes a single
 /// character.
-fn escape(rest: &mut &str, out: &mut String) -> bool {
-    let Some(character) = take(rest) else {
+fn translate_escape(rest: &mut &str, out: &mut String) -> bool {
+    let Some(character) = take_next_char(rest) else {
         out.push('\\');
         return false;
     };
@@ -131,10 +154,10 @@ fn escape(rest: &mut &str, out: &mut String) -> bool {
 }
 
 /// Translates a character class, starting after the `[`.
-fn class(rest: &mut &str, out: &mut String) {
+fn translate_character_class(rest: &mut &str, out: &mut String) {
     out.push('[');
     if rest.starts_with('^') {
-        out.extend(take(rest));
+        out.extend(take_next_char(rest));
     }
     loop {
         let name = rest
@@ -143,19 +166,22 @@ fn class(rest: &mut &str, out: &mut String) {
         if let Some(after) = name.and_then(|after| after.strip_prefix(":]")) {
             out.push_str(&rest[..rest.len() - after.len()]);
             *rest = after;
-        } else if class_member(rest, out) && rest.starts_with('-') && !rest.starts_with("-]") {
-            out.extend(take(rest));
-            class_member(rest, out);
+        } else if translate_class_member(rest, out)
+            && rest.starts_with('-')
+            && !rest.starts_with("-]")
+        {
+            out.extend(take_next_char(rest));
+            translate_class_member(rest, out);
         }
         if rest.is_empty() || rest.starts_with(']') {
-            return out.extend(take(rest));
+            return out.extend(take_next_char(rest));
         }
     }
 }
 
-fn class_member(rest: &mut &str, out: &mut String) -> bool {
-    match take(rest) {
-        Some('\\') => return escape(rest, out),
+fn translate_class_member(rest: &mut &str, out: &mut String) -> bool {
+    match take_next_char(rest) {
+        Some('\\') => return translate_escape(rest, out),
         Some(character @ ('[' | ']' | '&' | '~' | '-' | '^')) => out.extend(['\\', character]),
         character => out.extend(character),
     }

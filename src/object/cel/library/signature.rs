@@ -29,10 +29,11 @@ struct Overload {
     result: Type,
 }
 
-static OVERLOADS: LazyLock<HashMap<&str, Vec<Overload>>> =
-    LazyLock::new(|| super::all().map(|it| (it.name, overloads(it.signatures))).collect());
+static OVERLOADS: LazyLock<HashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
+    super::all_functions().map(|it| (it.name, parse_overloads(it.signatures))).collect()
+});
 
-fn overloads(signatures: &str) -> Vec<Overload> {
+fn parse_overloads(signatures: &str) -> Vec<Overload> {
     let expand = |text: &str| match FAMILIES.iter().find(|(family, _)| text.contains(family)) {
         Some((family, types)) => types.split(' ').map(|ty| text.replace(family, ty)).collect(),
         None => vec![text.to_owned()],
@@ -77,7 +78,7 @@ fn parse(text: &str) -> Type {
 
 /// Resolves the overload of a call. Returns the result type, and whether several overloads match the
 /// argument types.
-pub(in super::super) fn resolve(
+pub(in super::super) fn resolve_overload(
     function: &Function,
     member: bool,
     args: &[Node],
@@ -90,32 +91,35 @@ pub(in super::super) fn resolve(
                 .args
                 .iter()
                 .zip(args)
-                .all(|(wanted, arg)| bind(wanted, &arg.ty, &mut bound));
-        fits.then(|| substitute(&overload.result, &bound))
+                .all(|(wanted, arg)| bind_type_parameters(wanted, &arg.ty, &mut bound));
+        fits.then(|| substitute_type_parameters(&overload.result, &bound))
     });
     let first = results.next()?;
     Some(results.fold((first, false), |(ty, _), other| {
-        (if !ty.is_unknown() && ty.is(&other) { ty } else { Type::DYN }, true)
+        (if !ty.is_unknown() && ty.is_same_type(&other) { ty } else { Type::DYN }, true)
     }))
 }
 
-fn bind(wanted: &Type, found: &Type, bound: &mut [Type; 2]) -> bool {
+fn bind_type_parameters(wanted: &Type, found: &Type, bound: &mut [Type; 2]) -> bool {
     match (wanted, found) {
-        (Type::Parameter(at), _) => bound[*at].join(found).map(|ty| bound[*at] = ty).is_some(),
-        (Type::List(a), Type::List(b)) => bind(&a.item, &b.item, bound),
-        (Type::Map(a), Type::Map(b)) => {
-            bind(&a.key, &b.key, bound) && bind(&a.value, &b.value, bound)
+        (Type::Parameter(at), _) => {
+            bound[*at].common_supertype(found).map(|ty| bound[*at] = ty).is_some()
         }
-        (Type::Optional(a), Type::Optional(b)) => bind(a, b, bound),
-        _ => wanted.join(found).is_some(),
+        (Type::List(a), Type::List(b)) => bind_type_parameters(&a.item, &b.item, bound),
+        (Type::Map(a), Type::Map(b)) => {
+            bind_type_parameters(&a.key, &b.key, bound)
+                && bind_type_parameters(&a.value, &b.value, bound)
+        }
+        (Type::Optional(a), Type::Optional(b)) => bind_type_parameters(a, b, bound),
+        _ => wanted.common_supertype(found).is_some(),
     }
 }
 
-fn substitute(ty: &Type, bound: &[Type; 2]) -> Type {
+fn substitute_type_parameters(ty: &Type, bound: &[Type; 2]) -> Type {
     match ty {
         Type::Parameter(at) => bound[*at].clone(),
-        Type::List(list) => substitute(&list.item, bound).list(),
-        Type::Optional(inner) => substitute(inner, bound).optional(),
+        Type::List(list) => substitute_type_parameters(&list.item, bound).list(),
+        Type::Optional(inner) => substitute_type_parameters(inner, bound).optional(),
         _ => ty.clone(),
     }
 }
@@ -124,6 +128,6 @@ fn substitute(ty: &Type, bound: &[Type; 2]) -> Type {
 mod tests {
     #[test]
     fn every_signature_parses_and_every_name_is_unique() {
-        assert_eq!(super::OVERLOADS.len(), super::super::all().count());
+        assert_eq!(super::OVERLOADS.len(), super::super::all_functions().count());
     }
 }

@@ -4,8 +4,10 @@ use jiff::SignedDuration;
 use jiff::civil::{DateTime, date};
 use jiff::tz::{Offset, TimeZone};
 
-use super::convert::parsed;
-use super::{Function, Result, UNIT, Val, failed, function, no_overload};
+use super::convert::value_or_conversion_error;
+use super::{
+    Function, Result, UNIT, Val, define_strict_function, evaluation_error, no_such_overload_error,
+};
 use crate::stdx::duration::{parse_nanos, split_while};
 
 const EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
@@ -29,34 +31,56 @@ const DATE: &str = ".timestamp > int; .timestamp string > int";
 const CLOCK: &str = ".timestamp > int; .timestamp string > int; .duration > int";
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("duration", DURATION, UNIT, |a, _| match &a[0] {
+    define_strict_function("duration", DURATION, UNIT, |a, _| match &a[0] {
         Val::Duration(nanos) | Val::Int(nanos) => Ok(Val::Duration(*nanos)),
-        other => parsed(parse_nanos(other.text()?).map(Val::Duration), "google.protobuf.Duration"),
+        other => value_or_conversion_error(
+            parse_nanos(other.try_as_str()?).map(Val::Duration),
+            "google.protobuf.Duration",
+        ),
     }),
-    function("timestamp", TIMESTAMP, UNIT, |a, _| match &a[0] {
+    define_strict_function("timestamp", TIMESTAMP, UNIT, |a, _| match &a[0] {
         Val::Timestamp(_) => Ok(a[0].clone()),
-        Val::Int(seconds) => add(EPOCH, SignedDuration::from_secs(*seconds)),
-        other => parsed(timestamp(other.text()?).map(Val::Timestamp), "google.protobuf.Timestamp"),
+        Val::Int(seconds) => add_duration(EPOCH, SignedDuration::from_secs(*seconds)),
+        other => value_or_conversion_error(
+            parse_rfc3339_timestamp(other.try_as_str()?).map(Val::Timestamp),
+            "google.protobuf.Timestamp",
+        ),
     }),
-    function("getFullYear", DATE, UNIT, |a, _| timestamp_field(a, |at| at.year().into())),
-    function("getMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.month() - 1).into())),
-    function("getDate", DATE, UNIT, |a, _| timestamp_field(a, |at| at.day().into())),
-    function("getDayOfMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.day() - 1).into())),
-    function("getDayOfYear", DATE, UNIT, |a, _| {
+    define_strict_function("getFullYear", DATE, UNIT, |a, _| {
+        timestamp_field(a, |at| at.year().into())
+    }),
+    define_strict_function("getMonth", DATE, UNIT, |a, _| {
+        timestamp_field(a, |at| (at.month() - 1).into())
+    }),
+    define_strict_function("getDate", DATE, UNIT, |a, _| timestamp_field(a, |at| at.day().into())),
+    define_strict_function("getDayOfMonth", DATE, UNIT, |a, _| {
+        timestamp_field(a, |at| (at.day() - 1).into())
+    }),
+    define_strict_function("getDayOfYear", DATE, UNIT, |a, _| {
         timestamp_field(a, |at| (at.day_of_year() - 1).into())
     }),
-    function("getDayOfWeek", DATE, UNIT, |a, _| {
+    define_strict_function("getDayOfWeek", DATE, UNIT, |a, _| {
         timestamp_field(a, |at| at.weekday().to_sunday_zero_offset().into())
     }),
-    function("getHours", CLOCK, UNIT, |a, _| clock(a, HOUR, |at| at.hour().into())),
-    function("getMinutes", CLOCK, UNIT, |a, _| clock(a, 60 * SECOND, |at| at.minute().into())),
-    function("getSeconds", CLOCK, UNIT, |a, _| clock(a, SECOND, |at| at.second().into())),
-    function("getMilliseconds", CLOCK, UNIT, |a, _| {
-        clock(a, 1_000_000, |at| at.millisecond().into())
+    define_strict_function("getHours", CLOCK, UNIT, |a, _| {
+        duration_or_timestamp_field(a, HOUR, |at| at.hour().into())
+    }),
+    define_strict_function("getMinutes", CLOCK, UNIT, |a, _| {
+        duration_or_timestamp_field(a, 60 * SECOND, |at| at.minute().into())
+    }),
+    define_strict_function("getSeconds", CLOCK, UNIT, |a, _| {
+        duration_or_timestamp_field(a, SECOND, |at| at.second().into())
+    }),
+    define_strict_function("getMilliseconds", CLOCK, UNIT, |a, _| {
+        duration_or_timestamp_field(a, 1_000_000, |at| at.millisecond().into())
     }),
 ];
 
-fn clock<'a>(args: &[Val], unit: i64, read: fn(DateTime) -> i64) -> Result<Val<'a>> {
+fn duration_or_timestamp_field<'a>(
+    args: &[Val],
+    unit: i64,
+    read: fn(DateTime) -> i64,
+) -> Result<Val<'a>> {
     match args {
         [Val::Duration(nanos)] => Ok(Val::Int(nanos / unit)),
         _ => timestamp_field(args, read),
@@ -66,36 +90,35 @@ fn clock<'a>(args: &[Val], unit: i64, read: fn(DateTime) -> i64) -> Result<Val<'
 fn timestamp_field<'a>(args: &[Val], read: fn(DateTime) -> i64) -> Result<Val<'a>> {
     let local = match args {
         [Val::Timestamp(at)] => *at,
-        [Val::Timestamp(at), Val::Str(zone)] => {
-            in_zone(*at, zone).ok_or_else(|| failed(format!("unknown time zone {}", &**zone)))?
-        }
-        _ => return Err(no_overload()),
+        [Val::Timestamp(at), Val::Str(zone)] => to_time_zone(*at, zone)
+            .ok_or_else(|| evaluation_error(format!("unknown time zone {}", &**zone)))?,
+        _ => return Err(no_such_overload_error()),
     };
     Ok(Val::Int(read(local)))
 }
 
-fn in_zone(at: DateTime, zone: &str) -> Option<DateTime> {
-    match offset(zone) {
+fn to_time_zone(at: DateTime, zone: &str) -> Option<DateTime> {
+    match parse_utc_offset(zone) {
         Some(offset) => at.checked_add(offset).ok(),
         None => Some(TimeZone::get(zone).ok()?.to_datetime(Offset::UTC.to_timestamp(at).ok()?)),
     }
 }
 
 /// Parses a UTC offset such as `+05:30`.
-fn offset(text: &str) -> Option<SignedDuration> {
+fn parse_utc_offset(text: &str) -> Option<SignedDuration> {
     let (hours, minutes) = text.split_once(':')?;
     let minutes =
         i64::from(hours.parse::<i8>().ok()?).abs() * 60 + i64::from(minutes.parse::<u8>().ok()?);
     Some(SignedDuration::from_mins(if text.starts_with('-') { -minutes } else { minutes }))
 }
 
-fn add<'a>(at: DateTime, by: SignedDuration) -> Result<Val<'a>> {
+fn add_duration<'a>(at: DateTime, by: SignedDuration) -> Result<Val<'a>> {
     let sum = at.checked_add(by).ok().filter(|sum| sum.year() >= 1);
-    sum.map(Val::Timestamp).ok_or_else(|| failed("timestamp overflow"))
+    sum.map(Val::Timestamp).ok_or_else(|| evaluation_error("timestamp overflow"))
 }
 
-pub(super) fn shift<'a>(at: DateTime, nanos: i64) -> Result<Val<'a>> {
-    add(at, SignedDuration::from_nanos(nanos))
+pub(super) fn add_nanoseconds<'a>(at: DateTime, nanos: i64) -> Result<Val<'a>> {
+    add_duration(at, SignedDuration::from_nanos(nanos))
 }
 
 pub(super) fn unix_seconds(at: DateTime) -> i64 {
@@ -103,15 +126,16 @@ pub(super) fn unix_seconds(at: DateTime) -> i64 {
 }
 
 /// Parses an RFC 3339 timestamp and converts it to UTC.
-pub(in super::super) fn timestamp(text: &str) -> Option<DateTime> {
+pub(in super::super) fn parse_rfc3339_timestamp(text: &str) -> Option<DateTime> {
     let (local, zone) = text.split_at(19 + text.get(19..)?.find(['Z', 'z', '+', '-'])?);
-    let offset = if zone.eq_ignore_ascii_case("Z") { SignedDuration::ZERO } else { offset(zone)? };
+    let offset =
+        if zone.eq_ignore_ascii_case("Z") { SignedDuration::ZERO } else { parse_utc_offset(zone)? };
     let local: DateTime = local.get(..29).unwrap_or(local).parse().ok()?;
     local.checked_sub(offset).ok().filter(|at| at.year() >= 1 && !text.contains(' '))
 }
 
 /// Parses the OpenAPI `duration` format into nanoseconds. Accepts Go's syntax, or words as in `3 days`.
-pub(in super::super) fn schema_duration(text: &str) -> Option<i64> {
+pub(in super::super) fn parse_openapi_duration(text: &str) -> Option<i64> {
     if let Some(nanos) = parse_nanos(text) {
         return Some(nanos);
     }

@@ -8,30 +8,42 @@ use std::collections::BTreeMap;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
 use super::super::types::DYN;
-use super::super::value::Key;
-use super::{Cost, Function, Meter, Result, UNIT, Val, failed, function, no_overload};
+use super::super::value::MapKey;
+use super::{
+    CostMeter, Function, FunctionCostModel, Result, UNIT, Val, define_strict_function,
+    evaluation_error, no_such_overload_error,
+};
 
 const PART: &str = ".URL > string";
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("url", "string > URL", Cost::Scan, |a, _| match Url::parse(a[0].text()?) {
-        Ok(url) => Ok(Val::Url(url.into())),
-        Err(cause) => {
-            Err(failed(format!("URL parse error during conversion from string: {cause}")))
-        }
+    define_strict_function(
+        "url",
+        "string > URL",
+        FunctionCostModel::Scan,
+        |a, _| match Url::parse(a[0].try_as_str()?) {
+            Ok(url) => Ok(Val::Url(url.into())),
+            Err(cause) => Err(evaluation_error(format!(
+                "URL parse error during conversion from string: {cause}"
+            ))),
+        },
+    ),
+    define_strict_function("isURL", "string > bool", UNIT, |a, meter| {
+        meter.charge_bytes(a[0].length_or_one())?;
+        Ok(Url::parse(a[0].try_as_str()?).is_ok().into())
     }),
-    function("isURL", "string > bool", UNIT, |a, meter| {
-        meter.bytes(a[0].weight())?;
-        Ok(Url::parse(a[0].text()?).is_ok().into())
-    }),
-    function("getScheme", PART, UNIT, |a, _| url_component(&a[0], |url| &url.scheme)),
-    function("getHost", PART, UNIT, |a, _| url_component(&a[0], |url| &url.host)),
-    function("getHostname", PART, UNIT, |a, _| {
+    define_strict_function("getScheme", PART, UNIT, |a, _| url_component(&a[0], |url| &url.scheme)),
+    define_strict_function("getHost", PART, UNIT, |a, _| url_component(&a[0], |url| &url.host)),
+    define_strict_function("getHostname", PART, UNIT, |a, _| {
         url_component(&a[0], |url| split_port(&url.host).0.trim_matches(['[', ']']))
     }),
-    function("getPort", PART, UNIT, |a, _| url_component(&a[0], |url| split_port(&url.host).1)),
-    function("getEscapedPath", PART, UNIT, |a, _| url_component(&a[0], |url| &url.path)),
-    function("getQuery", ".URL > {string:[string]}", UNIT, query),
+    define_strict_function("getPort", PART, UNIT, |a, _| {
+        url_component(&a[0], |url| split_port(&url.host).1)
+    }),
+    define_strict_function("getEscapedPath", PART, UNIT, |a, _| {
+        url_component(&a[0], |url| &url.path)
+    }),
+    define_strict_function("getQuery", ".URL > {string:[string]}", UNIT, query_parameters),
 ];
 
 #[derive(Debug, PartialEq)]
@@ -46,18 +58,20 @@ pub(crate) struct Url {
 
 impl Url {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        Self::read(text).map_err(|cause| format!("parse {text:?}: {cause}"))
+        Self::parse_url(text).map_err(|cause| format!("parse {text:?}: {cause}"))
     }
 
-    fn read(text: &str) -> Result<Self, &'static str> {
+    fn parse_url(text: &str) -> Result<Self, &'static str> {
         if text.is_empty() {
             return Err("empty url");
         }
         if text.contains(|character: char| character.is_ascii_control()) {
             return Err("net/url: invalid control character in URL");
         }
-        let is_scheme =
-            |it: &str| it.starts_with(|c: char| c.is_ascii_alphabetic()) && consists_of(it, "+-.");
+        let is_scheme = |it: &str| {
+            it.starts_with(|c: char| c.is_ascii_alphabetic())
+                && is_alphanumeric_or_allowed(it, "+-.")
+        };
         let (scheme, rest) =
             text.split_once(':').filter(|it| is_scheme(it.0)).unwrap_or(("", text));
         let (target, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -90,7 +104,7 @@ impl Url {
 
 fn check_authority(user: &str, host: &str) -> Result<(), &'static str> {
     let (name, port) = split_port(host);
-    if !consists_of(user, "-._:~!$&'()*+,;=%@") {
+    if !is_alphanumeric_or_allowed(user, "-._:~!$&'()*+,;=%@") {
         Err("net/url: invalid userinfo")
     } else if name.starts_with('[') && !name.ends_with(']') {
         Err("missing ']' in host")
@@ -103,7 +117,7 @@ fn check_authority(user: &str, host: &str) -> Result<(), &'static str> {
     }
 }
 
-fn consists_of(text: &str, punctuation: &str) -> bool {
+fn is_alphanumeric_or_allowed(text: &str, punctuation: &str) -> bool {
     text.chars().all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
 }
 
@@ -114,7 +128,7 @@ fn escapes_are_valid(text: &str) -> bool {
 }
 
 fn escaped_path(path: &str) -> String {
-    if consists_of(path, "-_.~$&+,/:;=@!'()*[]%") {
+    if is_alphanumeric_or_allowed(path, "-_.~$&+,/:;=@!'()*[]%") {
         return path.to_owned();
     }
     let mut escaped = String::new();
@@ -133,20 +147,20 @@ fn split_port(host: &str) -> (&str, &str) {
 }
 
 fn url_component<'a>(value: &Val, read: fn(&Url) -> &str) -> Result<Val<'a>> {
-    let Val::Url(url) = value else { return Err(no_overload()) };
+    let Val::Url(url) = value else { return Err(no_such_overload_error()) };
     Ok(Val::string(read(url)))
 }
 
-fn query<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
-    let Val::Url(url) = &args[0] else { return Err(no_overload()) };
-    meter.values(url.query.len())?;
+fn query_parameters<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
+    let Val::Url(url) = &args[0] else { return Err(no_such_overload_error()) };
+    meter.charge_value_allocation(url.query.len())?;
     let decode =
         |text: &str| Val::string(percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy());
-    let mut values: BTreeMap<Key, Vec<Val>> = BTreeMap::new();
+    let mut values: BTreeMap<MapKey, Vec<Val>> = BTreeMap::new();
     for pair in url.query.split('&') {
         if !pair.is_empty() && !pair.contains(';') && escapes_are_valid(pair) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            values.entry(Key(decode(key))).or_default().push(decode(value));
+            values.entry(MapKey(decode(key))).or_default().push(decode(value));
         }
     }
     let entries = values.into_iter().map(|(key, values)| Ok((key, Val::list(values)?)));

@@ -2,32 +2,49 @@
 
 use semver::Version;
 
-use super::{Cost, Function, Result, UNIT, Val, failed, function, no_overload};
+use super::{
+    Function, FunctionCostModel, Result, UNIT, Val, define_strict_function, evaluation_error,
+    no_such_overload_error,
+};
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    function("semver", "string > Semver; string bool > Semver", Cost::Scan, |a, _| {
-        let version =
-            Version::parse(&version_text(a)?).map_err(|error| failed(error.to_string()))?;
-        Ok(Val::Semver(version.into()))
+    define_strict_function(
+        "semver",
+        "string > Semver; string bool > Semver",
+        FunctionCostModel::Scan,
+        |a, _| {
+            let version = Version::parse(&version_text(a)?)
+                .map_err(|error| evaluation_error(error.to_string()))?;
+            Ok(Val::Semver(version.into()))
+        },
+    ),
+    define_strict_function(
+        "isSemver",
+        "string > bool; string bool > bool",
+        FunctionCostModel::Scan,
+        |a, _| Ok(Version::parse(&version_text(a)?).is_ok().into()),
+    ),
+    define_strict_function("major", ".Semver > int", UNIT, |a, _| {
+        semver_component(&a[0], |version| version.major)
     }),
-    function("isSemver", "string > bool; string bool > bool", Cost::Scan, |a, _| {
-        Ok(Version::parse(&version_text(a)?).is_ok().into())
+    define_strict_function("minor", ".Semver > int", UNIT, |a, _| {
+        semver_component(&a[0], |version| version.minor)
     }),
-    function("major", ".Semver > int", UNIT, |a, _| part(&a[0], |version| version.major)),
-    function("minor", ".Semver > int", UNIT, |a, _| part(&a[0], |version| version.minor)),
-    function("patch", ".Semver > int", UNIT, |a, _| part(&a[0], |version| version.patch)),
+    define_strict_function("patch", ".Semver > int", UNIT, |a, _| {
+        semver_component(&a[0], |version| version.patch)
+    }),
 ];
 
-fn part<'a>(value: &Val, read: fn(&Version) -> u64) -> Result<Val<'a>> {
-    let Val::Semver(version) = value else { return Err(no_overload()) };
+fn semver_component<'a>(value: &Val, read: fn(&Version) -> u64) -> Result<Val<'a>> {
+    let Val::Semver(version) = value else { return Err(no_such_overload_error()) };
     Ok(Val::Int(read(version) as i64))
 }
 
 /// Returns the version string to parse. If the second argument is `true`, normalizes it first: `v01.2`
 /// becomes `1.2.0`.
 fn version_text(args: &[Val]) -> Result<String> {
-    let text = args[0].text()?;
-    if !args.get(1).map_or(Ok(false), Val::bool)? {
+    let text = args[0].try_as_str()?;
+    if !args.get(1).map_or(Ok(false), Val::try_as_bool)? {
         return Ok(text.to_owned());
     }
     let mut parts: Vec<&str> = text.strip_prefix('v').unwrap_or(text).splitn(3, '.').collect();

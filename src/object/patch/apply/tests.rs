@@ -5,11 +5,11 @@ use serde_json::json;
 use super::*;
 use crate::object::schema::builtin;
 
-fn root(kind: &str) -> Root<'static> {
+fn schema_for_kind(kind: &str) -> Root<'static> {
     builtin().root_by_name(kind).unwrap()
 }
 
-fn manager(name: &str, second: i64) -> Manager {
+fn test_field_manager(name: &str, second: i64) -> Manager {
     Manager {
         name: name.to_owned(),
         api_version: "apps/v1".to_owned(),
@@ -19,7 +19,7 @@ fn manager(name: &str, second: i64) -> Manager {
     }
 }
 
-fn deployment(spec: Value) -> Value {
+fn deployment_with_spec(spec: Value) -> Value {
     json!({"apiVersion": "apps/v1", "kind": "Deployment",
         "metadata": {"name": "d", "namespace": "n"}, "spec": spec})
 }
@@ -30,10 +30,10 @@ fn apply_deployment(
     manager: &Manager,
     force: bool,
 ) -> Result<Value, Status> {
-    apply(root("apps.v1.Deployment"), live, &deployment(spec), manager, force)
+    apply(schema_for_kind("apps.v1.Deployment"), live, &deployment_with_spec(spec), manager, force)
 }
 
-fn entries(object: &Value) -> Vec<(String, Value)> {
+fn managed_fields_entries(object: &Value) -> Vec<(String, Value)> {
     let list = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     list.into_iter()
         .map(|entry| (entry["manager"].as_str().unwrap().to_owned(), entry["fieldsV1"].clone()))
@@ -44,7 +44,7 @@ fn entries(object: &Value) -> Vec<(String, Value)> {
 fn first_apply_creates_the_object_and_owns_its_fields() {
     let spec = json!({"replicas": 3, "template": {"spec": {"containers":
         [{"name": "c", "image": "i", "ports": [{"containerPort": 80}]}]}}});
-    let object = apply_deployment(None, spec, &manager("a", 0), false).unwrap();
+    let object = apply_deployment(None, spec, &test_field_manager("a", 0), false).unwrap();
     assert_eq!(
         object["metadata"]["managedFields"],
         json!([{"manager": "a", "operation": "Apply", "apiVersion": "apps/v1",
@@ -59,17 +59,18 @@ fn first_apply_creates_the_object_and_owns_its_fields() {
 #[test]
 fn identical_apply_is_a_no_op() {
     let spec = json!({"replicas": 3});
-    let first = apply_deployment(None, spec.clone(), &manager("a", 0), false).unwrap();
-    let second = apply_deployment(Some(&first), spec, &manager("a", 60), false).unwrap();
+    let first = apply_deployment(None, spec.clone(), &test_field_manager("a", 0), false).unwrap();
+    let second = apply_deployment(Some(&first), spec, &test_field_manager("a", 60), false).unwrap();
     assert_eq!(first, second);
 }
 
 #[test]
 fn field_of_another_manager_conflicts_unless_forced() {
-    let first = apply_deployment(None, json!({"replicas": 3}), &manager("a", 0), false).unwrap();
+    let first =
+        apply_deployment(None, json!({"replicas": 3}), &test_field_manager("a", 0), false).unwrap();
     let other = json!({"replicas": 5, "paused": true});
-    let status =
-        apply_deployment(Some(&first), other.clone(), &manager("b", 1), false).unwrap_err();
+    let status = apply_deployment(Some(&first), other.clone(), &test_field_manager("b", 1), false)
+        .unwrap_err();
     assert_eq!((status.code, status.reason.as_str()), (409, "Conflict"));
     assert_eq!(status.message, "Apply failed with 1 conflict: conflict with \"a\": .spec.replicas");
     let cause = &status.details.unwrap().causes[0];
@@ -79,11 +80,12 @@ fn field_of_another_manager_conflicts_unless_forced() {
         (".spec.replicas", "conflict with \"a\"")
     );
     // Applying the same value shares ownership instead of conflicting.
-    let shared = apply_deployment(Some(&first), json!({"replicas": 3}), &manager("b", 1), false);
-    assert_eq!(entries(&shared.unwrap()).len(), 2);
-    let forced = apply_deployment(Some(&first), other, &manager("b", 1), true).unwrap();
+    let shared =
+        apply_deployment(Some(&first), json!({"replicas": 3}), &test_field_manager("b", 1), false);
+    assert_eq!(managed_fields_entries(&shared.unwrap()).len(), 2);
+    let forced = apply_deployment(Some(&first), other, &test_field_manager("b", 1), true).unwrap();
     assert_eq!(
-        entries(&forced),
+        managed_fields_entries(&forced),
         [("b".to_owned(), json!({"f:spec": {"f:replicas": {}, "f:paused": {}}}))]
     );
     assert_eq!(forced["spec"]["replicas"], 5);
@@ -91,12 +93,19 @@ fn field_of_another_manager_conflicts_unless_forced() {
 
 #[test]
 fn several_conflicts_are_listed_by_manager() {
-    let first = apply_deployment(None, json!({"replicas": 3}), &manager("a", 0), false).unwrap();
+    let first =
+        apply_deployment(None, json!({"replicas": 3}), &test_field_manager("a", 0), false).unwrap();
     let mut second = first.clone();
     second["spec"]["paused"] = json!(true);
-    track(root("apps.v1.Deployment"), Some(&first), &mut second, &manager("kubectl-edit", 1));
+    track(
+        schema_for_kind("apps.v1.Deployment"),
+        Some(&first),
+        &mut second,
+        &test_field_manager("kubectl-edit", 1),
+    );
     let both = json!({"replicas": 1, "paused": false});
-    let status = apply_deployment(Some(&second), both, &manager("c", 2), false).unwrap_err();
+    let status =
+        apply_deployment(Some(&second), both, &test_field_manager("c", 2), false).unwrap_err();
     assert_eq!(
         status.message,
         "Apply failed with 2 conflicts: conflicts with \"a\":\n- .spec.replicas\nconflicts with \
@@ -109,22 +118,26 @@ fn omitted_fields_are_pruned_unless_another_manager_owns_them() {
     let spec = |containers: Value| json!({"template": {"spec": {"containers": containers}}});
     let two = spec(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "2",
         "args": ["x"]}]));
-    let first = apply_deployment(None, two, &manager("a", 0), false).unwrap();
+    let first = apply_deployment(None, two, &test_field_manager("a", 0), false).unwrap();
     let mut live = first.clone();
     // A defaulted field that no manager owns.
     live["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("Always");
     // Another applier owns the second container's image.
     let theirs = spec(json!([{"name": "b", "image": "2"}]));
-    let live = apply_deployment(Some(&live), theirs, &manager("z", 1), false).unwrap();
+    let live = apply_deployment(Some(&live), theirs, &test_field_manager("z", 1), false).unwrap();
     let one = spec(json!([{"name": "a", "image": "3"}]));
-    let after = apply_deployment(Some(&live), one, &manager("a", 2), false).unwrap();
+    let after = apply_deployment(Some(&live), one, &test_field_manager("a", 2), false).unwrap();
     assert_eq!(
         after["spec"]["template"]["spec"]["containers"],
         json!([{"name": "a", "image": "3", "imagePullPolicy": "Always"},
             {"name": "b", "image": "2"}])
     );
-    let none =
-        apply_deployment(Some(&after), json!({"template": {"spec": {}}}), &manager("a", 3), false);
+    let none = apply_deployment(
+        Some(&after),
+        json!({"template": {"spec": {}}}),
+        &test_field_manager("a", 3),
+        false,
+    );
     assert_eq!(
         none.unwrap()["spec"]["template"]["spec"]["containers"],
         json!([{"name": "b", "image": "2"}])
@@ -134,20 +147,20 @@ fn omitted_fields_are_pruned_unless_another_manager_owns_them() {
 #[test]
 fn labels_merge_per_key_and_atomic_values_are_replaced() {
     let labels = |labels: Value, selector: Value| {
-        let mut object = deployment(json!({"selector": {"matchLabels": selector}}));
+        let mut object = deployment_with_spec(json!({"selector": {"matchLabels": selector}}));
         object["metadata"]["labels"] = labels;
         object
     };
-    let kind = root("apps.v1.Deployment");
+    let kind = schema_for_kind("apps.v1.Deployment");
     let config = labels(json!({"x": "1", "y": "2"}), json!({"a": "1", "b": "2"}));
-    let first = apply(kind, None, &config, &manager("a", 0), false).unwrap();
+    let first = apply(kind, None, &config, &test_field_manager("a", 0), false).unwrap();
     let mut live = first.clone();
     live["metadata"]["labels"]["other"] = json!("3");
     let config = labels(json!({"x": "1"}), json!({"a": "1"}));
-    let second = apply(kind, Some(&live), &config, &manager("a", 1), false).unwrap();
+    let second = apply(kind, Some(&live), &config, &test_field_manager("a", 1), false).unwrap();
     assert_eq!(second["metadata"]["labels"], json!({"x": "1", "other": "3"}));
     assert_eq!(second["spec"]["selector"]["matchLabels"], json!({"a": "1"}));
-    let owned = &entries(&second)[0].1;
+    let owned = &managed_fields_entries(&second)[0].1;
     assert_eq!(owned["f:spec"], json!({"f:selector": {}}));
     assert_eq!(owned["f:metadata"], json!({"f:labels": {"f:x": {}}}));
 }
@@ -158,8 +171,9 @@ fn ports_are_keyed_by_number_and_protocol() {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
             "spec": {"ports": ports}})
     };
-    let core_manager = |name: &str| Manager { api_version: "v1".to_owned(), ..manager(name, 0) };
-    let kind = root("core.v1.Service");
+    let core_manager =
+        |name: &str| Manager { api_version: "v1".to_owned(), ..test_field_manager(name, 0) };
+    let kind = schema_for_kind("core.v1.Service");
     let tcp = service(json!([{"port": 53, "name": "tcp"}]));
     let first = apply(kind, None, &tcp, &core_manager("a"), false).unwrap();
     let udp = service(json!([{"port": 53, "protocol": "UDP", "name": "udp"}]));
@@ -176,26 +190,33 @@ fn ports_are_keyed_by_number_and_protocol() {
 #[test]
 fn configuration_that_violates_the_schema_is_rejected() {
     let apply_error = |config: Value| {
-        apply(root("apps.v1.Deployment"), None, &config, &manager("a", 0), false).unwrap_err()
+        apply(
+            schema_for_kind("apps.v1.Deployment"),
+            None,
+            &config,
+            &test_field_manager("a", 0),
+            false,
+        )
+        .unwrap_err()
     };
-    let unknown = apply_error(deployment(json!({"replicaz": 3})));
+    let unknown = apply_error(deployment_with_spec(json!({"replicaz": 3})));
     assert_eq!(
         unknown.message,
         "failed to create typed patch object (n/d; apps/v1, Kind=Deployment): .spec.replicaz: \
          field not declared in schema"
     );
-    let wrong = apply_error(deployment(json!({"replicas": "3", "paused": 1})));
+    let wrong = apply_error(deployment_with_spec(json!({"replicas": "3", "paused": 1})));
     assert!(wrong.message.ends_with(
         "errors:\n  .spec.paused: expected boolean, got 1\n  .spec.replicas: expected numeric (int \
          or float), got string"
     ));
     let twice = json!({"template": {"spec": {"containers": [{"name": "a"}, {"name": "a"}]}}});
     assert!(
-        apply_error(deployment(twice))
+        apply_error(deployment_with_spec(twice))
             .message
             .ends_with(".spec.template.spec.containers: duplicate entries for key [name=\"a\"]")
     );
-    let mut managed = deployment(json!({}));
+    let mut managed = deployment_with_spec(json!({}));
     managed["metadata"]["managedFields"] = json!([]);
     assert_eq!(apply_error(managed).message, "metadata.managedFields must be nil");
     let other = json!({"apiVersion": "v1", "kind": "Pod"});
@@ -204,13 +225,13 @@ fn configuration_that_violates_the_schema_is_rejected() {
 
 #[test]
 fn updates_are_tracked_and_a_no_op_keeps_the_time() {
-    let kind = root("apps.v1.Deployment");
-    let mut object = deployment(json!({"replicas": 1, "strategy": {"rollingUpdate":
+    let kind = schema_for_kind("apps.v1.Deployment");
+    let mut object = deployment_with_spec(json!({"replicas": 1, "strategy": {"rollingUpdate":
         {"maxSurge": 1}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec":
         {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}}));
-    track(kind, None, &mut object, &manager("kubectl-create", 0));
+    track(kind, None, &mut object, &test_field_manager("kubectl-create", 0));
     assert_eq!(
-        entries(&object)[0].1,
+        managed_fields_entries(&object)[0].1,
         json!({"f:spec": {"f:replicas": {},
             "f:strategy": {"f:rollingUpdate": {".": {}, "f:maxSurge": {}}},
             "f:template": {"f:metadata": {"f:labels": {".": {}, "f:a": {}}}, "f:spec":
@@ -219,49 +240,53 @@ fn updates_are_tracked_and_a_no_op_keeps_the_time() {
                         {".": {}, "f:containerPort": {}}}}}}}}})
     );
     let mut same = object.clone();
-    track(kind, Some(&object), &mut same, &manager("other", 10));
+    track(kind, Some(&object), &mut same, &test_field_manager("other", 10));
     assert_eq!(same, object);
     let mut scaled = object.clone();
     scaled["spec"]["replicas"] = json!(2);
-    track(kind, Some(&object), &mut scaled, &manager("kubectl-scale", 20));
-    let all = entries(&scaled);
+    track(kind, Some(&object), &mut scaled, &test_field_manager("kubectl-scale", 20));
+    let all = managed_fields_entries(&scaled);
     assert_eq!(all[1], ("kubectl-scale".to_owned(), json!({"f:spec": {"f:replicas": {}}})));
     assert!(all[0].1["f:spec"].get("f:replicas").is_none());
 }
 
 #[test]
 fn status_update_gets_its_own_managed_fields_entry() {
-    let kind = root("apps.v1.Deployment");
-    let mut object = deployment(json!({"replicas": 1}));
+    let kind = schema_for_kind("apps.v1.Deployment");
+    let mut object = deployment_with_spec(json!({"replicas": 1}));
     object["status"] = json!({"replicas": 9});
-    track(kind, None, &mut object, &manager("c", 0));
-    assert!(entries(&object)[0].1.get("f:status").is_none(), "the endpoint resets status");
+    track(kind, None, &mut object, &test_field_manager("c", 0));
+    assert!(
+        managed_fields_entries(&object)[0].1.get("f:status").is_none(),
+        "the endpoint resets status"
+    );
     let status = Manager {
         subresource: "status".to_owned(),
         reset: vec![vec!["spec"]],
-        ..manager("controller", 1)
+        ..test_field_manager("controller", 1)
     };
     let mut new = object.clone();
     new["status"] = json!({"replicas": 1});
     // A client cannot reset managedFields through a subresource.
     new["metadata"]["managedFields"] = json!([]);
     track(kind, Some(&object), &mut new, &status);
-    assert_eq!(entries(&new).len(), 2);
+    assert_eq!(managed_fields_entries(&new).len(), 2);
     assert_eq!(new["metadata"]["managedFields"][1]["subresource"], "status");
 }
 
 #[test]
 fn managers_can_be_reset_and_objects_without_any_are_not_tracked() {
-    let kind = root("apps.v1.Deployment");
-    let mut object = deployment(json!({"replicas": 1}));
-    track(kind, None, &mut object, &manager("a", 0));
+    let kind = schema_for_kind("apps.v1.Deployment");
+    let mut object = deployment_with_spec(json!({"replicas": 1}));
+    track(kind, None, &mut object, &test_field_manager("a", 0));
     let mut reset = object.clone();
     reset["metadata"]["managedFields"] = json!([{}]);
     reset["spec"]["replicas"] = json!(2);
-    track(kind, Some(&object), &mut reset, &manager("a", 1));
-    assert!(entries(&reset).is_empty());
+    track(kind, Some(&object), &mut reset, &test_field_manager("a", 1));
+    assert!(managed_fields_entries(&reset).is_empty());
     // The first apply assigns the existing fields to `before-first-apply`.
-    let applied = apply_deployment(Some(&reset), json!({"replicas": 3}), &manager("b", 2), false);
+    let applied =
+        apply_deployment(Some(&reset), json!({"replicas": 3}), &test_field_manager("b", 2), false);
     let message = applied.unwrap_err().message;
     assert_eq!(
         message,
@@ -272,7 +297,7 @@ fn managers_can_be_reset_and_objects_without_any_are_not_tracked() {
 
 #[test]
 fn a_very_long_list_is_merged_in_linear_time() {
-    let kind = root("core.v1.Service");
+    let kind = schema_for_kind("core.v1.Service");
     let list = |from: i64| -> Vec<Value> {
         (from..from + 10_000).map(|port| json!({"port": port})).collect()
     };
@@ -280,7 +305,8 @@ fn a_very_long_list_is_merged_in_linear_time() {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
             "spec": {"ports": ports}})
     };
-    let core_manager = |name: &str| Manager { api_version: "v1".to_owned(), ..manager(name, 0) };
+    let core_manager =
+        |name: &str| Manager { api_version: "v1".to_owned(), ..test_field_manager(name, 0) };
     let first = apply(kind, None, &service(list(1)), &core_manager("a"), false).unwrap();
     let both = apply(kind, Some(&first), &service(list(5_000)), &core_manager("b"), false).unwrap();
     assert_eq!(both["spec"]["ports"].as_array().unwrap().len(), 14_999);
@@ -291,17 +317,17 @@ fn a_very_long_list_is_merged_in_linear_time() {
 
 #[test]
 fn update_managers_are_capped() {
-    let kind = root("apps.v1.Deployment");
-    let mut object = deployment(json!({"replicas": 0}));
-    track(kind, None, &mut object, &manager("m00", 0));
+    let kind = schema_for_kind("apps.v1.Deployment");
+    let mut object = deployment_with_spec(json!({"replicas": 0}));
+    track(kind, None, &mut object, &test_field_manager("m00", 0));
     for number in 1..15 {
         let mut new = object.clone();
         let label = format!("l{number}");
         meta::set(&mut new, &["metadata", "labels", label.as_str()], "x");
-        track(kind, Some(&object), &mut new, &manager(&format!("m{number:02}"), number));
+        track(kind, Some(&object), &mut new, &test_field_manager(&format!("m{number:02}"), number));
         object = new;
     }
-    let all = entries(&object);
+    let all = managed_fields_entries(&object);
     assert_eq!(all.len(), managed::UPDATE_MANAGERS_MAX);
     assert_eq!(all[0].0, "ancient-changes");
     assert_eq!(all[0].1["f:spec"], json!({"f:replicas": {}}));
@@ -310,26 +336,32 @@ fn update_managers_are_capped() {
 
 #[test]
 fn kubectl_migrates_from_client_side_to_server_side_apply() {
-    let kind = root("apps.v1.Deployment");
-    let mut live = deployment(json!({"replicas": 3, "paused": true}));
-    let record = deployment(json!({"replicas": 3})).to_string();
+    let kind = schema_for_kind("apps.v1.Deployment");
+    let mut live = deployment_with_spec(json!({"replicas": 3, "paused": true}));
+    let record = deployment_with_spec(json!({"replicas": 3})).to_string();
     meta::set(&mut live, &["metadata", "annotations", LAST_APPLIED], record);
-    track(kind, None, &mut live, &manager("kubectl-client-side-apply", 0));
-    let taken =
-        apply_deployment(Some(&live), json!({"replicas": 5}), &manager("kubectl", 1), false);
+    track(kind, None, &mut live, &test_field_manager("kubectl-client-side-apply", 0));
+    let taken = apply_deployment(
+        Some(&live),
+        json!({"replicas": 5}),
+        &test_field_manager("kubectl", 1),
+        false,
+    );
     let taken = taken.unwrap();
     assert_eq!(taken["spec"]["replicas"], 5);
-    let record: Value = serde_json::from_str(last_applied(&taken)).unwrap();
+    let record: Value = serde_json::from_str(last_applied_annotation(&taken)).unwrap();
     assert_eq!(record["spec"]["replicas"], 5);
     // Fields that client-side apply did not set still conflict, and only "kubectl" may take over.
     let paused = json!({"replicas": 5, "paused": false});
-    let status = apply_deployment(Some(&live), paused, &manager("kubectl", 1), false).unwrap_err();
+    let status = apply_deployment(Some(&live), paused, &test_field_manager("kubectl", 1), false)
+        .unwrap_err();
     assert_eq!(
         status.message,
         "Apply failed with 1 conflict: conflict with \"kubectl-client-side-apply\" using apps/v1: \
          .spec.paused"
     );
     assert!(
-        apply_deployment(Some(&live), json!({"replicas": 5}), &manager("x", 1), false).is_err()
+        apply_deployment(Some(&live), json!({"replicas": 5}), &test_field_manager("x", 1), false)
+            .is_err()
     );
 }

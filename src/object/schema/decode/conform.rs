@@ -26,7 +26,7 @@ pub(super) struct DecodeErrors {
 }
 
 /// The decoding state for one body.
-pub(super) struct Conform<'s> {
+pub(super) struct TypedDecoder<'s> {
     pub schemas: &'s Schemas,
     /// Whether unknown and duplicate fields are collected.
     pub strict: bool,
@@ -35,28 +35,28 @@ pub(super) struct Conform<'s> {
 
 /// The current field path, as a linked list on the call stack.
 #[derive(Clone, Copy)]
-pub(super) struct Path<'p> {
-    parent: Option<&'p Path<'p>>,
-    step: Step<'p>,
+pub(super) struct FieldPath<'p> {
+    parent: Option<&'p FieldPath<'p>>,
+    step: FieldPathStep<'p>,
 }
 
 #[derive(Clone, Copy)]
-enum Step<'p> {
+enum FieldPathStep<'p> {
     Field(&'p Struct, &'p Field),
     Key(&'p str),
     Index(usize),
 }
 
-impl Path<'_> {
+impl FieldPath<'_> {
     /// Formats the path for strict decoding errors: `spec.containers[0].env`.
     fn write_path(&self, out: &mut String) {
         if let Some(parent) = self.parent {
             parent.write_path(out);
         }
         match self.step {
-            Step::Index(index) => out.push_str(&format!("[{index}]")),
-            Step::Key(name) => push_name(out, name),
-            Step::Field(_, field) => push_name(out, &field.name),
+            FieldPathStep::Index(index) => out.push_str(&format!("[{index}]")),
+            FieldPathStep::Key(name) => append_field_name(out, name),
+            FieldPathStep::Field(_, field) => append_field_name(out, &field.name),
         }
     }
 
@@ -65,43 +65,48 @@ impl Path<'_> {
         if let Some(parent) = self.parent {
             parent.write_go_path(out);
         }
-        if let Step::Field(_, field) = self.step {
+        if let FieldPathStep::Field(_, field) = self.step {
             if !field.holder.is_empty() {
-                push_name(out, field.holder);
+                append_field_name(out, field.holder);
             }
-            push_name(out, &field.name);
+            append_field_name(out, &field.name);
         }
     }
 
-    fn innermost(&self) -> Option<&Struct> {
+    fn enclosing_struct(&self) -> Option<&Struct> {
         match self.step {
-            Step::Field(definition, _) => Some(definition),
-            _ => self.parent?.innermost(),
+            FieldPathStep::Field(definition, _) => Some(definition),
+            _ => self.parent?.enclosing_struct(),
         }
     }
 }
 
-fn push_name(out: &mut String, name: &str) {
+fn append_field_name(out: &mut String, name: &str) {
     if !out.is_empty() {
         out.push('.');
     }
     out.push_str(name);
 }
 
-impl<'s> Conform<'s> {
+impl<'s> TypedDecoder<'s> {
     pub(super) fn new(schemas: &'s Schemas, strict: bool) -> Self {
         Self { schemas, strict, errors: DecodeErrors::default() }
     }
 
-    fn fail(&mut self, text: impl Into<String>) -> Option<Value> {
+    fn record_error(&mut self, text: impl Into<String>) -> Option<Value> {
         self.errors.error.get_or_insert_with(|| text.into());
         None
     }
 
-    fn mismatch(&mut self, what: &str, ty: &Type, at: Option<&Path>) -> Option<Value> {
+    fn record_type_mismatch(
+        &mut self,
+        what: &str,
+        ty: &Type,
+        at: Option<&FieldPath>,
+    ) -> Option<Value> {
         if self.errors.error.is_none() {
-            let go_type = go_type(self.schemas, ty);
-            let text = match at.and_then(|path| Some((path, path.innermost()?))) {
+            let go_type = go_type_name(self.schemas, ty);
+            let text = match at.and_then(|path| Some((path, path.enclosing_struct()?))) {
                 None => format!("json: cannot unmarshal {what} into Go value of type {go_type}"),
                 Some((path, definition)) => {
                     let mut field = String::new();
@@ -118,7 +123,7 @@ impl<'s> Conform<'s> {
         None
     }
 
-    fn strict_error(&mut self, what: &str, name: &str, at: Option<&Path>) {
+    fn record_strict_error(&mut self, what: &str, name: &str, at: Option<&FieldPath>) {
         if !self.strict || self.errors.strict.len() >= STRICT_ERRORS_MAX {
             return;
         }
@@ -126,7 +131,7 @@ impl<'s> Conform<'s> {
         if let Some(at) = at {
             at.write_path(&mut path);
         }
-        push_name(&mut path, name);
+        append_field_name(&mut path, name);
         let text = format!("{what} field {path:?}");
         if !self.errors.strict.contains(&text) {
             self.errors.strict.push(text);
@@ -134,96 +139,108 @@ impl<'s> Conform<'s> {
     }
 
     /// Converts `node` to type `ty`. Returns `None` for `null` and on error.
-    pub(super) fn value(&mut self, node: Node, ty: &Type, at: Option<&Path>) -> Option<Value> {
+    pub(super) fn decode_value(
+        &mut self,
+        node: Node,
+        ty: &Type,
+        at: Option<&FieldPath>,
+    ) -> Option<Value> {
         let node = match node {
             Node::Null => return None,
-            Node::Plain(text) => scalars::resolve(text, ty),
+            Node::Plain(text) => scalars::coerce_yaml11_scalar(text, ty),
             other => other,
         };
         match (ty, node) {
             (Type::Bool, Node::Bool(value)) => Some(Value::Bool(value)),
             (Type::String(_), Node::String(text)) => Some(Value::String(text.into_owned())),
             (Type::Int32 | Type::Int64, Node::Number(text)) => {
-                match scalars::integer(&text, *ty == Type::Int32) {
+                match scalars::parse_integer(&text, *ty == Type::Int32) {
                     Some(number) => Some(number.into()),
-                    None => self.mismatch(&format!("number {text}"), ty, at),
+                    None => self.record_type_mismatch(&format!("number {text}"), ty, at),
                 }
             }
-            (Type::Double, Node::Number(text)) => match scalars::double(&text) {
+            (Type::Double, Node::Number(text)) => match scalars::parse_finite_float(&text) {
                 Some(number) => Some(number),
-                None => self.mismatch(&format!("number {text}"), ty, at),
+                None => self.record_type_mismatch(&format!("number {text}"), ty, at),
             },
             (Type::Struct(id), Node::Object(fields)) => {
-                Some(self.object(fields, self.schemas.get(*id), at))
+                Some(self.decode_struct(fields, self.schemas.get(*id), at))
             }
-            (Type::Map(map), Node::Object(entries)) => Some(self.map(entries, &map.item, at)),
+            (Type::Map(map), Node::Object(entries)) => {
+                Some(self.decode_map(entries, &map.item, at))
+            }
             (Type::List(list), Node::Array(items)) => {
                 let items = items.into_iter().enumerate().map(|(index, node)| {
-                    let path = Path { parent: at, step: Step::Index(index) };
-                    self.value(node, &list.item, Some(&path)).unwrap_or_else(|| zero(&list.item))
+                    let path = FieldPath { parent: at, step: FieldPathStep::Index(index) };
+                    self.decode_value(node, &list.item, Some(&path))
+                        .unwrap_or_else(|| go_zero_value(&list.item))
                 });
                 Some(Value::Array(items.collect()))
             }
-            (Type::Any | Type::Fields, node) => match untyped(node, &mut |_, _| {}) {
+            (Type::Any | Type::Fields, node) => match decode_without_schema(node, &mut |_, _| {}) {
                 Ok(value) => Some(value),
-                Err(text) => self.fail(text),
+                Err(text) => self.record_error(text),
             },
-            (Type::SchemaOr(or, id), node) => self.schema_or(*or, *id, node),
-            (Type::Bytes, Node::String(text)) => match base64_text(&text) {
+            (Type::SchemaOr(or, id), node) => self.decode_schema_union(*or, *id, node),
+            (Type::Bytes, Node::String(text)) => match normalize_base64(&text) {
                 Ok(text) => Some(Value::String(text)),
-                Err(error) => self.fail(error),
+                Err(error) => self.record_error(error),
             },
-            (Type::Time | Type::MicroTime, Node::String(text)) => match scalars::time(&text, ty) {
-                Ok(text) => Some(Value::String(text)),
-                Err(error) => self.fail(error),
-            },
-            (Type::Quantity, Node::String(text) | Node::Number(text)) => {
-                match scalars::quantity(&text) {
+            (Type::Time | Type::MicroTime, Node::String(text)) => {
+                match scalars::canonical_timestamp(&text, ty) {
                     Ok(text) => Some(Value::String(text)),
-                    Err(error) => self.fail(error),
+                    Err(error) => self.record_error(error),
+                }
+            }
+            (Type::Quantity, Node::String(text) | Node::Number(text)) => {
+                match scalars::canonical_quantity(&text) {
+                    Ok(text) => Some(Value::String(text)),
+                    Err(error) => self.record_error(error),
                 }
             }
             (Type::Quantity, _) => {
-                let error = scalars::quantity("").err().unwrap_or_default();
-                self.fail(error)
+                let error = scalars::canonical_quantity("").err().unwrap_or_default();
+                self.record_error(error)
             }
             (Type::IntOrString, Node::String(text)) => Some(Value::String(text.into_owned())),
-            (Type::IntOrString, Node::Number(text)) => match scalars::integer(&text, true) {
+            (Type::IntOrString, Node::Number(text)) => match scalars::parse_integer(&text, true) {
                 Some(number) => Some(number.into()),
-                None => self.mismatch(&format!("number {text}"), &Type::Int32, None),
+                None => self.record_type_mismatch(&format!("number {text}"), &Type::Int32, None),
             },
             // These types have their own `UnmarshalJSON` in Go, so their errors carry no field path.
-            (Type::IntOrString, node) => self.mismatch(type_name(&node), &Type::Int32, None),
-            (Type::Time | Type::MicroTime, node) => {
-                self.mismatch(type_name(&node), &Type::String(""), None)
+            (Type::IntOrString, node) => {
+                self.record_type_mismatch(type_name(&node), &Type::Int32, None)
             }
-            (ty, node) => self.mismatch(type_name(&node), ty, at),
+            (Type::Time | Type::MicroTime, node) => {
+                self.record_type_mismatch(type_name(&node), &Type::String(""), None)
+            }
+            (ty, node) => self.record_type_mismatch(type_name(&node), ty, at),
         }
     }
 
-    fn object(
+    fn decode_struct(
         &mut self,
         fields: Vec<(Cow<str>, Node)>,
         definition: &Struct,
-        at: Option<&Path>,
+        at: Option<&FieldPath>,
     ) -> Value {
         let mut map = Map::new();
         let mut nulls: Vec<&str> = Vec::new();
         for (name, node) in fields {
             let Some(field) = definition.field(&name) else {
                 if definition.preserve {
-                    let value = untyped(node, &mut |_, _| {}).unwrap_or_default();
+                    let value = decode_without_schema(node, &mut |_, _| {}).unwrap_or_default();
                     map.insert(name.into_owned(), value);
                 } else {
-                    self.strict_error("unknown", &name, at);
+                    self.record_strict_error("unknown", &name, at);
                 }
                 continue;
             };
             if map.contains_key(name.as_ref()) || nulls.contains(&field.name.as_ref()) {
-                self.strict_error("duplicate", &name, at);
+                self.record_strict_error("duplicate", &name, at);
             }
-            let path = Path { parent: at, step: Step::Field(definition, field) };
-            match self.value(node, &field.ty, Some(&path)) {
+            let path = FieldPath { parent: at, step: FieldPathStep::Field(definition, field) };
+            match self.decode_value(node, &field.ty, Some(&path)) {
                 Some(value) => {
                     map.insert(name.into_owned(), value);
                 }
@@ -237,20 +254,26 @@ impl<'s> Conform<'s> {
         Value::Object(map)
     }
 
-    fn map(&mut self, entries: Vec<(Cow<str>, Node)>, item: &Type, at: Option<&Path>) -> Value {
+    fn decode_map(
+        &mut self,
+        entries: Vec<(Cow<str>, Node)>,
+        item: &Type,
+        at: Option<&FieldPath>,
+    ) -> Value {
         let mut map = Map::new();
         for (name, node) in entries {
             if map.contains_key(name.as_ref()) {
-                self.strict_error("duplicate", &name, at);
+                self.record_strict_error("duplicate", &name, at);
             }
-            let path = Path { parent: at, step: Step::Key(&name) };
-            let value = self.value(node, item, Some(&path)).unwrap_or_else(|| zero(item));
+            let path = FieldPath { parent: at, step: FieldPathStep::Key(&name) };
+            let value =
+                self.decode_value(node, item, Some(&path)).unwrap_or_else(|| go_zero_value(item));
             map.insert(name.into_owned(), value);
         }
         Value::Object(map)
     }
 
-    fn schema_or(&mut self, or: Or, id: u32, node: Node) -> Option<Value> {
+    fn decode_schema_union(&mut self, or: Or, id: u32, node: Node) -> Option<Value> {
         // Go uses a separate decoder here, which is not strict and reports no field path.
         let strict = std::mem::replace(&mut self.strict, false);
         let item = match or {
@@ -258,16 +281,16 @@ impl<'s> Conform<'s> {
             _ => Type::Struct(id),
         };
         let value = match node {
-            Node::Object(_) => self.value(node, &Type::Struct(id), None),
+            Node::Object(_) => self.decode_value(node, &Type::Struct(id), None),
             Node::Bool(value) if or == Or::Bool => Some(Value::Bool(value)),
             Node::Array(items) if or != Or::Bool => {
-                let items = items
-                    .into_iter()
-                    .map(|node| self.value(node, &item, None).unwrap_or_else(|| zero(&item)));
+                let items = items.into_iter().map(|node| {
+                    self.decode_value(node, &item, None).unwrap_or_else(|| go_zero_value(&item))
+                });
                 Some(Value::Array(items.collect()))
             }
-            _ if or == Or::Bool => self.fail("boolean or JSON schema expected"),
-            node => self.mismatch(type_name(&node), &Type::Struct(id), None),
+            _ if or == Or::Bool => self.record_error("boolean or JSON schema expected"),
+            node => self.record_type_mismatch(type_name(&node), &Type::Struct(id), None),
         };
         self.strict = strict;
         value
@@ -287,7 +310,7 @@ pub(super) fn type_name(node: &Node) -> &'static str {
 }
 
 /// Returns the zero value that replaces `null` in a list or map.
-fn zero(ty: &Type) -> Value {
+fn go_zero_value(ty: &Type) -> Value {
     match ty {
         Type::Bool => Value::Bool(false),
         Type::Int32 | Type::Int64 | Type::IntOrString => Value::from(0),
@@ -301,11 +324,11 @@ fn zero(ty: &Type) -> Value {
 
 /// Converts a node without a schema, preserving integers. Calls `duplicate` with the parent path and the
 /// name of each duplicate key.
-pub(super) fn untyped(
+pub(super) fn decode_without_schema(
     node: Node,
     duplicate: &mut dyn FnMut(&[String], &str),
 ) -> Result<Value, String> {
-    fn walk(
+    fn convert_untyped_node(
         node: Node,
         path: &mut Vec<String>,
         duplicate: &mut dyn FnMut(&[String], &str),
@@ -314,14 +337,14 @@ pub(super) fn untyped(
             Node::Null => Value::Null,
             Node::Bool(value) => Value::Bool(value),
             Node::String(text) | Node::Plain(text) => Value::String(text.into_owned()),
-            Node::Number(text) => scalars::number(&text).ok_or_else(|| {
+            Node::Number(text) => scalars::parse_untyped_number(&text).ok_or_else(|| {
                 format!("json: cannot unmarshal number {text} into Go value of type float64")
             })?,
             Node::Array(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for (index, item) in items.into_iter().enumerate() {
                     path.push(format!("[{index}]"));
-                    list.push(walk(item, path, duplicate)?);
+                    list.push(convert_untyped_node(item, path, duplicate)?);
                     path.pop();
                 }
                 Value::Array(list)
@@ -333,7 +356,7 @@ pub(super) fn untyped(
                         duplicate(path, &name);
                     }
                     path.push(if path.is_empty() { name.to_string() } else { format!(".{name}") });
-                    let value = walk(item, path, duplicate)?;
+                    let value = convert_untyped_node(item, path, duplicate)?;
                     path.pop();
                     map.insert(name.into_owned(), value);
                 }
@@ -341,10 +364,10 @@ pub(super) fn untyped(
             }
         })
     }
-    walk(node, &mut Vec::new(), duplicate)
+    convert_untyped_node(node, &mut Vec::new(), duplicate)
 }
 
-fn base64_text(text: &str) -> Result<String, String> {
+fn normalize_base64(text: &str) -> Result<String, String> {
     let engine = base64::engine::general_purpose::STANDARD;
     let clean: Cow<str> = match text.contains(['\r', '\n']) {
         true => text.replace(['\r', '\n'], "").into(),
@@ -364,7 +387,7 @@ fn base64_text(text: &str) -> Result<String, String> {
 }
 
 /// Returns the Go name of a type, for error messages.
-fn go_type(schemas: &Schemas, ty: &Type) -> String {
+fn go_type_name(schemas: &Schemas, ty: &Type) -> String {
     let type_name = match ty {
         Type::Bool => "bool",
         Type::Int32 => "int32",
@@ -384,9 +407,9 @@ fn go_type(schemas: &Schemas, ty: &Type) -> String {
             let start = name.rmatch_indices('.').nth(1).map_or(0, |(at, _)| at + 1);
             return name[start..].to_owned();
         }
-        Type::List(list) => return format!("[]{}", go_type(schemas, &list.item)),
+        Type::List(list) => return format!("[]{}", go_type_name(schemas, &list.item)),
         Type::Map(map) if map.item == Type::Quantity => "v1.ResourceList",
-        Type::Map(map) => return format!("map[string]{}", go_type(schemas, &map.item)),
+        Type::Map(map) => return format!("map[string]{}", go_type_name(schemas, &map.item)),
     };
     type_name.to_owned()
 }

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 pub use self::protobuf::protobuf;
 
-use self::conform::Conform;
+use self::conform::TypedDecoder;
 use self::scan::Node;
 use super::{Root, Schemas, Type};
 use crate::object::{GroupVersion, Gvk, Status, Value};
@@ -48,18 +48,18 @@ pub struct Decoded {
 
 /// Decodes JSON. Without `root`, any object or array is accepted, as for custom resources and patches.
 pub fn json(body: &[u8], root: Option<Root>, validation: Validation) -> Result<Decoded, Status> {
-    let node = scan::json(body).map_err(|error| {
+    let node = scan::parse_json(body).map_err(|error| {
         let text = format!("couldn't get version/kind; json parse error: {error}");
-        unrecognized(root, &text, body)
+        unrecognized_kind_error(root, &text, body)
     })?;
-    object(node, root, validation, body)
+    decode_object(node, root, validation, body)
 }
 
 /// Decodes the first document of a YAML stream. Scalars follow YAML 1.1, as in kubectl.
 pub fn yaml(body: &[u8], root: Option<Root>, validation: Validation) -> Result<Decoded, Status> {
-    let node =
-        yaml::parse(body).map_err(|error| unrecognized(root, &format!("yaml: {error}"), body))?;
-    object(node, root, validation, body)
+    let node = yaml::parse(body)
+        .map_err(|error| unrecognized_kind_error(root, &format!("yaml: {error}"), body))?;
+    decode_object(node, root, validation, body)
 }
 
 /// Decodes all non-empty documents of a YAML stream, such as a manifest file, without a schema.
@@ -67,7 +67,7 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     let mut all = Vec::new();
     for node in yaml::parse_all(body)? {
         if node != Node::Null {
-            all.push(conform::untyped(node, &mut |_, _| {})?);
+            all.push(conform::decode_without_schema(node, &mut |_, _| {})?);
         }
     }
     Ok(all)
@@ -82,7 +82,10 @@ pub fn value(value: Value, root: Root, validation: Validation) -> Result<Decoded
 /// Parses a stored object that exceeds the request body depth limit. Other parsers reject such an object,
 /// but users must still be able to repair or delete it.
 pub fn deep_json(text: &[u8]) -> Result<Value, String> {
-    conform::untyped(scan::json_with_max_depth(text, STORED_DEPTH_MAX)?, &mut |_, _| {})
+    conform::decode_without_schema(
+        scan::json_with_max_depth(text, STORED_DEPTH_MAX)?,
+        &mut |_, _| {},
+    )
 }
 
 /// Returns the nesting depth of lists and maps in `value`; 0 for a scalar.
@@ -123,7 +126,7 @@ fn to_node(value: Value) -> Node<'static> {
     }
 }
 
-fn object(
+fn decode_object(
     node: Node,
     root: Option<Root>,
     validation: Validation,
@@ -132,7 +135,8 @@ fn object(
     let Some(root) = root else {
         return decode_untyped(node, validation).map_err(Status::bad_request);
     };
-    let named = type_meta(&node).map_err(|error| unrecognized(Some(root), &error, body))?;
+    let named =
+        type_meta(&node).map_err(|error| unrecognized_kind_error(Some(root), &error, body))?;
     let actual = actual_kind(named, root);
     let cannot_handle = |error: &str| {
         Status::bad_request(match &actual {
@@ -147,8 +151,8 @@ fn object(
     };
     if let (Some(actual), Some(expected)) = (&actual, root.kind) {
         check_kind(root.schemas, actual, expected).map_err(|error| match error {
-            Mismatch::Kind(text) => cannot_handle(&text),
-            Mismatch::Version(text) => Status::bad_request(text),
+            GvkMismatch::Kind(text) => cannot_handle(&text),
+            GvkMismatch::Version(text) => Status::bad_request(text),
         })?;
     }
     let mut decoded =
@@ -161,16 +165,24 @@ fn object(
 }
 
 fn decode_typed(node: Node, root: Root, validation: Validation) -> Result<Decoded, String> {
-    let mut decoder = Conform::new(root.schemas, validation != Validation::Ignore);
-    let value = decoder.value(node, &Type::Struct(root.id), None);
+    let mut decoder = TypedDecoder::new(root.schemas, validation != Validation::Ignore);
+    let value = decoder.decode_value(node, &Type::Struct(root.id), None);
     let errors = decoder.errors;
     if let Some(error) = errors.error {
         return Err(error);
     }
-    finish(value.unwrap_or_else(|| Value::Object(Default::default())), errors.strict, validation)
+    enforce_field_validation(
+        value.unwrap_or_else(|| Value::Object(Default::default())),
+        errors.strict,
+        validation,
+    )
 }
 
-fn finish(value: Value, strict: Vec<String>, validation: Validation) -> Result<Decoded, String> {
+fn enforce_field_validation(
+    value: Value,
+    strict: Vec<String>,
+    validation: Validation,
+) -> Result<Decoded, String> {
     if validation == Validation::Strict && !strict.is_empty() {
         return Err(format!("strict decoding error: {}", strict.join(", ")));
     }
@@ -185,7 +197,7 @@ fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String>
         ));
     }
     let mut strict = Vec::new();
-    let value = conform::untyped(node, &mut |path, name| {
+    let value = conform::decode_without_schema(node, &mut |path, name| {
         if strict.len() >= DUPLICATES_MAX {
             return;
         }
@@ -195,7 +207,7 @@ fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String>
             strict.push(text);
         }
     })?;
-    finish(value, strict, validation)
+    enforce_field_validation(value, strict, validation)
 }
 
 /// Returns the body's `apiVersion` and `kind`, each "" if absent.
@@ -247,18 +259,18 @@ fn actual_kind((api_version, kind): (&str, &str), root: Root) -> Option<Gvk> {
     Some(Gvk::new(version.group, version.version, kind))
 }
 
-enum Mismatch {
+enum GvkMismatch {
     Kind(String),
     Version(String),
 }
 
 /// Checks that the body has the kind and version of the requested resource.
-fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Mismatch> {
+fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), GvkMismatch> {
     if actual == expected {
         return Ok(());
     }
     if schemas.root(actual).is_none() {
-        return Err(Mismatch::Kind(format!(
+        return Err(GvkMismatch::Kind(format!(
             "no kind {:?} is registered for version {:?} in scheme \
              \"pkg/api/legacyscheme/scheme.go:30\"",
             actual.kind,
@@ -266,14 +278,14 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Mis
         )));
     }
     if actual.kind == expected.kind {
-        return Err(Mismatch::Version(format!(
+        return Err(GvkMismatch::Version(format!(
             "the API version in the data ({}) does not match the expected API version ({})",
             actual.api_version(),
             expected.api_version()
         )));
     }
     let group = if expected.group.is_empty() { "core" } else { expected.group.as_str() };
-    Err(Mismatch::Kind(format!(
+    Err(GvkMismatch::Kind(format!(
         "converting ({}.{}) to ({}.{}): unknown conversion",
         actual.version,
         actual.kind,
@@ -283,7 +295,7 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Mis
 }
 
 /// Builds upstream's error for a body whose kind cannot be determined. It quotes the first bytes.
-fn unrecognized(root: Option<Root>, error: &str, body: &[u8]) -> Status {
+fn unrecognized_kind_error(root: Option<Root>, error: &str, body: &[u8]) -> Status {
     const EXCERPT_BYTES: usize = 30;
     let Some(root) = root else { return Status::bad_request(error) };
     let excerpt = &body[..body.len().min(EXCERPT_BYTES)];

@@ -6,7 +6,7 @@
 use base64::Engine;
 
 use super::scalars;
-use crate::object::schema::wire::{Fields, MAGIC, Payload};
+use crate::object::schema::wire::{FieldPayload, FieldReader, MAGIC};
 use crate::object::schema::{Field, MapOf, Or, Root, Schemas, Struct, Type};
 use crate::object::{GroupVersion, Gvk, Map, Status, Value, time};
 use crate::stdx::limits::BODY_DEPTH_MAX;
@@ -21,7 +21,7 @@ pub fn protobuf<'r>(
     root_of: &dyn Fn(&Gvk) -> Option<Root<'r>>,
 ) -> Result<(Gvk, Value), Status> {
     let bad_request = |error: String| Status::bad_request(error);
-    let (declared, raw) = envelope(body).map_err(bad_request)?;
+    let (declared, raw) = parse_unknown_envelope(body).map_err(bad_request)?;
     let Some(root) = root_of(&declared) else {
         return Err(Status::bad_request(format!(
             "no kind {:?} is registered for version {:?} in scheme \
@@ -35,8 +35,8 @@ pub fn protobuf<'r>(
         _ => declared,
     };
     let mut map = Map::new();
-    let reader = Reader { schemas: root.schemas };
-    reader.message(root.get(), 0, &[], raw, &mut map).map_err(|error| {
+    let reader = ProtobufDecoder { schemas: root.schemas };
+    reader.decode_message(root.get(), 0, &[], raw, &mut map).map_err(|error| {
         Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: {error}",
             gvk.kind,
@@ -50,16 +50,16 @@ pub fn protobuf<'r>(
 }
 
 /// Parses the `runtime.Unknown` envelope into the GVK and the raw object.
-fn envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
+fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
     let body = body.strip_prefix(MAGIC).ok_or_else(|| {
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
             .to_owned()
     })?;
     let (mut api_version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
-    for field in Fields(body) {
+    for field in FieldReader(body) {
         match field? {
             (1, payload) => {
-                for field in Fields(payload.bytes()?) {
+                for field in FieldReader(payload.bytes()?) {
                     match field? {
                         (1, payload) => api_version = payload.text()?,
                         (2, payload) => kind = payload.text()?,
@@ -79,13 +79,13 @@ fn envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
     Ok((Gvk::new(version.group, version.version, kind), raw))
 }
 
-struct Reader<'s> {
+struct ProtobufDecoder<'s> {
     schemas: &'s Schemas,
 }
 
-impl Reader<'_> {
+impl ProtobufDecoder<'_> {
     /// Decodes a message into `map`. `prefix` holds the field numbers of the enclosing inlined messages.
-    fn message(
+    fn decode_message(
         &self,
         definition: &Struct,
         depth: usize,
@@ -97,7 +97,7 @@ impl Reader<'_> {
             return Err("exceeded max depth".to_owned());
         }
         let level = prefix.len();
-        for item in Fields(bytes) {
+        for item in FieldReader(bytes) {
             let (number, payload) = item?;
             let known = definition.fields.iter().find(|field| {
                 field.numbers.get(level) == Some(&number) && field.numbers.starts_with(prefix)
@@ -106,19 +106,19 @@ impl Reader<'_> {
             if field.numbers.get(level + 1).is_some_and(|inner| *inner != 0) {
                 let mut inner = prefix.to_vec();
                 inner.push(number);
-                self.message(definition, depth + 1, &inner, payload.bytes()?, map)?;
+                self.decode_message(definition, depth + 1, &inner, payload.bytes()?, map)?;
             } else {
-                self.field(field, depth, payload, map)?;
+                self.decode_field(field, depth, payload, map)?;
             }
         }
         Ok(())
     }
 
-    fn field(
+    fn decode_field(
         &self,
         field: &Field,
         depth: usize,
-        payload: Payload,
+        payload: FieldPayload,
         map: &mut Map,
     ) -> Result<(), String> {
         let name = field.name.as_ref();
@@ -128,24 +128,24 @@ impl Reader<'_> {
                 let Value::Array(items) = slot else { return Ok(()) };
                 let packed = matches!(list.item, Type::Bool | Type::Int32 | Type::Int64);
                 match payload {
-                    Payload::Bytes(bytes) if packed => {
-                        let mut rest = Fields(bytes);
+                    FieldPayload::Bytes(bytes) if packed => {
+                        let mut rest = FieldReader(bytes);
                         while !rest.0.is_empty() {
-                            let number = Payload::Varint(rest.varint()?);
-                            items.push(self.value(&list.item, depth, number)?);
+                            let number = FieldPayload::Varint(rest.read_varint()?);
+                            items.push(self.decode_value(&list.item, depth, number)?);
                         }
                     }
-                    payload => items.push(self.value(&list.item, depth, payload)?),
+                    payload => items.push(self.decode_value(&list.item, depth, payload)?),
                 }
             }
             Type::Map(definition) => {
                 let slot = map.entry(name).or_insert_with(|| Value::Object(Map::new()));
                 let Value::Object(entries) = slot else { return Ok(()) };
-                let (key, value) = self.entry(definition, depth, payload.bytes()?)?;
+                let (key, value) = self.decode_map_entry(definition, depth, payload.bytes()?)?;
                 entries.insert(key, value);
             }
             ty => {
-                let value = self.value(ty, depth, payload)?;
+                let value = self.decode_value(ty, depth, payload)?;
                 let keep = field.required || !field.is_unset(&value);
                 if keep && !value.is_null() {
                     map.insert(name.to_owned(), value);
@@ -155,7 +155,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn entry(
+    fn decode_map_entry(
         &self,
         definition: &MapOf,
         depth: usize,
@@ -163,19 +163,19 @@ impl Reader<'_> {
     ) -> Result<(String, Value), String> {
         let mut key = String::new();
         let mut value = None;
-        for field in Fields(bytes) {
+        for field in FieldReader(bytes) {
             match field? {
                 (1, payload) => key = payload.text()?,
                 // A list-valued map entry is wrapped in a message with a repeated `items` field.
                 (2, payload) => match &definition.item {
                     Type::List(list) => {
                         let mut items = Vec::new();
-                        for item in Fields(payload.bytes()?) {
-                            items.push(self.value(&list.item, depth + 1, item?.1)?);
+                        for item in FieldReader(payload.bytes()?) {
+                            items.push(self.decode_value(&list.item, depth + 1, item?.1)?);
                         }
                         value = Some(Value::Array(items));
                     }
-                    item => value = Some(self.value(item, depth + 1, payload)?),
+                    item => value = Some(self.decode_value(item, depth + 1, payload)?),
                 },
                 _ => {}
             }
@@ -185,20 +185,29 @@ impl Reader<'_> {
             None => match &definition.item {
                 Type::List(_) => Value::Array(Vec::new()),
                 Type::String(_) => Value::from(""),
-                item => self.value(item, depth + 1, Payload::Bytes(&[])).unwrap_or_default(),
+                item => {
+                    self.decode_value(item, depth + 1, FieldPayload::Bytes(&[])).unwrap_or_default()
+                }
             },
         };
         Ok((key, value))
     }
 
-    fn value(&self, ty: &Type, depth: usize, payload: Payload) -> Result<Value, String> {
+    fn decode_value(
+        &self,
+        ty: &Type,
+        depth: usize,
+        payload: FieldPayload,
+    ) -> Result<Value, String> {
         Ok(match ty {
             Type::Bool => Value::Bool(payload.varint()? != 0),
             Type::Int32 => Value::from(payload.varint()? as i32),
             Type::Int64 => Value::from(payload.varint()? as i64),
             Type::Double => match payload {
-                Payload::Fixed64(bits) => scalars::double(&f64::from_bits(bits).to_string())
-                    .ok_or("json: unsupported value: NaN or infinite")?,
+                FieldPayload::Fixed64(bits) => {
+                    scalars::parse_finite_float(&f64::from_bits(bits).to_string())
+                        .ok_or("json: unsupported value: NaN or infinite")?
+                }
                 other => return Err(format!("proto: wrong wireType for a double: {other:?}")),
             },
             Type::String(_) => Value::String(payload.text()?),
@@ -206,42 +215,50 @@ impl Reader<'_> {
                 let engine = base64::engine::general_purpose::STANDARD;
                 Value::String(engine.encode(payload.bytes()?))
             }
-            Type::Time | Type::MicroTime => timestamp(ty, payload.bytes()?)?,
+            Type::Time | Type::MicroTime => decode_timestamp(ty, payload.bytes()?)?,
             Type::Quantity => {
-                let text = inner_text(payload.bytes()?)?;
+                let text = first_field_string(payload.bytes()?)?;
                 let text = if text.is_empty() { "0" } else { text.as_str() };
-                Value::String(scalars::quantity(text)?)
+                Value::String(scalars::canonical_quantity(text)?)
             }
             Type::IntOrString => int_or_string(payload.bytes()?)?,
-            Type::Any | Type::Fields => match inner_bytes(payload.bytes()?)? {
+            Type::Any | Type::Fields => match first_field_bytes(payload.bytes()?)? {
                 [] => Value::Null,
                 raw => {
-                    let node = super::scan::json(raw)?;
-                    super::conform::untyped(node, &mut |_, _| {})?
+                    let node = super::scan::parse_json(raw)?;
+                    super::conform::decode_without_schema(node, &mut |_, _| {})?
                 }
             },
-            Type::Struct(id) => self.object(*id, depth, payload.bytes()?)?,
-            Type::SchemaOr(or, id) => self.schema_or(*or, *id, depth, payload.bytes()?)?,
+            Type::Struct(id) => self.decode_struct(*id, depth, payload.bytes()?)?,
+            Type::SchemaOr(or, id) => {
+                self.decode_schema_union(*or, *id, depth, payload.bytes()?)?
+            }
             Type::List(_) | Type::Map(_) => return Err("proto: a list inside a list".to_owned()),
         })
     }
 
-    fn object(&self, id: u32, depth: usize, bytes: &[u8]) -> Result<Value, String> {
+    fn decode_struct(&self, id: u32, depth: usize, bytes: &[u8]) -> Result<Value, String> {
         let mut map = Map::new();
-        self.message(self.schemas.get(id), depth + 1, &[], bytes, &mut map)?;
+        self.decode_message(self.schemas.get(id), depth + 1, &[], bytes, &mut map)?;
         Ok(Value::Object(map))
     }
 
-    fn schema_or(&self, or: Or, id: u32, depth: usize, bytes: &[u8]) -> Result<Value, String> {
+    fn decode_schema_union(
+        &self,
+        or: Or,
+        id: u32,
+        depth: usize,
+        bytes: &[u8],
+    ) -> Result<Value, String> {
         let (mut allows, mut schema, mut items) = (false, None, Vec::new());
-        for field in Fields(bytes) {
+        for field in FieldReader(bytes) {
             match (or, field?) {
                 (Or::Bool, (1, payload)) => allows = payload.varint()? != 0,
                 (Or::Bool, (2, payload)) | (Or::Array | Or::Strings, (1, payload)) => {
-                    schema = Some(self.object(id, depth + 1, payload.bytes()?)?);
+                    schema = Some(self.decode_struct(id, depth + 1, payload.bytes()?)?);
                 }
                 (Or::Array, (2, payload)) => {
-                    items.push(self.object(id, depth + 1, payload.bytes()?)?);
+                    items.push(self.decode_struct(id, depth + 1, payload.bytes()?)?);
                 }
                 (Or::Strings, (2, payload)) => items.push(Value::String(payload.text()?)),
                 _ => {}
@@ -256,8 +273,8 @@ impl Reader<'_> {
 }
 
 /// Returns the bytes of field 1, or an empty slice.
-fn inner_bytes(bytes: &[u8]) -> Result<&[u8], String> {
-    for field in Fields(bytes) {
+fn first_field_bytes(bytes: &[u8]) -> Result<&[u8], String> {
+    for field in FieldReader(bytes) {
         if let (1, payload) = field? {
             return payload.bytes();
         }
@@ -265,13 +282,13 @@ fn inner_bytes(bytes: &[u8]) -> Result<&[u8], String> {
     Ok(&[])
 }
 
-fn inner_text(bytes: &[u8]) -> Result<String, String> {
-    Ok(String::from_utf8_lossy(inner_bytes(bytes)?).into_owned())
+fn first_field_string(bytes: &[u8]) -> Result<String, String> {
+    Ok(String::from_utf8_lossy(first_field_bytes(bytes)?).into_owned())
 }
 
-fn timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
+fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
     let (mut seconds, mut nanos) = (0i64, 0i32);
-    for field in Fields(bytes) {
+    for field in FieldReader(bytes) {
         match field? {
             (1, payload) => seconds = payload.varint()? as i64,
             (2, payload) => nanos = payload.varint()? as i32,
@@ -290,7 +307,7 @@ fn timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, String> {
     let (mut is_text, mut number, mut text) = (false, 0, String::new());
-    for field in Fields(bytes) {
+    for field in FieldReader(bytes) {
         match field? {
             (1, payload) => is_text = payload.varint()? == 1,
             (2, payload) => number = payload.varint()? as i32,

@@ -11,32 +11,32 @@ use crate::object::schema::Type;
 use crate::object::{Value, time};
 
 /// Parses a 64-bit integer, or a 32-bit one if `narrow` is set.
-pub(super) fn integer(text: &str, narrow: bool) -> Option<i64> {
+pub(super) fn parse_integer(text: &str, narrow: bool) -> Option<i64> {
     let number: i64 = text.parse().ok()?;
     (!narrow || i32::try_from(number).is_ok()).then_some(number)
 }
 
 /// Parses a finite number.
-pub(super) fn double(text: &str) -> Option<Value> {
+pub(super) fn parse_finite_float(text: &str) -> Option<Value> {
     let number: f64 = text.parse().ok().filter(|number: &f64| number.is_finite())?;
-    match integer(text, false) {
+    match parse_integer(text, false) {
         Some(whole) => Some(whole.into()),
         None => serde_json::Number::from_f64(number).map(Value::Number),
     }
 }
 
 /// Parses an untyped number: an integer if it is written as one and fits, otherwise a float.
-pub(super) fn number(text: &str) -> Option<Value> {
-    double(text)
+pub(super) fn parse_untyped_number(text: &str) -> Option<Value> {
+    parse_finite_float(text)
 }
 
 /// Returns the canonical form of a quantity, or upstream's error.
-pub(super) fn quantity(text: &str) -> Result<String, String> {
+pub(super) fn canonical_quantity(text: &str) -> Result<String, String> {
     Quantity::parse(text).map(|quantity| quantity.to_string())
 }
 
 /// Returns the canonical form of a timestamp, or Go's error.
-pub(super) fn time(text: &str, ty: &Type) -> Result<String, String> {
+pub(super) fn canonical_timestamp(text: &str, ty: &Type) -> Result<String, String> {
     let layout = match ty {
         Type::MicroTime => "2006-01-02T15:04:05.000000Z07:00",
         _ => "2006-01-02T15:04:05Z07:00",
@@ -70,14 +70,14 @@ fn time_parse_error(text: &str) -> String {
 /// Converts a YAML 1.2 string to a boolean or integer if YAML 1.1 (which kubectl uses) reads it as one
 /// and the schema expects that type. The schema is needed because serde_yaml does not distinguish plain
 /// from quoted scalars.
-pub(super) fn resolve<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
+pub(super) fn coerce_yaml11_scalar<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
     match ty {
         Type::Bool => match text.as_ref() {
             "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Node::Bool(true),
             "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Node::Bool(false),
             _ => Node::String(text),
         },
-        Type::Int32 | Type::Int64 | Type::Double => match yaml_integer(&text) {
+        Type::Int32 | Type::Int64 | Type::Double => match parse_yaml_integer(&text) {
             Some(number) => Node::Number(number.to_string().into()),
             None => Node::String(text),
         },
@@ -85,7 +85,7 @@ pub(super) fn resolve<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
     }
 }
 
-fn yaml_integer(text: &str) -> Option<i64> {
+fn parse_yaml_integer(text: &str) -> Option<i64> {
     let plain = text.replace('_', "");
     let (sign, digits) = match plain.strip_prefix(['-', '+']) {
         Some(rest) if plain.starts_with('-') => (-1, rest),
@@ -112,11 +112,11 @@ mod tests {
     #[test]
     fn timestamps_are_canonical_and_errors_match_go() {
         assert_eq!(
-            time("2026-01-02T03:04:05.9+01:00", &Type::Time).unwrap(),
+            canonical_timestamp("2026-01-02T03:04:05.9+01:00", &Type::Time).unwrap(),
             "2026-01-02T02:04:05Z"
         );
         assert_eq!(
-            time("2026-01-x", &Type::Time).unwrap_err(),
+            canonical_timestamp("2026-01-x", &Type::Time).unwrap_err(),
             "parsing time \"2026-01-x\" as \"2006-01-02T15:04:05Z07:00\": cannot parse \"x\" as \
              \"02\""
         );
@@ -124,10 +124,13 @@ mod tests {
 
     #[test]
     fn yaml_scalars_are_resolved_by_schema_type() {
-        assert_eq!(resolve("0644".into(), &Type::Int32), Node::Number("420".into()));
-        assert_eq!(resolve("1_000".into(), &Type::Int64), Node::Number("1000".into()));
-        assert_eq!(resolve("yes".into(), &Type::Bool), Node::Bool(true));
-        assert_eq!(resolve("yes".into(), &Type::String("")), Node::String("yes".into()));
-        assert_eq!(resolve("08".into(), &Type::Int32), Node::String("08".into()));
+        assert_eq!(coerce_yaml11_scalar("0644".into(), &Type::Int32), Node::Number("420".into()));
+        assert_eq!(coerce_yaml11_scalar("1_000".into(), &Type::Int64), Node::Number("1000".into()));
+        assert_eq!(coerce_yaml11_scalar("yes".into(), &Type::Bool), Node::Bool(true));
+        assert_eq!(
+            coerce_yaml11_scalar("yes".into(), &Type::String("")),
+            Node::String("yes".into())
+        );
+        assert_eq!(coerce_yaml11_scalar("08".into(), &Type::Int32), Node::String("08".into()));
     }
 }

@@ -21,29 +21,29 @@ pub(super) enum Node<'a> {
     Object(Vec<(Cow<'a, str>, Node<'a>)>),
 }
 
-enum Frame<'a> {
+enum OpenContainer<'a> {
     Array(Vec<Node<'a>>),
     Object(Vec<(Cow<'a, str>, Node<'a>)>, Cow<'a, str>),
 }
 
 /// Parses exactly one JSON value. Trailing data is an error.
-pub(super) fn json(text: &[u8]) -> Result<Node<'_>, String> {
+pub(super) fn parse_json(text: &[u8]) -> Result<Node<'_>, String> {
     json_with_max_depth(text, BODY_DEPTH_MAX)
 }
 
-/// Like [`json`], with a custom nesting limit.
+/// Like [`parse_json`], with a custom nesting limit.
 pub(super) fn json_with_max_depth(text: &[u8], depth_max: usize) -> Result<Node<'_>, String> {
     let mut scanner = Scanner { text, offset: 0, depth_max };
-    let node = scanner.value()?;
+    let node = scanner.parse_value()?;
     match scanner.peek() {
         None => Ok(node),
-        Some(byte) => Err(invalid(byte, "after top-level value")),
+        Some(byte) => Err(invalid_character_error(byte, "after top-level value")),
     }
 }
 
 const UNEXPECTED_END: &str = "unexpected end of JSON input";
 
-fn invalid(byte: u8, context: &str) -> String {
+fn invalid_character_error(byte: u8, context: &str) -> String {
     let escaped = match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
@@ -72,14 +72,14 @@ impl<'a> Scanner<'a> {
         self.text.get(self.offset).copied()
     }
 
-    fn value(&mut self) -> Result<Node<'a>, String> {
-        let mut stack: Vec<Frame<'a>> = Vec::new();
+    fn parse_value(&mut self) -> Result<Node<'a>, String> {
+        let mut stack: Vec<OpenContainer<'a>> = Vec::new();
         'value: loop {
             let mut done = match self.peek().ok_or(UNEXPECTED_END)? {
                 open @ (b'{' | b'[') => {
                     self.offset += 1;
                     if stack.len() >= self.depth_max {
-                        return Err(invalid(open, "exceeded max depth"));
+                        return Err(invalid_character_error(open, "exceeded max depth"));
                     }
                     match self.open_container(open)? {
                         Ok(empty) => empty,
@@ -89,34 +89,41 @@ impl<'a> Scanner<'a> {
                         }
                     }
                 }
-                byte => self.scalar(byte)?,
+                byte => self.parse_scalar(byte)?,
             };
             loop {
                 match stack.pop() {
                     None => return Ok(done),
-                    Some(Frame::Array(mut items)) => {
+                    Some(OpenContainer::Array(mut items)) => {
                         items.push(done);
                         match self.peek().ok_or(UNEXPECTED_END)? {
                             b',' => {
                                 self.offset += 1;
-                                stack.push(Frame::Array(items));
+                                stack.push(OpenContainer::Array(items));
                                 continue 'value;
                             }
                             b']' => done = Node::Array(items),
-                            byte => return Err(invalid(byte, "after array element")),
+                            byte => {
+                                return Err(invalid_character_error(byte, "after array element"));
+                            }
                         }
                     }
-                    Some(Frame::Object(mut fields, key)) => {
+                    Some(OpenContainer::Object(mut fields, key)) => {
                         fields.push((key, done));
                         match self.peek().ok_or(UNEXPECTED_END)? {
                             b',' => {
                                 self.offset += 1;
-                                let key = self.key()?;
-                                stack.push(Frame::Object(fields, key));
+                                let key = self.parse_object_key()?;
+                                stack.push(OpenContainer::Object(fields, key));
                                 continue 'value;
                             }
                             b'}' => done = Node::Object(fields),
-                            byte => return Err(invalid(byte, "after object key:value pair")),
+                            byte => {
+                                return Err(invalid_character_error(
+                                    byte,
+                                    "after object key:value pair",
+                                ));
+                            }
                         }
                     }
                 }
@@ -126,51 +133,56 @@ impl<'a> Scanner<'a> {
     }
 
     /// Continues after an opening bracket. Returns the empty container, or a frame for its first item.
-    fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, Frame<'a>>, String> {
+    fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, OpenContainer<'a>>, String> {
         match (open, self.peek().ok_or(UNEXPECTED_END)?) {
             (b'{', b'}') => {
                 self.offset += 1;
                 Ok(Ok(Node::Object(Vec::new())))
             }
-            (b'{', _) => Ok(Err(Frame::Object(Vec::new(), self.key()?))),
+            (b'{', _) => Ok(Err(OpenContainer::Object(Vec::new(), self.parse_object_key()?))),
             (_, b']') => {
                 self.offset += 1;
                 Ok(Ok(Node::Array(Vec::new())))
             }
-            _ => Ok(Err(Frame::Array(Vec::new()))),
+            _ => Ok(Err(OpenContainer::Array(Vec::new()))),
         }
     }
 
-    fn key(&mut self) -> Result<Cow<'a, str>, String> {
+    fn parse_object_key(&mut self) -> Result<Cow<'a, str>, String> {
         match self.peek().ok_or(UNEXPECTED_END)? {
             b'"' => {}
-            byte => return Err(invalid(byte, "looking for beginning of object key string")),
+            byte => {
+                return Err(invalid_character_error(
+                    byte,
+                    "looking for beginning of object key string",
+                ));
+            }
         }
-        let key = self.string()?;
+        let key = self.parse_string()?;
         match self.peek().ok_or(UNEXPECTED_END)? {
             b':' => self.offset += 1,
-            byte => return Err(invalid(byte, "after object key")),
+            byte => return Err(invalid_character_error(byte, "after object key")),
         }
         Ok(key)
     }
 
-    fn scalar(&mut self, first: u8) -> Result<Node<'a>, String> {
+    fn parse_scalar(&mut self, first: u8) -> Result<Node<'a>, String> {
         match first {
-            b'"' => self.string().map(Node::String),
-            b't' => self.literal("true", Node::Bool(true)),
-            b'f' => self.literal("false", Node::Bool(false)),
-            b'n' => self.literal("null", Node::Null),
-            b'-' | b'0'..=b'9' => self.number(),
-            byte => Err(invalid(byte, "looking for beginning of value")),
+            b'"' => self.parse_string().map(Node::String),
+            b't' => self.parse_literal("true", Node::Bool(true)),
+            b'f' => self.parse_literal("false", Node::Bool(false)),
+            b'n' => self.parse_literal("null", Node::Null),
+            b'-' | b'0'..=b'9' => self.parse_number(),
+            byte => Err(invalid_character_error(byte, "looking for beginning of value")),
         }
     }
 
-    fn literal(&mut self, literal: &str, node: Node<'a>) -> Result<Node<'a>, String> {
+    fn parse_literal(&mut self, literal: &str, node: Node<'a>) -> Result<Node<'a>, String> {
         for expected in literal.bytes() {
             let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
             if byte != expected {
                 let expected = char::from(expected);
-                return Err(invalid(
+                return Err(invalid_character_error(
                     byte,
                     &format!("in literal {literal} (expecting '{expected}')"),
                 ));
@@ -180,7 +192,7 @@ impl<'a> Scanner<'a> {
         Ok(node)
     }
 
-    fn digits(&mut self, context: &str) -> Result<(), String> {
+    fn consume_digits(&mut self, context: &str) -> Result<(), String> {
         let start = self.offset;
         while self.text.get(self.offset).is_some_and(u8::is_ascii_digit) {
             self.offset += 1;
@@ -188,11 +200,11 @@ impl<'a> Scanner<'a> {
         match self.text.get(self.offset) {
             _ if self.offset > start => Ok(()),
             None => Err(UNEXPECTED_END.to_owned()),
-            Some(byte) => Err(invalid(*byte, context)),
+            Some(byte) => Err(invalid_character_error(*byte, context)),
         }
     }
 
-    fn number(&mut self) -> Result<Node<'a>, String> {
+    fn parse_number(&mut self) -> Result<Node<'a>, String> {
         let start = self.offset;
         if self.text[self.offset] == b'-' {
             self.offset += 1;
@@ -200,24 +212,24 @@ impl<'a> Scanner<'a> {
         if self.text.get(self.offset) == Some(&b'0') {
             self.offset += 1;
         } else {
-            self.digits("in numeric literal")?;
+            self.consume_digits("in numeric literal")?;
         }
         if self.text.get(self.offset) == Some(&b'.') {
             self.offset += 1;
-            self.digits("after decimal point in numeric literal")?;
+            self.consume_digits("after decimal point in numeric literal")?;
         }
         if matches!(self.text.get(self.offset), Some(b'e' | b'E')) {
             self.offset += 1;
             if matches!(self.text.get(self.offset), Some(b'+' | b'-')) {
                 self.offset += 1;
             }
-            self.digits("in exponent of numeric literal")?;
+            self.consume_digits("in exponent of numeric literal")?;
         }
         Ok(Node::Number(String::from_utf8_lossy(&self.text[start..self.offset])))
     }
 
     /// Parses the string at the current position. Invalid UTF-8 becomes U+FFFD, as in Go.
-    fn string(&mut self) -> Result<Cow<'a, str>, String> {
+    fn parse_string(&mut self) -> Result<Cow<'a, str>, String> {
         self.offset += 1;
         let mut start = self.offset;
         let mut out: Option<String> = None;
@@ -228,11 +240,11 @@ impl<'a> Scanner<'a> {
                     let text = out.get_or_insert_default();
                     text.push_str(&String::from_utf8_lossy(&self.text[start..self.offset]));
                     self.offset += 1;
-                    let character = self.escape()?;
+                    let character = self.parse_escape()?;
                     text.push(character);
                     start = self.offset;
                 }
-                byte @ 0..0x20 => return Err(invalid(byte, "in string literal")),
+                byte @ 0..0x20 => return Err(invalid_character_error(byte, "in string literal")),
                 _ => self.offset += 1,
             }
         }
@@ -244,7 +256,7 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    fn escape(&mut self) -> Result<char, String> {
+    fn parse_escape(&mut self) -> Result<char, String> {
         let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
         self.offset += 1;
         Ok(match byte {
@@ -255,13 +267,13 @@ impl<'a> Scanner<'a> {
             b'r' => '\r',
             b't' => '\t',
             b'u' => {
-                let high = self.hex()?;
+                let high = self.parse_hex_escape()?;
                 let pair = (0xd800..0xdc00).contains(&high)
                     && self.text.get(self.offset..self.offset + 2) == Some(b"\\u");
                 if pair {
                     let back = self.offset;
                     self.offset += 2;
-                    let low = self.hex()?;
+                    let low = self.parse_hex_escape()?;
                     if (0xdc00..0xe000).contains(&low) {
                         let code = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
                         return Ok(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
@@ -270,17 +282,17 @@ impl<'a> Scanner<'a> {
                 }
                 char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER)
             }
-            byte => return Err(invalid(byte, "in string escape code")),
+            byte => return Err(invalid_character_error(byte, "in string escape code")),
         })
     }
 
-    fn hex(&mut self) -> Result<u32, String> {
+    fn parse_hex_escape(&mut self) -> Result<u32, String> {
         let mut code = 0;
         for _ in 0..4 {
             let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
-            let digit = char::from(byte)
-                .to_digit(16)
-                .ok_or_else(|| invalid(byte, "in \\u hexadecimal character escape"))?;
+            let digit = char::from(byte).to_digit(16).ok_or_else(|| {
+                invalid_character_error(byte, "in \\u hexadecimal character escape")
+            })?;
             code = code * 16 + digit;
             self.offset += 1;
         }
@@ -294,7 +306,8 @@ mod tests {
 
     #[test]
     fn field_order_duplicates_and_number_text_are_preserved() {
-        let node = json(br#" {"b": [1.50, -0, true], "a": "\u00e9\ud83d\ude00\n", "b": null} "#);
+        let node =
+            parse_json(br#" {"b": [1.50, -0, true], "a": "\u00e9\ud83d\ude00\n", "b": null} "#);
         let Ok(Node::Object(fields)) = node else { panic!("{node:?}") };
         let names: Vec<_> = fields.iter().map(|(name, _)| name.as_ref()).collect();
         assert_eq!(names, ["b", "a", "b"]);
@@ -302,7 +315,7 @@ mod tests {
         assert_eq!(fields[0].1, Node::Array(numbers.to_vec()));
         assert_eq!(fields[1].1, Node::String("é😀\n".into()));
         assert_eq!(
-            json(b"[[], {}]"),
+            parse_json(b"[[], {}]"),
             Ok(Node::Array(vec![Node::Array(vec![]), Node::Object(vec![])]))
         );
     }
@@ -324,9 +337,12 @@ mod tests {
             ("\"\n\"", "invalid character '\\n' in string literal"),
             ("\"\\x\"", "invalid character 'x' in string escape code"),
         ] {
-            assert_eq!(json(text.as_bytes()), Err(error.to_owned()), "{text}");
+            assert_eq!(parse_json(text.as_bytes()), Err(error.to_owned()), "{text}");
         }
         let deep = "[".repeat(100_000);
-        assert_eq!(json(deep.as_bytes()), Err("invalid character '[' exceeded max depth".into()));
+        assert_eq!(
+            parse_json(deep.as_bytes()),
+            Err("invalid character '[' exceeded max depth".into())
+        );
     }
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::object::schema::builtin;
 
-fn root(api_version: &str, kind: &str) -> Root<'static> {
+fn builtin_root_schema(api_version: &str, kind: &str) -> Root<'static> {
     let gv = GroupVersion::parse(api_version).unwrap();
     builtin().root(&Gvk::new(gv.group, gv.version, kind)).unwrap()
 }
@@ -20,7 +20,7 @@ fn decode_error(body: &str, root: Root) -> String {
 fn unknown_and_duplicate_fields_follow_field_validation() {
     let body = br#"{"apiVersion":"apps/v1","kind":"Deployment","spec":{"replicas":1,"replicas":2,
         "foo":1,"template":{"spec":{"containers":[{"name":"a","imagee":"x"}]}}}}"#;
-    let deployment = Some(root("apps/v1", "Deployment"));
+    let deployment = Some(builtin_root_schema("apps/v1", "Deployment"));
     let strict = json(body, deployment, Validation::Strict).unwrap_err();
     assert_eq!(
         strict.message,
@@ -41,7 +41,7 @@ fn unknown_and_duplicate_fields_follow_field_validation() {
 
 #[test]
 fn type_errors_name_the_go_field() {
-    let deployment = root("apps/v1", "Deployment");
+    let deployment = builtin_root_schema("apps/v1", "Deployment");
     let wrap = "Deployment in version \"v1\" cannot be handled as a Deployment: json: cannot \
                 unmarshal ";
     for (spec, error) in [
@@ -84,7 +84,7 @@ fn type_errors_name_the_go_field() {
 
 #[test]
 fn malformed_bodies_and_wrong_kinds_are_rejected() {
-    let pod = root("v1", "Pod");
+    let pod = builtin_root_schema("v1", "Pod");
     assert_eq!(
         decode_error("{\"a\"", pod),
         "the object provided is unrecognized (must be of type Pod): couldn't get version/kind; \
@@ -102,7 +102,7 @@ fn malformed_bodies_and_wrong_kinds_are_rejected() {
     assert_eq!(
         decode_error(
             r#"{"apiVersion":"autoscaling/v1"}"#,
-            root("autoscaling/v2", "HorizontalPodAutoscaler")
+            builtin_root_schema("autoscaling/v2", "HorizontalPodAutoscaler")
         ),
         "the API version in the data (autoscaling/v1) does not match the expected API version \
          (autoscaling/v2)"
@@ -118,7 +118,7 @@ fn nulls_quantities_times_and_bytes_become_canonical() {
         {"cpu":"0.1","memory":1024,"x":"1Gi"}},"ports":null,
         "livenessProbe":{"httpGet":{"port":"http"}},"readinessProbe":{"tcpSocket":{"port":80}}}]},
         "status":{"startTime":"2026-01-01T00:00:00+01:00"}}"#;
-    let pod = json(body, Some(root("v1", "Pod")), Validation::Strict).unwrap().value;
+    let pod = json(body, Some(builtin_root_schema("v1", "Pod")), Validation::Strict).unwrap().value;
     assert_eq!(
         pod,
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"labels": {"a": ""}},
@@ -128,12 +128,12 @@ fn nulls_quantities_times_and_bytes_become_canonical() {
                 "readinessProbe": {"tcpSocket": {"port": 80}}}]},
             "status": {"startTime": "2025-12-31T23:00:00Z"}})
     );
-    let secret = root("v1", "Secret");
+    let secret = builtin_root_schema("v1", "Secret");
     assert!(
         decode_error(r#"{"data":{"a":"%%"}}"#, secret)
             .contains("illegal base64 data at input byte 0")
     );
-    let pod = root("v1", "Pod");
+    let pod = builtin_root_schema("v1", "Pod");
     assert!(
         decode_error(r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"lots"}}}]}}"#, pod)
             .contains("quantities must match the regular expression")
@@ -145,7 +145,7 @@ fn crd_schemas_accept_union_types() {
     let body = br#"{"spec":{"versions":[{"schema":{"openAPIV3Schema":{"properties":{
         "a":{"additionalProperties":true,"default":{"x":[1,null]}},
         "b":{"items":{"type":"string"},"x-kubernetes-list-type":"set"}}}}}]}}"#;
-    let crd = root("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+    let crd = builtin_root_schema("apiextensions.k8s.io/v1", "CustomResourceDefinition");
     let value = json(body, Some(crd), Validation::Strict).unwrap().value;
     let schema = &value["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"];
     assert_eq!(
@@ -175,7 +175,7 @@ spec: &spec
   volumes:
   - configMap: {defaultMode: 0644, name: x}
 ";
-    let pod = yaml(body, Some(root("v1", "Pod")), Validation::Strict).unwrap().value;
+    let pod = yaml(body, Some(builtin_root_schema("v1", "Pod")), Validation::Strict).unwrap().value;
     assert_eq!(
         pod["spec"],
         json!({"hostNetwork": true,
@@ -183,9 +183,11 @@ spec: &spec
             "volumes": [{"configMap": {"defaultMode": 420, "name": "x"}}]})
     );
     let twice = b"spec: {nodeName: a, nodeName: b}";
-    let status = yaml(twice, Some(root("v1", "Pod")), Validation::Strict).unwrap_err();
+    let status =
+        yaml(twice, Some(builtin_root_schema("v1", "Pod")), Validation::Strict).unwrap_err();
     assert!(status.message.contains("duplicate field \"spec.nodeName\""), "{status}");
-    let broken = yaml(b"a: [", Some(root("v1", "Pod")), Validation::Strict).unwrap_err();
+    let broken =
+        yaml(b"a: [", Some(builtin_root_schema("v1", "Pod")), Validation::Strict).unwrap_err();
     assert!(broken.message.contains("must be of type Pod): yaml: "), "{broken}");
     let two = yaml_documents(b"a: 1\n---\n---\nb: &x {c: 2}\nd: {<<: *x, e: 3}").unwrap();
     assert_eq!(two, [json!({"a": 1}), json!({"b": {"c": 2}, "d": {"c": 2, "e": 3}})]);
@@ -198,7 +200,8 @@ fn a_yaml_alias_bomb_and_deep_yaml_are_refused() {
         let alias = format!("*a{}", level - 1);
         bomb.push_str(&format!("a{level}: &a{level} [{}]\n", vec![alias; 9].join(",")));
     }
-    let status = yaml(bomb.as_bytes(), Some(root("v1", "Pod")), Validation::Ignore).unwrap_err();
+    let status = yaml(bomb.as_bytes(), Some(builtin_root_schema("v1", "Pod")), Validation::Ignore)
+        .unwrap_err();
     assert_eq!(status.code, 400);
     let deep = "[".repeat(10_000);
     assert_eq!(yaml(deep.as_bytes(), None, Validation::Ignore).unwrap_err().code, 400);
@@ -241,7 +244,7 @@ fn excessive_aliases_of_long_scalars_are_rejected() {
 
 #[test]
 fn a_patched_object_is_checked_by_the_same_rules() {
-    let deployment = root("apps/v1", "Deployment");
+    let deployment = builtin_root_schema("apps/v1", "Deployment");
     let error = value(json!({"spec": {"replicas": "x"}}), deployment, Validation::Strict);
     assert!(error.unwrap_err().starts_with("json: cannot unmarshal string into Go struct field"));
     let decoded = value(json!({"spec": {"replicas": 1, "x": 2}}), deployment, Validation::Warn);

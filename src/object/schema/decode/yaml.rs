@@ -26,17 +26,20 @@ const BODY_TOKENS_MAX: usize = 500_000;
 /// Parses the first document of a stream.
 pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
     // Clients send server-side apply as JSON, which needs a fraction of the time and memory.
-    if let Ok(mut node) = scan::json(text) {
+    if let Ok(mut node) = scan::parse_json(text) {
         resolve_as_yaml(&mut node);
         return Ok(node);
     }
     let text = &*to_utf8(text);
-    yaml_guard::check(text, BODY_TOKENS_MAX)?;
-    let text = &*yaml_guard::unique_anchors(text);
+    yaml_guard::check_depth_and_token_limits(text, BODY_TOKENS_MAX)?;
+    let text = &*yaml_guard::rename_duplicate_anchors(text);
     match serde_yaml::Deserializer::from_slice(text).next() {
         Some(document) => {
-            let budget = Budget::for_input(text);
-            read(document, &Budget { nodes: budget.nodes.min(BODY_TOKENS_MAX), ..budget })
+            let budget = ExpansionLimits::for_input(text);
+            parse_document(
+                document,
+                &ExpansionLimits { nodes: budget.nodes.min(BODY_TOKENS_MAX), ..budget },
+            )
         }
         None => Ok(Node::Null),
     }
@@ -60,14 +63,16 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
 /// Parses every document of a stream.
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
     let text = &*to_utf8(text);
-    yaml_guard::check(text, usize::MAX)?;
-    let text = &*yaml_guard::unique_anchors(text);
-    let budget = Budget::for_input(text);
-    serde_yaml::Deserializer::from_slice(text).map(|document| read(document, &budget)).collect()
+    yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
+    let text = &*yaml_guard::rename_duplicate_anchors(text);
+    let budget = ExpansionLimits::for_input(text);
+    serde_yaml::Deserializer::from_slice(text)
+        .map(|document| parse_document(document, &budget))
+        .collect()
 }
 
 /// Limits on the size of a document after alias expansion.
-struct Budget {
+struct ExpansionLimits {
     /// The maximum number of YAML nodes. It exceeds the input's length in bytes, so input without aliases
     /// always fits.
     nodes: usize,
@@ -77,7 +82,7 @@ struct Budget {
     digits: usize,
 }
 
-impl Budget {
+impl ExpansionLimits {
     fn for_input(text: &[u8]) -> Self {
         let runs = text.split(|byte| !byte.is_ascii_digit()).map(<[u8]>::len);
         let digits = if text.contains(&b'*') { runs.max().unwrap_or(0) } else { 0 };
@@ -86,27 +91,32 @@ impl Budget {
     }
 }
 
-fn read(document: serde_yaml::Deserializer<'_>, budget: &Budget) -> Result<Node<'static>, String> {
-    let usage = Usage { nodes: Cell::new(0), bytes: Cell::new(0), budget };
-    Seed { usage: &usage, depth: 0 }.deserialize(document).map_err(|error| error.to_string())
+fn parse_document(
+    document: serde_yaml::Deserializer<'_>,
+    budget: &ExpansionLimits,
+) -> Result<Node<'static>, String> {
+    let usage = ExpandedSize { nodes: Cell::new(0), bytes: Cell::new(0), budget };
+    NodeDeserializeSeed { usage: &usage, depth: 0 }
+        .deserialize(document)
+        .map_err(|error| error.to_string())
 }
 
 /// The size of one document so far, with aliases expanded.
-struct Usage<'b> {
+struct ExpandedSize<'b> {
     nodes: Cell<usize>,
     bytes: Cell<usize>,
-    budget: &'b Budget,
+    budget: &'b ExpansionLimits,
 }
 
 #[derive(Clone, Copy)]
-struct Seed<'c> {
-    usage: &'c Usage<'c>,
+struct NodeDeserializeSeed<'c> {
+    usage: &'c ExpandedSize<'c>,
     /// The number of enclosing lists and maps.
     depth: usize,
 }
 
-impl Seed<'_> {
-    fn spend<E: de::Error>(self, nodes: usize, bytes: usize) -> Result<(), E> {
+impl NodeDeserializeSeed<'_> {
+    fn add_size_within_limits<E: de::Error>(self, nodes: usize, bytes: usize) -> Result<(), E> {
         let (nodes, bytes) = (self.usage.nodes.get() + nodes, self.usage.bytes.get() + bytes);
         self.usage.nodes.set(nodes);
         self.usage.bytes.set(bytes);
@@ -117,7 +127,7 @@ impl Seed<'_> {
     }
 
     /// Returns the seed for the children of a list or map, enforcing the depth limit.
-    fn nested<E: de::Error>(self) -> Result<Self, E> {
+    fn child_seed<E: de::Error>(self) -> Result<Self, E> {
         if self.depth >= BODY_DEPTH_MAX {
             return Err(E::custom("exceeded max depth"));
         }
@@ -125,16 +135,16 @@ impl Seed<'_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Seed<'_> {
+impl<'de> DeserializeSeed<'de> for NodeDeserializeSeed<'_> {
     type Value = Node<'static>;
 
     fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<Self::Value, D::Error> {
-        self.spend::<D::Error>(1, 0)?;
+        self.add_size_within_limits::<D::Error>(1, 0)?;
         source.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Seed<'_> {
+impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
     type Value = Node<'static>;
 
     fn expecting(&self, out: &mut fmt::Formatter) -> fmt::Result {
@@ -154,17 +164,17 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_i64<E: de::Error>(self, value: i64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.usage.budget.digits)?;
+        self.add_size_within_limits::<E>(0, self.usage.budget.digits)?;
         Ok(Node::Number(Cow::Owned(value.to_string())))
     }
 
     fn visit_u64<E: de::Error>(self, value: u64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.usage.budget.digits)?;
+        self.add_size_within_limits::<E>(0, self.usage.budget.digits)?;
         Ok(Node::Number(Cow::Owned(value.to_string())))
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.usage.budget.digits)?;
+        self.add_size_within_limits::<E>(0, self.usage.budget.digits)?;
         match serde_json::Number::from_f64(value) {
             Some(_) => Ok(Node::Number(Cow::Owned(value.to_string()))),
             None => Err(E::custom(format!("json: unsupported value: {value}"))),
@@ -172,7 +182,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
-        self.spend::<E>(0, text.len())?;
+        self.add_size_within_limits::<E>(0, text.len())?;
         Ok(Node::Plain(Cow::Owned(text.to_owned())))
     }
 
@@ -183,7 +193,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
-        let nested = self.nested::<A::Error>()?;
+        let nested = self.child_seed::<A::Error>()?;
         let mut list = Vec::new();
         while let Some(item) = items.next_element_seed(nested)? {
             list.push(item);
@@ -192,7 +202,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-        let nested = self.nested::<A::Error>()?;
+        let nested = self.child_seed::<A::Error>()?;
         let mut fields: Vec<(Cow<'static, str>, Node<'static>)> = Vec::new();
         let mut merged = Vec::new();
         while let Some(key) = entries.next_key_seed(nested)? {

@@ -13,12 +13,12 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 const DIRECTIVE_BYTES_MAX: usize = 256;
 
 /// Rejects input that is nested too deeply or has more than `tokens_max` tokens.
-pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
+pub(super) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Result<(), String> {
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut tokens = 0;
     while let Some(first) = scanner.skip_to_token() {
         let (line, column) = (scanner.line + 1, scanner.column + 1);
-        scanner.token(first);
+        scanner.scan_token(first);
         tokens += 1;
         let problem = if scanner.flow_depth + scanner.indents.len() > BODY_DEPTH_MAX {
             format!("exceeded max depth of {BODY_DEPTH_MAX}")
@@ -36,7 +36,7 @@ pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
 
 /// Renames all anchors to unique names if any name is defined twice. This works around serde_yaml 0.9,
 /// which resolves an alias of a redefined anchor to the node of the next anchor in the text.
-pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     if !(text.contains(&b'&') && text.contains(&b'*')) {
         return Cow::Borrowed(text);
     }
@@ -46,7 +46,7 @@ pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     let (mut copied, mut anchors) = (0, 0);
     while let Some(first) = scanner.skip_to_token() {
         let start = text.len() - scanner.rest.len() + 1;
-        scanner.token(first);
+        scanner.scan_token(first);
         let end = text.len() - scanner.rest.len();
         if !matches!(first, b'&' | b'*') || start == end {
             continue;
@@ -86,7 +86,7 @@ struct Scanner<'a> {
 }
 
 /// The length of the line break that `text` starts with, or 0.
-fn line_break(text: &[u8]) -> usize {
+fn line_break_length(text: &[u8]) -> usize {
     match text {
         [b'\r', b'\n', ..] | [0xc2, 0x85, ..] => 2,
         [b'\r' | b'\n', ..] => 1,
@@ -97,13 +97,13 @@ fn line_break(text: &[u8]) -> usize {
 
 /// Whether `text` is empty or starts with white space.
 fn is_blank(text: &[u8]) -> bool {
-    matches!(text, [] | [b' ' | b'\t', ..]) || line_break(text) > 0
+    matches!(text, [] | [b' ' | b'\t', ..]) || line_break_length(text) > 0
 }
 
 impl Scanner<'_> {
     /// Consumes one byte or one line break.
     fn advance(&mut self) {
-        match (line_break(self.rest), self.rest) {
+        match (line_break_length(self.rest), self.rest) {
             (_, []) => {}
             (0, [byte, rest @ ..]) => {
                 self.column += usize::from(byte & 0xc0 != 0x80);
@@ -124,7 +124,7 @@ impl Scanner<'_> {
     }
 
     fn skip_to_line_end(&mut self) {
-        self.skip_until(|rest| line_break(rest) > 0);
+        self.skip_until(|rest| line_break_length(rest) > 0);
     }
 
     fn skip_to_token(&mut self) -> Option<u8> {
@@ -135,7 +135,7 @@ impl Scanner<'_> {
                 }
                 [b' ' | b'\t', ..] => self.advance(),
                 [b'#', ..] => self.skip_to_line_end(),
-                rest if line_break(rest) > 0 => {
+                rest if line_break_length(rest) > 0 => {
                     self.advance();
                     self.key_allowed = true;
                 }
@@ -151,11 +151,11 @@ impl Scanner<'_> {
     }
 
     /// The first column that is inside the innermost block collection.
-    fn inner_column(&self) -> usize {
+    fn min_column_in_block(&self) -> usize {
         self.indents.last().map_or(0, |indent| indent + 1)
     }
 
-    fn token(&mut self, first: u8) {
+    fn scan_token(&mut self, first: u8) {
         let in_flow = self.flow_depth > 0;
         while !in_flow && self.indents.last().is_some_and(|indent| *indent > self.column) {
             self.indents.pop();
@@ -179,17 +179,17 @@ impl Scanner<'_> {
             }
             b',' => self.advance(),
             b'?' | b':' if in_flow => self.advance(),
-            b'-' | b'?' | b':' if is_blank(&self.rest[1..]) => self.block_indicator(first),
-            b'|' | b'>' if !in_flow => self.block_scalar(),
-            _ => self.node(first),
+            b'-' | b'?' | b':' if is_blank(&self.rest[1..]) => self.scan_block_indicator(first),
+            b'|' | b'>' if !in_flow => self.scan_block_scalar(),
+            _ => self.scan_node_token(first),
         }
     }
 
-    fn block_indicator(&mut self, indicator: u8) {
+    fn scan_block_indicator(&mut self, indicator: u8) {
         if self.flow_depth == 0 {
             let key = self.key.take().filter(|(line, _)| indicator == b':' && *line == self.line);
             let column = key.map_or(self.column, |(_, column)| column);
-            if column >= self.inner_column() {
+            if column >= self.min_column_in_block() {
                 self.indents.push(column);
             }
             self.key_allowed = key.is_none();
@@ -198,7 +198,7 @@ impl Scanner<'_> {
     }
 
     /// Scans a token that can start an implicit key.
-    fn node(&mut self, first: u8) {
+    fn scan_node_token(&mut self, first: u8) {
         if std::mem::take(&mut self.key_allowed) && self.flow_depth == 0 {
             self.key = Some((self.line, self.column));
         }
@@ -214,12 +214,12 @@ impl Scanner<'_> {
                 }
                 self.skip_until(|rest| is_blank(rest) || rest[0] == b',');
             }
-            b'"' | b'\'' => self.quoted_scalar(first),
-            _ => self.plain_scalar(),
+            b'"' | b'\'' => self.scan_quoted_scalar(first),
+            _ => self.scan_plain_scalar(),
         }
     }
 
-    fn quoted_scalar(&mut self, quote: u8) {
+    fn scan_quoted_scalar(&mut self, quote: u8) {
         while let Some(&byte) = self.rest.first() {
             let is_escape =
                 matches!((quote, self.rest), (b'"', [b'\\', ..]) | (b'\'', [b'\'', b'\'', ..]));
@@ -232,7 +232,7 @@ impl Scanner<'_> {
         }
     }
 
-    fn plain_scalar(&mut self) {
+    fn scan_plain_scalar(&mut self) {
         let in_flow = self.flow_depth > 0;
         let ends = |rest: &[u8]| match rest {
             [] => true,
@@ -245,7 +245,7 @@ impl Scanner<'_> {
             let line = self.line;
             self.skip_until(|rest| !is_blank(rest));
             self.key_allowed = self.line > line;
-            let dedented = !in_flow && self.column < self.inner_column();
+            let dedented = !in_flow && self.column < self.min_column_in_block();
             let comment = self.rest.starts_with(b"#");
             if ends(self.rest) || dedented || comment || self.at_document_marker() {
                 return;
@@ -253,7 +253,7 @@ impl Scanner<'_> {
         }
     }
 
-    fn block_scalar(&mut self) {
+    fn scan_block_scalar(&mut self) {
         (self.key, self.key_allowed) = (None, true);
         let mut indent = match self.rest {
             [_, digit @ b'1'..=b'9', ..] | [_, b'+' | b'-', digit @ b'1'..=b'9', ..] => {
@@ -263,7 +263,7 @@ impl Scanner<'_> {
         };
         // Without an indentation indicator, detect it from the first non-empty line and the empty lines
         // before it.
-        let mut detected = self.inner_column().max(1);
+        let mut detected = self.min_column_in_block().max(1);
         while !self.rest.is_empty() {
             self.skip_to_line_end();
             self.advance();
@@ -271,7 +271,7 @@ impl Scanner<'_> {
                 self.advance();
             }
             detected = detected.max(self.column);
-            if line_break(self.rest) == 0 && self.column != *indent.get_or_insert(detected) {
+            if line_break_length(self.rest) == 0 && self.column != *indent.get_or_insert(detected) {
                 return;
             }
         }
@@ -292,8 +292,10 @@ mod tests {
 
     #[test]
     fn brackets_count_only_outside_scalars_and_comments() {
-        let passes =
-            |text: &str| check(text.replace('@', &"[".repeat(200)).as_bytes(), 999).is_ok();
+        let passes = |text: &str| {
+            check_depth_and_token_limits(text.replace('@', &"[".repeat(200)).as_bytes(), 999)
+                .is_ok()
+        };
         for text in ["a: '@'", "a: \"\\\"@\"", "a: b@", "a: b\n @", "# @", "- a: |\n   @\n\n   @"] {
             assert!(passes(text), "{text}");
         }
@@ -304,7 +306,7 @@ mod tests {
 
     #[test]
     fn each_limit_is_reported_with_its_position() {
-        let error = |text: String| check(text.as_bytes(), 200).unwrap_err();
+        let error = |text: String| check_depth_and_token_limits(text.as_bytes(), 200).unwrap_err();
         let deep = format!("x: {}", "[".repeat(300_000));
         assert_eq!(error(deep), "exceeded max depth of 120 at line 1 column 123");
         assert_eq!(error("- ".repeat(999)), "exceeded max depth of 120 at line 1 column 241");

@@ -14,7 +14,7 @@ use crate::runtime::engine::{
 };
 
 /// Converts a bollard error, keeping Docker's message without bollard's prefix.
-pub(super) fn error(error: Error) -> EngineError {
+pub(super) fn to_engine_error(error: Error) -> EngineError {
     match error {
         Error::DockerResponseServerError { status_code, message } => match status_code {
             404 => EngineError::NotFound(message),
@@ -49,7 +49,7 @@ pub(super) fn url_safe_auth<B>(mut request: http::Request<B>) -> http::Request<B
     request
 }
 
-pub(super) fn info(info: models::SystemInfo) -> EngineInfo {
+pub(super) fn to_engine_info(info: models::SystemInfo) -> EngineInfo {
     let options = info.security_options.unwrap_or_default();
     let has = |name: &str| options.iter().any(|option| option.contains(&format!("name={name}")));
     EngineInfo {
@@ -63,14 +63,14 @@ pub(super) fn info(info: models::SystemInfo) -> EngineInfo {
     }
 }
 
-fn time(text: Option<&str>) -> Option<Timestamp> {
+fn parse_timestamp(text: Option<&str>) -> Option<Timestamp> {
     // Docker reports an unset time as the year 1.
     text.filter(|text| !text.starts_with("0001")).and_then(|text| text.parse().ok())
 }
 
-pub(super) fn container(found: models::ContainerInspectResponse) -> Result<Container> {
+pub(super) fn to_engine_container(found: models::ContainerInspectResponse) -> Result<Container> {
     let id = found.id.unwrap_or_default();
-    let created_at = time(found.created.as_deref()).unwrap_or(Timestamp::UNIX_EPOCH);
+    let created_at = parse_timestamp(found.created.as_deref()).unwrap_or(Timestamp::UNIX_EPOCH);
     let labels = found.config.and_then(|config| config.labels).unwrap_or_default();
     let Some(state) = found.state else {
         return Err(EngineError::Failed(format!("container {id} has no state")));
@@ -85,8 +85,8 @@ pub(super) fn container(found: models::ContainerInspectResponse) -> Result<Conta
 }
 
 fn container_state(state: models::ContainerState, created_at: Timestamp) -> State {
-    let started_at = time(state.started_at.as_deref());
-    let finished_at = time(state.finished_at.as_deref());
+    let started_at = parse_timestamp(state.started_at.as_deref());
+    let finished_at = parse_timestamp(state.finished_at.as_deref());
     let error = state.error.unwrap_or_default();
     if state.running == Some(true) {
         let started_at = started_at.unwrap_or(created_at);
@@ -104,7 +104,7 @@ fn container_state(state: models::ContainerState, created_at: Timestamp) -> Stat
     }
 }
 
-pub(super) fn event(event: models::EventMessage) -> Option<EngineEvent> {
+pub(super) fn to_engine_event(event: models::EventMessage) -> Option<EngineEvent> {
     let kind = match event.action.as_deref()? {
         "start" => EventKind::Started,
         "die" => EventKind::Died,
@@ -116,7 +116,7 @@ pub(super) fn event(event: models::EventMessage) -> Option<EngineEvent> {
     Some(EngineEvent { id: actor.id?, labels, kind })
 }
 
-pub(super) fn image(image: models::ImageInspect) -> Image {
+pub(super) fn image_from_inspect(image: models::ImageInspect) -> Image {
     let config = image.config.unwrap_or_default();
     let is_non_empty =
         |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
@@ -131,7 +131,7 @@ pub(super) fn image(image: models::ImageInspect) -> Image {
     }
 }
 
-pub(super) fn image_summary(image: models::ImageSummary) -> Image {
+pub(super) fn image_from_summary(image: models::ImageSummary) -> Image {
     Image {
         id: image.id,
         tags: image.repo_tags,
@@ -141,7 +141,7 @@ pub(super) fn image_summary(image: models::ImageSummary) -> Image {
     }
 }
 
-pub(super) fn usage(stats: models::ContainerStatsResponse) -> Usage {
+pub(super) fn usage_from_stats(stats: models::ContainerStatsResponse) -> Usage {
     let memory = stats.memory_stats.unwrap_or_default();
     let details = memory.stats.unwrap_or_default();
     let detail = |names: [&str; 2]| names.iter().find_map(|name| details.get(*name)).copied();
@@ -166,7 +166,7 @@ fn non_empty_list(list: &[String]) -> Option<Vec<String>> {
     (!list.is_empty()).then(|| list.to_vec())
 }
 
-fn text(text: &str) -> Option<String> {
+fn non_empty_string(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
@@ -174,8 +174,8 @@ fn non_zero(value: i64) -> Option<i64> {
     (value != 0).then_some(value)
 }
 
-fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
-    text(&match namespace {
+fn namespace_mode(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
+    non_empty_string(&match namespace {
         Namespace::Own => own.to_owned(),
         Namespace::Shared => shared.to_owned(),
         Namespace::Host => "host".to_owned(),
@@ -183,7 +183,7 @@ fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
     })
 }
 
-fn mount(mount: &Mount) -> models::Mount {
+fn to_docker_mount(mount: &Mount) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
         // Leave the mode to Docker: it uses rprivate, except for paths that contain or lie inside its
@@ -202,7 +202,7 @@ fn mount(mount: &Mount) -> models::Mount {
     }
 }
 
-pub(super) fn device(device: &Device) -> models::DeviceMapping {
+pub(super) fn to_device_mapping(device: &Device) -> models::DeviceMapping {
     models::DeviceMapping {
         path_on_host: Some(device.source.clone()),
         path_in_container: Some(device.target.clone()),
@@ -247,11 +247,11 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
         memory_swap: non_zero(memory),
         oom_score_adj: Some(oom_score_adj),
         log_config: Some(log_config()),
-        network_mode: namespace(&spec.network, "none", "none"),
-        ipc_mode: namespace(&spec.ipc, "private", "shareable"),
-        pid_mode: namespace(&spec.pid, "", ""),
+        network_mode: namespace_mode(&spec.network, "none", "none"),
+        ipc_mode: namespace_mode(&spec.ipc, "private", "shareable"),
+        pid_mode: namespace_mode(&spec.pid, "", ""),
         uts_mode: (spec.network == Namespace::Host).then(|| "host".to_owned()),
-        mounts: Some(spec.mounts.iter().map(mount).collect()),
+        mounts: Some(spec.mounts.iter().map(to_docker_mount).collect()),
         cap_add: non_empty_list(&security.cap_add),
         cap_drop: non_empty_list(&security.cap_drop),
         group_add: non_empty_list(&spec.groups),
@@ -265,10 +265,10 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
     }
 }
 
-pub(super) fn create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
+pub(super) fn container_create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
     models::ContainerCreateBody {
-        hostname: text(&spec.hostname),
-        user: text(&spec.user),
+        hostname: non_empty_string(&spec.hostname),
+        user: non_empty_string(&spec.user),
         tty: Some(spec.tty),
         open_stdin: Some(spec.stdin),
         stdin_once: Some(spec.stdin_once),
@@ -276,9 +276,9 @@ pub(super) fn create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
         cmd: non_empty_list(&spec.args),
         entrypoint: non_empty_list(&spec.command),
         image: Some(spec.image.clone()),
-        working_dir: text(&spec.working_dir),
+        working_dir: non_empty_string(&spec.working_dir),
         labels: Some(spec.labels.clone().into_iter().collect()),
-        stop_signal: text(&spec.stop_signal),
+        stop_signal: non_empty_string(&spec.stop_signal),
         // The kubelet runs its own probes, so the image's HEALTHCHECK would only waste resources.
         healthcheck: Some(models::HealthConfig {
             test: Some(vec!["NONE".to_owned()]),
@@ -347,7 +347,7 @@ mod tests {
             },
             ..ContainerSpec::default()
         };
-        let body = serde_json::to_value(create_body(&spec)).unwrap();
+        let body = serde_json::to_value(container_create_body(&spec)).unwrap();
         let host = &body["HostConfig"];
         assert_eq!(body["Entrypoint"], serde_json::json!(["/c"]));
         assert_eq!(body["User"], "1:2");

@@ -24,7 +24,7 @@ const READ_BYTES: usize = 32 * 1024;
 const FRAME_HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
 
-fn unreachable(error: impl std::fmt::Display) -> EngineError {
+fn unreachable_error(error: impl std::fmt::Display) -> EngineError {
     EngineError::Unreachable(error.to_string())
 }
 
@@ -37,24 +37,24 @@ pub async fn session(
     tty: bool,
     id: String,
 ) -> Result<Session> {
-    let stream = UnixStream::connect(socket).await.map_err(unreachable)?;
+    let stream = UnixStream::connect(socket).await.map_err(unreachable_error)?;
     let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(unreachable)?;
+        http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
     let request = Request::post(path)
         .header(header::HOST, "localhost")
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "tcp")
         .body(Full::new(body))
-        .map_err(unreachable)?;
+        .map_err(unreachable_error)?;
     // `sender` moves into this future, so that the connection closes when the request is done.
     let response = async move {
-        let response = sender.send_request(request).await.map_err(unreachable)?;
+        let response = sender.send_request(request).await.map_err(unreachable_error)?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(response).await.map_err(unreachable);
+            return hyper::upgrade::on(response).await.map_err(unreachable_error);
         }
         let code = response.status();
-        let body = response.into_body().collect().await.map_err(unreachable)?.to_bytes();
+        let body = response.into_body().collect().await.map_err(unreachable_error)?.to_bytes();
         Err(status_error(code, &body))
     };
     // The connection future drives the request and completes with the upgrade.
@@ -84,20 +84,20 @@ fn status_error(code: StatusCode, body: &[u8]) -> EngineError {
 type Reader = ReadHalf<TokioIo<Upgraded>>;
 
 /// Reads more output into `buffer`; returns `false` at EOF.
-async fn fill(reader: &mut Reader, buffer: &mut BytesMut) -> Result<bool> {
+async fn read_into_buffer(reader: &mut Reader, buffer: &mut BytesMut) -> Result<bool> {
     buffer.reserve(READ_BYTES);
     match reader.read_buf(buffer).await {
         Ok(read) => Ok(read > 0),
         // Docker resets the connection when the container is gone.
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(false),
-        Err(error) => Err(unreachable(error)),
+        Err(error) => Err(unreachable_error(error)),
     }
 }
 
 fn raw_output(reader: Reader) -> OutputStream {
     futures::stream::unfold(reader, |mut reader| async move {
         let mut buffer = BytesMut::new();
-        match fill(&mut reader, &mut buffer).await {
+        match read_into_buffer(&mut reader, &mut buffer).await {
             Ok(true) => Some((Ok(Output::Stdout(buffer.freeze())), reader)),
             Ok(false) => None,
             Err(error) => Some((Err(error), reader)),
@@ -111,10 +111,10 @@ fn demultiplex(reader: Reader) -> OutputStream {
     let state = (reader, BytesMut::new(), FrameDecoder::default());
     futures::stream::unfold(state, |(mut reader, mut buffer, mut decoder)| async move {
         loop {
-            if let Some(output) = decoder.take(&mut buffer) {
+            if let Some(output) = decoder.decode_next_chunk(&mut buffer) {
                 return Some((Ok(output), (reader, buffer, decoder)));
             }
-            match fill(&mut reader, &mut buffer).await {
+            match read_into_buffer(&mut reader, &mut buffer).await {
                 Ok(true) => {}
                 Ok(false) => return None,
                 Err(error) => return Some((Err(error), (reader, buffer, decoder))),
@@ -132,7 +132,7 @@ struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    fn take(&mut self, buffer: &mut BytesMut) -> Option<Output> {
+    fn decode_next_chunk(&mut self, buffer: &mut BytesMut) -> Option<Output> {
         while self.remaining == 0 {
             let head = buffer.get(..FRAME_HEADER_BYTES)?;
             self.kind = head[0];
@@ -161,7 +161,7 @@ mod tests {
             let (mut out, mut err) = (Vec::new(), Vec::new());
             for chunk in bytes.chunks(step) {
                 buffer.extend_from_slice(chunk);
-                while let Some(output) = decoder.take(&mut buffer) {
+                while let Some(output) = decoder.decode_next_chunk(&mut buffer) {
                     match output {
                         Output::Stdout(bytes) => out.extend_from_slice(&bytes),
                         Output::Stderr(bytes) => err.extend_from_slice(&bytes),

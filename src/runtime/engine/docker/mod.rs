@@ -62,8 +62,8 @@ impl DockerEngine {
         let connect = || async {
             let seconds = REQUEST_TIMEOUT.as_secs();
             let docker = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
-                .map_err(convert::error)?;
-            docker.negotiate_version().await.map_err(convert::error)
+                .map_err(convert::to_engine_error)?;
+            docker.negotiate_version().await.map_err(convert::to_engine_error)
         };
         self.client.get_or_try_init(connect).await
     }
@@ -80,12 +80,12 @@ impl DockerEngine {
     }
 
     /// Sends a signal to an exec's process group, if it is still running.
-    async fn exec_signal(&self, exec: &str, signal: Signal) -> Result<()> {
+    async fn signal_exec_process_group(&self, exec: &str, signal: Signal) -> Result<()> {
         let client = self.client().await?;
         // Retry: an exec can write output, and its client can disconnect, before Docker reports its pid.
         let mut attempt = 1;
         let pid = loop {
-            let found = client.inspect_exec(exec).await.map_err(convert::error)?;
+            let found = client.inspect_exec(exec).await.map_err(convert::to_engine_error)?;
             if found.running != Some(true) {
                 return Ok(());
             }
@@ -103,13 +103,13 @@ impl DockerEngine {
     }
 }
 
-fn filter(label: &str, value: &str) -> HashMap<String, Vec<String>> {
+fn label_filter(label: &str, value: &str) -> HashMap<String, Vec<String>> {
     let wanted = if value.is_empty() { label.to_owned() } else { format!("{label}={value}") };
     HashMap::from([("label".to_owned(), vec![wanted])])
 }
 
 /// Converts bollard's log stream, dropping stdin frames.
-fn outputs(
+fn to_output_stream(
     stream: impl futures::Stream<Item = std::result::Result<LogOutput, bollard::errors::Error>>
     + Send
     + 'static,
@@ -120,7 +120,7 @@ fn outputs(
             Some(Ok(Output::Stdout(message)))
         }
         Ok(LogOutput::StdIn { .. }) => None,
-        Err(error) => Some(Err(convert::error(error))),
+        Err(error) => Some(Err(convert::to_engine_error(error))),
     };
     stream.filter_map(move |chunk| std::future::ready(convert(chunk))).boxed()
 }
@@ -128,17 +128,18 @@ fn outputs(
 #[async_trait]
 impl Engine for DockerEngine {
     async fn info(&self) -> Result<EngineInfo> {
-        let info = self.client().await?.info().await.map_err(convert::error)?;
-        Ok(convert::info(info))
+        let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
+        Ok(convert::to_engine_info(info))
     }
 
     async fn list(&self, label: &str, value: &str) -> Result<Vec<Container>> {
         let client = self.client().await?;
         let options = query::ListContainersOptionsBuilder::default()
             .all(true)
-            .filters(&filter(label, value))
+            .filters(&label_filter(label, value))
             .build();
-        let found = client.list_containers(Some(options)).await.map_err(convert::error)?;
+        let found =
+            client.list_containers(Some(options)).await.map_err(convert::to_engine_error)?;
         let inspect = |summary: bollard::models::ContainerSummary| async move {
             match self.inspect(summary.id.as_deref().unwrap_or("")).await {
                 Err(EngineError::NotFound(_)) => Ok(None),
@@ -156,8 +157,9 @@ impl Engine for DockerEngine {
     async fn inspect(&self, id: &str) -> Result<Container> {
         let client = self.client().await?;
         let options = None::<query::InspectContainerOptions>;
-        let found = client.inspect_container(id, options).await.map_err(convert::error)?;
-        convert::container(found)
+        let found =
+            client.inspect_container(id, options).await.map_err(convert::to_engine_error)?;
+        convert::to_engine_container(found)
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
@@ -171,10 +173,11 @@ impl Engine for DockerEngine {
     ) -> Result<String> {
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
-        let mut body = convert::create_body(spec);
+        let mut body = convert::container_create_body(spec);
         body.host_config.get_or_insert_default().devices =
-            Some(devices.iter().map(convert::device).collect());
-        let created = client.create_container(Some(options), body).await.map_err(convert::error)?;
+            Some(devices.iter().map(convert::to_device_mapping).collect());
+        let created =
+            client.create_container(Some(options), body).await.map_err(convert::to_engine_error)?;
         for warning in created.warnings {
             tracing::debug!(container = %spec.name, %warning, "Docker warned on container create");
         }
@@ -183,7 +186,7 @@ impl Engine for DockerEngine {
 
     async fn start(&self, id: &str) -> Result<()> {
         let options = None::<query::StartContainerOptions>;
-        self.client().await?.start_container(id, options).await.map_err(convert::error)
+        self.client().await?.start_container(id, options).await.map_err(convert::to_engine_error)
     }
 
     async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
@@ -195,14 +198,14 @@ impl Engine for DockerEngine {
             Err(bollard::errors::Error::DockerResponseServerError { status_code: 304, .. }) => {
                 Ok(())
             }
-            other => other.map_err(convert::error),
+            other => other.map_err(convert::to_engine_error),
         }
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
         let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let client = self.client().await?;
-        match client.remove_container(id, Some(options)).await.map_err(convert::error) {
+        match client.remove_container(id, Some(options)).await.map_err(convert::to_engine_error) {
             // Already removed, or another removal is in progress.
             Err(EngineError::NotFound(_)) => Ok(()),
             Err(EngineError::Conflict(text)) if text.contains("already in progress") => Ok(()),
@@ -220,7 +223,7 @@ impl Engine for DockerEngine {
             memory_swap: some(resources.memory),
             ..Default::default()
         };
-        self.client().await?.update_container(id, body).await.map_err(convert::error)
+        self.client().await?.update_container(id, body).await.map_err(convert::to_engine_error)
     }
 
     async fn events(
@@ -229,7 +232,7 @@ impl Engine for DockerEngine {
         value: &str,
     ) -> Result<BoxStream<'static, Result<EngineEvent>>> {
         let client = self.client().await?;
-        let mut filters = filter(label, value);
+        let mut filters = label_filter(label, value);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
@@ -237,10 +240,10 @@ impl Engine for DockerEngine {
         // Docker sends the stream's response headers immediately, so a successful later request shows
         // that the stream is established.
         let stream = client.events(Some(options));
-        client.ping().await.map_err(convert::error)?;
+        client.ping().await.map_err(convert::to_engine_error)?;
         let convert = |event: std::result::Result<_, _>| match event {
-            Ok(event) => convert::event(event).map(Ok),
-            Err(error) => Some(Err(convert::error(error))),
+            Ok(event) => convert::to_engine_event(event).map(Ok),
+            Err(error) => Some(Err(convert::to_engine_error(error))),
         };
         Ok(stream.filter_map(move |event| std::future::ready(convert(event))).boxed())
     }
@@ -257,7 +260,7 @@ impl Engine for DockerEngine {
             .timestamps(wanted.timestamps)
             .tail(&tail)
             .build();
-        Ok(outputs(client.logs(id, Some(options))))
+        Ok(to_output_stream(client.logs(id, Some(options))))
     }
 
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session> {
@@ -271,7 +274,7 @@ impl Engine for DockerEngine {
             cmd: Some(spec.command.clone()),
             ..CreateExecOptions::default()
         };
-        let created = client.create_exec(id, config).await.map_err(convert::error)?;
+        let created = client.create_exec(id, config).await.map_err(convert::to_engine_error)?;
         let path = format!("/exec/{}/start", created.id);
         let body = serde_json::json!({"Detach": false, "Tty": spec.tty}).to_string();
         self.hijack(&path, body, spec.tty, created.id).await
@@ -283,7 +286,7 @@ impl Engine for DockerEngine {
         // the exit code, or much earlier if the process closes stdout itself.
         let mut attempt = 1;
         loop {
-            let found = client.inspect_exec(exec).await.map_err(convert::error)?;
+            let found = client.inspect_exec(exec).await.map_err(convert::to_engine_error)?;
             if found.running != Some(true)
                 && let Some(code) = found.exit_code
             {
@@ -296,16 +299,16 @@ impl Engine for DockerEngine {
 
     async fn exec_resize(&self, exec: &str, width: u16, height: u16) -> Result<()> {
         let size = ResizeExecOptions { height, width };
-        self.client().await?.resize_exec(exec, size).await.map_err(convert::error)
+        self.client().await?.resize_exec(exec, size).await.map_err(convert::to_engine_error)
     }
 
     async fn exec_unread(&self, exec: &str, tty: bool) -> Result<()> {
         // Docker keeps the pipes open, so the kernel does not send these signals itself.
-        self.exec_signal(exec, if tty { Signal::HUP } else { Signal::PIPE }).await
+        self.signal_exec_process_group(exec, if tty { Signal::HUP } else { Signal::PIPE }).await
     }
 
     async fn exec_kill(&self, exec: &str) -> Result<()> {
-        self.exec_signal(exec, Signal::KILL).await
+        self.signal_exec_process_group(exec, Signal::KILL).await
     }
 
     async fn attach(&self, id: &str, stdin: bool, tty: bool) -> Result<Session> {
@@ -322,21 +325,25 @@ impl Engine for DockerEngine {
             .h(i32::from(height))
             .w(i32::from(width))
             .build();
-        self.client().await?.resize_container_tty(id, options).await.map_err(convert::error)
+        self.client()
+            .await?
+            .resize_container_tty(id, options)
+            .await
+            .map_err(convert::to_engine_error)
     }
 
     async fn usage(&self, id: &str) -> Result<Usage> {
         let options = query::StatsOptionsBuilder::default().stream(false).one_shot(true).build();
         let mut stream = Box::pin(self.client().await?.stats(id, Some(options)));
         match stream.next().await {
-            Some(stats) => Ok(convert::usage(stats.map_err(convert::error)?)),
+            Some(stats) => Ok(convert::usage_from_stats(stats.map_err(convert::to_engine_error)?)),
             None => Err(EngineError::NotFound(format!("no statistics of container {id}"))),
         }
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        match self.client().await?.inspect_image(name).await.map_err(convert::error) {
-            Ok(image) => Ok(Some(convert::image(image))),
+        match self.client().await?.inspect_image(name).await.map_err(convert::to_engine_error) {
+            Ok(image) => Ok(Some(convert::image_from_inspect(image))),
             Err(EngineError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
@@ -344,8 +351,9 @@ impl Engine for DockerEngine {
 
     async fn images(&self) -> Result<Vec<Image>> {
         let options = None::<query::ListImagesOptions>;
-        let found = self.client().await?.list_images(options).await.map_err(convert::error)?;
-        Ok(found.into_iter().map(convert::image_summary).collect())
+        let found =
+            self.client().await?.list_images(options).await.map_err(convert::to_engine_error)?;
+        Ok(found.into_iter().map(convert::image_from_summary).collect())
     }
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
@@ -360,7 +368,7 @@ impl Engine for DockerEngine {
         });
         let mut progress = client.create_image(Some(options), None, credentials);
         while let Some(step) = progress.next().await {
-            step.map_err(convert::error)?;
+            step.map_err(convert::to_engine_error)?;
         }
         Ok(())
     }
@@ -370,7 +378,7 @@ impl Engine for DockerEngine {
         let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
         let mut progress = client.import_image(options, bollard::body_full(archive), None);
         while let Some(step) = progress.next().await {
-            step.map_err(convert::error)?;
+            step.map_err(convert::to_engine_error)?;
         }
         Ok(())
     }
@@ -379,7 +387,7 @@ impl Engine for DockerEngine {
         let options = query::RemoveImageOptionsBuilder::default().build();
         match self.client().await?.remove_image(name, Some(options), None).await {
             Ok(_) => Ok(()),
-            Err(error) => match convert::error(error) {
+            Err(error) => match convert::to_engine_error(error) {
                 EngineError::NotFound(_) => Ok(()),
                 error => Err(error),
             },

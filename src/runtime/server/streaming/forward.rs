@@ -62,7 +62,7 @@ impl Pod {
 }
 
 /// Validates a stream's headers and returns its port.
-fn port(stream: &Stream) -> Result<u16, String> {
+fn port_from_headers(stream: &Stream) -> Result<u16, String> {
     let text = stream.header("port");
     if text.is_empty() {
         return Err("\"port\" header is required".to_owned());
@@ -92,7 +92,7 @@ pub fn parse_port(text: &str) -> Result<u16, String> {
 
 /// Returns a stream's request id. Old clients send none, and open the error stream immediately before the
 /// data stream.
-fn request(stream: &Stream) -> String {
+fn stream_request_id(stream: &Stream) -> String {
     match (stream.header("requestID"), stream.header("streamType")) {
         ("", "data") => stream.id.saturating_sub(2).to_string(),
         ("", _) => stream.id.to_string(),
@@ -122,12 +122,12 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
             stream = connection.next() => stream,
             Some(()) = running.next() => continue,
             () = expiry => {
-                expire(&mut unpaired).await;
+                close_expired_streams(&mut unpaired).await;
                 continue;
             }
         };
         let Some(stream) = stream else { return };
-        let port = match port(&stream) {
+        let port = match port_from_headers(&stream) {
             Ok(port) => port,
             Err(error) => {
                 tracing::debug!(%error, "rejected port-forward stream");
@@ -138,7 +138,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
         if stream.accept().await.is_err() {
             return;
         }
-        let request = request(&stream);
+        let request = stream_request_id(&stream);
         match unpaired.remove(&request) {
             None => {
                 let deadline = Instant::now() + STREAMS_DEADLINE;
@@ -157,7 +157,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
                     "data" => (stream, pending.stream),
                     _ => (pending.stream, stream),
                 };
-                running.push(forward(&pod, port, data, errors));
+                running.push(forward_connection(&pod, port, data, errors));
             }
         }
     }
@@ -171,7 +171,7 @@ async fn report_error(errors: &Stream, text: String) {
 }
 
 /// Closes data and error streams whose other half, with the same request id, did not arrive in time.
-async fn expire(unpaired: &mut HashMap<String, PendingStream>) {
+async fn close_expired_streams(unpaired: &mut HashMap<String, PendingStream>) {
     let now = Instant::now();
     let expired: Vec<String> = unpaired
         .iter()
@@ -187,7 +187,7 @@ async fn expire(unpaired: &mut HashMap<String, PendingStream>) {
 }
 
 /// Forwards one connection until it closes.
-async fn forward(pod: &Pod, port: u16, data: Stream, mut errors: Stream) {
+async fn forward_connection(pod: &Pod, port: u16, data: Stream, mut errors: Stream) {
     match pod.connect(port).await {
         Ok(socket) => copy_bidirectional(socket, data).await,
         // Dropping the data stream resets it, so the client closes its end too.
@@ -208,7 +208,7 @@ async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
     };
     let cut_off = sender.closed();
     let outbound = async {
-        while let Some(bytes) = read(&mut from_pod).await? {
+        while let Some(bytes) = read_chunk(&mut from_pod).await? {
             sender.send(bytes).await?;
         }
         sender.finish();
@@ -229,7 +229,7 @@ async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
     }
 }
 
-async fn read(from: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Option<Bytes>> {
+async fn read_chunk(from: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Option<Bytes>> {
     let mut buffer = BytesMut::with_capacity(READ_BYTES);
     let read = from.read_buf(&mut buffer).await?;
     Ok((read > 0).then(|| buffer.freeze()))
@@ -294,7 +294,7 @@ async fn forward_channel(
         std::future::pending().await
     };
     let outbound = async {
-        while let Ok(Some(bytes)) = read(&mut from_pod).await {
+        while let Ok(Some(bytes)) = read_chunk(&mut from_pod).await {
             if outgoing.send(channel, &bytes).await.is_err() {
                 return;
             }

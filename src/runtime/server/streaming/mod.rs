@@ -81,7 +81,7 @@ pub async fn remote_command(
             let response = upgrade::to_websocket(request.headers(), protocol.name())?;
             let upgraded = hyper::upgrade::on(&mut request);
             let session_host = host.clone();
-            spawn(host, name, async move {
+            spawn_session(host, name, async move {
                 let Ok(upgraded) = upgraded.await else { return };
                 let work =
                     |client| async { session::run(&session_host, &process, options, client).await };
@@ -94,7 +94,7 @@ pub async fn remote_command(
             let Some(protocol) = protocol else { return Ok(response) };
             let upgraded = hyper::upgrade::on(&mut request);
             let session_host = host.clone();
-            spawn(host, name, async move {
+            spawn_session(host, name, async move {
                 let Ok(upgraded) = upgraded.await else { return };
                 let (reader, writer) = tokio::io::split(hyper_util::rt::TokioIo::new(upgraded));
                 let work = |mut connection| async move {
@@ -112,7 +112,7 @@ pub async fn remote_command(
 }
 
 /// Spawns a session in the current span, and cancels it when the kubelet shuts down.
-pub(in crate::runtime) fn spawn(
+pub(in crate::runtime) fn spawn_session(
     host: &Host,
     name: String,
     session: impl Future<Output = ()> + Send + 'static,
@@ -144,12 +144,12 @@ pub async fn port_forward(
 ) -> Result<Response<NodeBody>> {
     let wanted = upgrade::requested(request.headers()).ok_or_else(upgrade_required)?;
     let name = format!("port-forward to {}", pod.name());
-    let pod = forward::Pod { host: host.clone(), sandbox: sandbox(host, pod).await? };
+    let pod = forward::Pod { host: host.clone(), sandbox: running_sandbox_id(host, pod).await? };
     if wanted == Upgrade::Spdy {
         let (response, protocol) = upgrade::to_spdy(request.headers(), &[forward::PROTOCOL]);
         if protocol.is_some() {
             let upgraded = hyper::upgrade::on(&mut request);
-            spawn(host, name, async move {
+            spawn_session(host, name, async move {
                 let Ok(upgraded) = upgraded.await else { return };
                 let (reader, writer) = tokio::io::split(hyper_util::rt::TokioIo::new(upgraded));
                 let work = |connection| forward::serve(pod, connection);
@@ -162,7 +162,7 @@ pub async fn port_forward(
     if offered.iter().any(|name| name == forward::TUNNELLED) {
         let response = upgrade::to_websocket(request.headers(), forward::TUNNELLED)?;
         let upgraded = hyper::upgrade::on(&mut request);
-        spawn(host, name, async move {
+        spawn_session(host, name, async move {
             let Ok(upgraded) = upgraded.await else { return };
             let (reader, writer) = websocket::tunnel(upgraded).await;
             let work = |connection| forward::serve(pod, connection);
@@ -170,13 +170,13 @@ pub async fn port_forward(
         });
         return Ok(response);
     }
-    let ports = ports(query)?;
+    let ports = parse_port_params(query)?;
     let Some(protocol) = websocket::Protocol::choose(&offered, 4) else {
         return Err(unsupported_subprotocol(&offered));
     };
     let response = upgrade::to_websocket(request.headers(), protocol.name())?;
     let upgraded = hyper::upgrade::on(&mut request);
-    spawn(host, name, async move {
+    spawn_session(host, name, async move {
         let Ok(upgraded) = upgraded.await else { return };
         let work = |incoming, outgoing| forward::serve_channels(pod, ports, incoming, outgoing);
         websocket::channels(upgraded, protocol, work).await;
@@ -185,7 +185,7 @@ pub async fn port_forward(
 }
 
 /// Parses the `port` query parameters of a WebSocket request.
-fn ports(query: &Query) -> Result<Vec<u16>> {
+fn parse_port_params(query: &Query) -> Result<Vec<u16>> {
     let texts = query.all("port");
     if texts.is_empty() {
         return Err(Status::bad_request("query parameter \"port\" is required"));
@@ -204,7 +204,7 @@ fn ports(query: &Query) -> Result<Vec<u16>> {
 }
 
 /// Returns the id of the pod's running sandbox.
-async fn sandbox(host: &SharedHost, pod: &core::Pod) -> Result<String> {
+async fn running_sandbox_id(host: &SharedHost, pod: &core::Pod) -> Result<String> {
     let found = host.engine.list(labels::POD_UID, pod.uid()).await.map_err(Status::internal)?;
     let mut sandboxes = found.into_iter().filter(|one| {
         let name = one.labels.get(labels::CONTAINER).map(String::as_str);

@@ -15,7 +15,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
 /// Creates an IPv4 and an IPv6 TCP socket in the network namespace at `path`.
-async fn sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]> {
+async fn create_tcp_sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]> {
     let (done, result) = oneshot::channel();
     let make = move || -> io::Result<_> {
         let namespace = File::open(path)?;
@@ -41,7 +41,8 @@ pub async fn connect(pid: i64, port: u16) -> Result<TcpStream, String> {
     let failed = |error: String| {
         format!("failed to execute portforward in network namespace {path:?}: {error}")
     };
-    let [ipv4, ipv6] = sockets(path.clone()).await.map_err(|error| failed(error.to_string()))?;
+    let [ipv4, ipv6] =
+        create_tcp_sockets(path.clone()).await.map_err(|error| failed(error.to_string()))?;
     let ipv4 = match dial(ipv4, Ipv4Addr::LOCALHOST.into(), port).await {
         Ok(stream) => return Ok(stream),
         Err(error) => error,

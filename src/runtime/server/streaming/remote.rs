@@ -70,17 +70,18 @@ pub async fn client(
         None => (None, mpsc::channel(1).1),
     };
     let (resize_sender, sizes) = match take("resize") {
-        Some(stream) => (Some(stream.sender), sizes(stream.receiver)),
+        Some(stream) => (Some(stream.sender), decode_terminal_sizes(stream.receiver)),
         None => (None, futures::stream::empty().boxed()),
     };
     let [stdout, stderr, result] =
         ["stdout", "stderr", "error"].map(|kind| take(kind).map(|stream| stream.sender));
-    let outputs = Streams { stdout, stderr, result, _inputs: [stdin_sender, resize_sender] };
+    let outputs =
+        ClientOutputStreams { stdout, stderr, result, _inputs: [stdin_sender, resize_sender] };
     Some(Client { stdin, sizes, outputs: Box::new(outputs), version })
 }
 
 /// Decodes terminal sizes from concatenated JSON objects without delimiters.
-fn sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, Size> {
+fn decode_terminal_sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, Size> {
     let state = (receiver, BytesMut::new());
     futures::stream::unfold(state, |(mut receiver, mut buffer)| async move {
         loop {
@@ -104,7 +105,7 @@ fn sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, Size> {
 }
 
 /// The output streams to the client. Dropping this closes them gracefully.
-struct Streams {
+struct ClientOutputStreams {
     stdout: Option<Sender>,
     stderr: Option<Sender>,
     result: Option<Sender>,
@@ -113,7 +114,7 @@ struct Streams {
 }
 
 #[async_trait]
-impl Outputs for Streams {
+impl Outputs for ClientOutputStreams {
     async fn send(&mut self, channel: Channel, bytes: Bytes) -> io::Result<()> {
         let stream = match channel {
             Channel::Stdout => &self.stdout,
@@ -127,7 +128,7 @@ impl Outputs for Streams {
     }
 }
 
-impl Drop for Streams {
+impl Drop for ClientOutputStreams {
     fn drop(&mut self) {
         let all = [&mut self.stdout, &mut self.stderr, &mut self.result];
         all.into_iter().flatten().for_each(Sender::finish);
@@ -146,7 +147,7 @@ mod tests {
             sender.send(Bytes::from_static(part.as_bytes())).await.unwrap();
         }
         drop(sender);
-        assert_eq!(sizes(receiver).collect::<Vec<_>>().await, [(80, 24), (1, 2)]);
+        assert_eq!(decode_terminal_sizes(receiver).collect::<Vec<_>>().await, [(80, 24), (1, 2)]);
     }
 
     #[test]

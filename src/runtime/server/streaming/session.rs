@@ -117,14 +117,14 @@ impl SessionOutcome {
     /// Encodes the outcome for a protocol version. Returns `None` if nothing is to be sent.
     pub fn result(&self, version: u8) -> Option<Vec<u8>> {
         match (version, self) {
-            (4.., end) => Some(end.status().to_string().into_bytes()),
+            (4.., end) => Some(end.to_api_status().to_string().into_bytes()),
             (_, Self::Code(0)) => None,
             (_, Self::Code(code)) => Some(nonzero_exit_message(*code).into_bytes()),
             (_, Self::Failed(error)) => Some(error.clone().into_bytes()),
         }
     }
 
-    fn status(&self) -> Value {
+    fn to_api_status(&self) -> Value {
         match self {
             Self::Code(0) => json!({"metadata": {}, "status": "Success"}),
             Self::Code(code) => json!({
@@ -169,7 +169,7 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, c
             };
             let resize = async {
                 while let Some(size) = sizes.next().await {
-                    resize(host, process, &id, size).await;
+                    resize_terminal(host, process, &id, size).await;
                 }
             };
             let copy_output = copy_output(output, options, outputs.as_mut());
@@ -180,14 +180,14 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, c
             };
             match copied {
                 Err(CopyError::ClientDisconnected) => return,
-                Err(CopyError::Engine(error)) => failed(process, &error),
+                Err(CopyError::Engine(error)) => engine_error_outcome(process, &error),
                 Ok(()) => {
                     streams.exec = None;
                     wait_for_exit(host, process, &id).await
                 }
             }
         }
-        Err(error) => failed(process, &error),
+        Err(error) => engine_error_outcome(process, &error),
     };
     if let Some(result) = end.result(version) {
         outputs.send(Channel::Result, result.into()).await.ok();
@@ -218,8 +218,8 @@ impl Drop for ProcessStreams {
         let output = std::mem::replace(&mut self.output, futures::stream::empty().boxed());
         let input = std::mem::replace(&mut self.input, Box::pin(tokio::io::sink()));
         let (engine, tty) = (self.host.engine.clone(), self.tty);
-        super::spawn(&self.host, "exec hangup".to_owned(), async move {
-            if let Err(error) = hang_up(engine, &exec, tty, output, input).await {
+        super::spawn_session(&self.host, "exec hangup".to_owned(), async move {
+            if let Err(error) = signal_disconnected_exec(engine, &exec, tty, output, input).await {
                 tracing::debug!(%error, "failed to signal an exec after its client disconnected");
             }
         });
@@ -228,7 +228,7 @@ impl Drop for ProcessStreams {
 
 /// Signals an exec whose client has disconnected, as the kernel would: SIGHUP with a TTY, otherwise
 /// SIGPIPE at its next write.
-async fn hang_up(
+async fn signal_disconnected_exec(
     engine: SharedEngine,
     exec: &str,
     tty: bool,
@@ -265,7 +265,7 @@ async fn start(
     }
 }
 
-fn failed(process: &Process, error: &EngineError) -> SessionOutcome {
+fn engine_error_outcome(process: &Process, error: &EngineError) -> SessionOutcome {
     SessionOutcome::Failed(match process {
         Process::New { .. } => format!("error executing command in container: {error}"),
         Process::Own { .. } => format!("error attaching to container: {error}"),
@@ -304,12 +304,12 @@ async fn wait_for_exit(host: &SharedHost, process: &Process, id: &str) -> Sessio
         Process::Own { .. } => SessionOutcome::Code(0),
         Process::New { .. } => match host.engine.exec_exit(id).await {
             Ok(code) => SessionOutcome::Code(code),
-            Err(error) => failed(process, &error),
+            Err(error) => engine_error_outcome(process, &error),
         },
     }
 }
 
-async fn resize(host: &SharedHost, process: &Process, id: &str, (width, height): Size) {
+async fn resize_terminal(host: &SharedHost, process: &Process, id: &str, (width, height): Size) {
     for attempt in 1..=RESIZE_ATTEMPTS {
         let done = match process {
             Process::New { .. } => host.engine.exec_resize(id, width, height).await,

@@ -79,7 +79,7 @@ impl Protocol {
         self.name
     }
 
-    fn frame(self, channel: u8, bytes: &[u8]) -> Message {
+    fn encode_message(self, channel: u8, bytes: &[u8]) -> Message {
         if self.base64 {
             return Message::text(format!("{channel}{}", BASE64.encode(bytes)));
         }
@@ -89,7 +89,7 @@ impl Protocol {
         Message::binary(frame)
     }
 
-    fn read(self, message: &Message) -> Option<(u8, Bytes)> {
+    fn decode_message(self, message: &Message) -> Option<(u8, Bytes)> {
         let bytes = match message {
             Message::Binary(bytes) => bytes.clone(),
             Message::Text(text) => Bytes::copy_from_slice(text.as_bytes()),
@@ -105,7 +105,7 @@ impl Protocol {
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-async fn socket(upgraded: Upgraded) -> Socket {
+async fn websocket_from_upgrade(upgraded: Upgraded) -> Socket {
     let config = WebSocketConfig::default()
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
@@ -113,7 +113,7 @@ async fn socket(upgraded: Upgraded) -> Socket {
 }
 
 /// A close frame with the Normal code. client-go treats any other code, or none, as an error.
-fn normal_close() -> Message {
+fn normal_close_frame() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
 }
 
@@ -127,7 +127,7 @@ pub struct Outgoing {
 impl Outgoing {
     /// Sends bytes on a channel, waiting while the send queue is full.
     pub async fn send(&self, channel: u8, bytes: &[u8]) -> io::Result<()> {
-        let sent = self.queue.send(self.protocol.frame(channel, bytes)).await;
+        let sent = self.queue.send(self.protocol.encode_message(channel, bytes)).await;
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -139,11 +139,11 @@ pub async fn channels<F: Future<Output = ()>>(
     protocol: Protocol,
     work: impl FnOnce(mpsc::Receiver<(u8, Bytes)>, Outgoing) -> F,
 ) {
-    let (sink, source) = socket(upgraded).await.split();
+    let (sink, source) = websocket_from_upgrade(upgraded).await.split();
     let (queue, outgoing) = mpsc::channel(OUTGOING_MAX);
     let (received, incoming) = mpsc::channel(INCOMING_MAX);
-    let mut read = pin!(receive(source, protocol, received));
-    let mut write = pin!(transmit(sink, outgoing));
+    let mut read = pin!(receive_messages(source, protocol, received));
+    let mut write = pin!(send_messages(sink, outgoing));
     {
         let work = pin!(work(incoming, Outgoing { queue, protocol }));
         tokio::select! {
@@ -159,7 +159,7 @@ pub async fn channels<F: Future<Output = ()>>(
     }
 }
 
-async fn receive(
+async fn receive_messages(
     mut source: SplitStream<Socket>,
     protocol: Protocol,
     received: mpsc::Sender<(u8, Bytes)>,
@@ -168,19 +168,22 @@ async fn receive(
         if message.is_close() {
             return;
         }
-        if let Some(message) = protocol.read(&message) {
+        if let Some(message) = protocol.decode_message(&message) {
             // Messages that arrive after `work` has finished are discarded.
             received.send(message).await.ok();
         }
     }
 }
 
-async fn transmit(mut sink: SplitSink<Socket, Message>, mut outgoing: mpsc::Receiver<Message>) {
+async fn send_messages(
+    mut sink: SplitSink<Socket, Message>,
+    mut outgoing: mpsc::Receiver<Message>,
+) {
     let first = tokio::time::Instant::now() + PING_INTERVAL;
     let mut ping = tokio::time::interval_at(first, PING_INTERVAL);
     loop {
         let next = tokio::select! {
-            next = outgoing.recv() => next.unwrap_or_else(normal_close),
+            next = outgoing.recv() => next.unwrap_or_else(normal_close_frame),
             _ = ping.tick() => Message::Ping(Bytes::new()),
         };
         let last = next.is_close();
@@ -255,7 +258,7 @@ pub async fn send_log(
     base64: bool,
     mut log: BoxStream<'static, io::Result<Bytes>>,
 ) {
-    let (mut sink, mut source) = socket(upgraded).await.split();
+    let (mut sink, mut source) = websocket_from_upgrade(upgraded).await.split();
     let send = async {
         while let Some(Ok(bytes)) = log.next().await {
             let message = match base64 {
@@ -266,7 +269,7 @@ pub async fn send_log(
                 return;
             }
         }
-        sink.send(normal_close()).await.ok();
+        sink.send(normal_close_frame()).await.ok();
     };
     let listen = async { while let Some(Ok(_)) = source.next().await {} };
     tokio::select! {
@@ -277,7 +280,7 @@ pub async fn send_log(
 
 /// Adapts a WebSocket to a byte stream, ignoring message boundaries.
 pub async fn tunnel(upgraded: Upgraded) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
-    let (sink, source) = socket(upgraded).await.split();
+    let (sink, source) = websocket_from_upgrade(upgraded).await.split();
     let bytes = source.filter_map(|message| {
         std::future::ready(match message {
             Ok(Message::Binary(bytes)) => Some(Ok(bytes)),
@@ -313,7 +316,7 @@ impl AsyncWrite for TunnelWriter {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.closing {
             ready!(self.sink.poll_ready_unpin(context)).map_err(io::Error::other)?;
-            self.sink.start_send_unpin(normal_close()).map_err(io::Error::other)?;
+            self.sink.start_send_unpin(normal_close_frame()).map_err(io::Error::other)?;
             self.closing = true;
         }
         Pin::new(&mut self.sink).poll_flush(context).map_err(io::Error::other)
@@ -324,19 +327,22 @@ impl AsyncWrite for TunnelWriter {
 mod tests {
     use super::*;
 
-    fn choose(offered: &[&str]) -> Option<&'static str> {
+    fn choose_subprotocol(offered: &[&str]) -> Option<&'static str> {
         let offered: Vec<String> = offered.iter().map(|name| (*name).to_owned()).collect();
         Protocol::choose(&offered, 5).map(Protocol::name)
     }
 
     #[test]
     fn the_newest_common_protocol_is_chosen_and_frames_round_trip() {
-        assert_eq!(choose(&["v4.channel.k8s.io", "v5.channel.k8s.io"]), Some("v5.channel.k8s.io"));
-        assert_eq!(choose(&["x"]), None);
-        assert_eq!(choose(&[]), Some(""));
+        assert_eq!(
+            choose_subprotocol(&["v4.channel.k8s.io", "v5.channel.k8s.io"]),
+            Some("v5.channel.k8s.io")
+        );
+        assert_eq!(choose_subprotocol(&["x"]), None);
+        assert_eq!(choose_subprotocol(&[]), Some(""));
         for protocol in PROTOCOLS {
-            let message = protocol.frame(STDERR, b"\xffhi");
-            let (channel, bytes) = protocol.read(&message).unwrap();
+            let message = protocol.encode_message(STDERR, b"\xffhi");
+            let (channel, bytes) = protocol.decode_message(&message).unwrap();
             assert_eq!((channel, bytes.as_ref()), (STDERR, b"\xffhi".as_slice()));
         }
     }

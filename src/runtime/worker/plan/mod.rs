@@ -186,7 +186,7 @@ pub fn back_off(
 }
 
 /// Returns the attempt number for the next container of this name.
-fn next_attempt(state: &PodState<'_>, name: &str) -> u32 {
+fn next_attempt_number(state: &PodState<'_>, name: &str) -> u32 {
     match newest(state.attempts, name) {
         Some(container) if container.state == State::Created => attempt_of(container),
         Some(container) => attempt_of(container) + 1,
@@ -220,7 +220,7 @@ pub fn is_running(container: Option<&Container>) -> bool {
 
 /// Whether the pod has completed: all regular containers have exited, or an init container has failed,
 /// and none of them will be restarted.
-pub fn is_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
+pub fn is_pod_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
     let is_done = |unit: &PodContainer| {
         let code = match newest(attempts, unit.name()) {
             Some(container) => exit_code(Some(container)),
@@ -250,7 +250,7 @@ fn is_in_current_sandbox(state: &PodState<'_>, container: &Container) -> bool {
 
 /// Whether initialization is complete, which is the case once a regular container has been created. Init
 /// containers run again for a new sandbox, because their network and in-memory changes are lost.
-fn initialized(state: &PodState<'_>) -> bool {
+fn is_pod_initialized(state: &PodState<'_>) -> bool {
     let first = matches!(state.sandbox, Sandbox::Ready { first: true, .. });
     state.model.of(ContainerKind::Regular).any(|unit| {
         let mut attempts = state.attempts.get(unit.name()).into_iter().flatten();
@@ -274,7 +274,9 @@ pub fn plan(state: &PodState<'_>) -> Plan {
     if state.busy.contains("") {
         return plan;
     }
-    if state.end.is_some() || is_completed(state.model, state.attempts) || state.model.is_terminal()
+    if state.end.is_some()
+        || is_pod_completed(state.model, state.attempts)
+        || state.model.is_terminal()
     {
         plan_termination(state, &mut plan);
         return plan;
@@ -288,7 +290,12 @@ pub fn plan(state: &PodState<'_>) -> Plan {
     if let Sandbox::None { next } = state.sandbox {
         // Stop the containers of a dead sandbox first, because they have lost their network.
         for unit in &state.model.units {
-            kill(state, unit, "Pod sandbox changed, it will be killed and re-created.", &mut plan);
+            plan_container_kill(
+                state,
+                unit,
+                "Pod sandbox changed, it will be killed and re-created.",
+                &mut plan,
+            );
         }
         let running = |unit: &PodContainer| is_running(newest(state.attempts, unit.name()));
         let is_idle = state.busy.is_empty() && !state.model.units.iter().any(running);
@@ -317,11 +324,11 @@ fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
         .filter(running)
         .partition(|unit| unit.kind == ContainerKind::Sidecar);
     if !others.is_empty() {
-        others.iter().for_each(|unit| kill(state, unit, "", plan));
+        others.iter().for_each(|unit| plan_container_kill(state, unit, "", plan));
         return;
     }
     if let Some(last) = sidecars.last() {
-        kill(state, last, "", plan);
+        plan_container_kill(state, last, "", plan);
         return;
     }
     if !state.busy.is_empty() {
@@ -334,7 +341,7 @@ fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
     }
 }
 
-fn kill(state: &PodState<'_>, unit: &PodContainer, message: &str, plan: &mut Plan) {
+fn plan_container_kill(state: &PodState<'_>, unit: &PodContainer, message: &str, plan: &mut Plan) {
     let Some(container) = newest(state.attempts, unit.name()) else { return };
     let name = unit.name();
     if !is_running(Some(container))
@@ -353,7 +360,7 @@ fn kill(state: &PodState<'_>, unit: &PodContainer, message: &str, plan: &mut Pla
 
 /// Plans init containers and sidecars; returns true once regular containers may start.
 fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
-    let done = initialized(state);
+    let done = is_pod_initialized(state);
     for unit in state
         .model
         .units
@@ -387,7 +394,7 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
     }
     let start = |restarts| Step::Start {
         name: name.to_owned(),
-        attempt: next_attempt(state, name),
+        attempt: next_attempt_number(state, name),
         restarts,
     };
     match newest(state.attempts, name) {
@@ -449,7 +456,7 @@ fn kill_reason(
 #[doc(hidden)]
 pub use self::{
     FailedProbe as Failed, PodState as View, RESTART_BACKOFF_RESET as RESTART_FORGET,
-    RestartBackoff as Restarts, TerminationReason as End, is_completed as is_over,
+    RestartBackoff as Restarts, TerminationReason as End, is_pod_completed as is_over,
     is_running as runs,
 };
 

@@ -11,21 +11,21 @@ const OWN_CONDITIONS: [&str; 5] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
 
 /// A pod condition without its timestamps.
-struct ConditionDraft {
+struct ConditionWithoutTimestamps {
     name: &'static str,
     is_true: bool,
     reason: &'static str,
     message: String,
 }
 
-impl ConditionDraft {
+impl ConditionWithoutTimestamps {
     fn new(name: &'static str, is_true: bool, reason: &'static str, message: String) -> Self {
         Self { name, is_true, reason, message }
     }
 }
 
 /// Returns the pod's conditions, keeping the transition times of those that have not changed.
-pub(super) fn conditions(
+pub(super) fn compute_pod_conditions(
     inputs: &StatusInputs<'_>,
     status: &core::PodStatus,
     phase: &str,
@@ -37,15 +37,25 @@ pub(super) fn conditions(
     let (ready, reason, message) = containers_ready(inputs, status, phase);
     let gates = if ready { unmet_readiness_gates(inputs, &all) } else { Vec::new() };
     let pod_ready = match gates.is_empty() {
-        true => ConditionDraft::new("Ready", ready, reason, message.clone()),
-        false => ConditionDraft::new("Ready", false, "ReadinessGatesNotReady", gates.join(", ")),
+        true => ConditionWithoutTimestamps::new("Ready", ready, reason, message.clone()),
+        false => ConditionWithoutTimestamps::new(
+            "Ready",
+            false,
+            "ReadinessGatesNotReady",
+            gates.join(", "),
+        ),
     };
     let drafts = [
-        ConditionDraft::new("PodReadyToStartContainers", inputs.sandbox, "", String::new()),
-        initialized(inputs, status, phase),
+        ConditionWithoutTimestamps::new(
+            "PodReadyToStartContainers",
+            inputs.sandbox,
+            "",
+            String::new(),
+        ),
+        initialized_condition(inputs, status, phase),
         pod_ready,
-        ConditionDraft::new("ContainersReady", ready, reason, message),
-        ConditionDraft::new("PodScheduled", true, "", String::new()),
+        ConditionWithoutTimestamps::new("ContainersReady", ready, reason, message),
+        ConditionWithoutTimestamps::new("PodScheduled", true, "", String::new()),
     ];
     for draft in drafts {
         let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
@@ -89,7 +99,7 @@ fn unmet_readiness_gates(
 }
 
 /// Formats names like a Go slice.
-fn go_list(names: &[&str]) -> String {
+fn format_as_go_slice(names: &[&str]) -> String {
     format!("[{}]", names.join(" "))
 }
 
@@ -115,14 +125,18 @@ fn containers_ready(
     if unready.is_empty() {
         return (true, "", String::new());
     }
-    let message = format!("containers with unready status: {}", go_list(&unready));
+    let message = format!("containers with unready status: {}", format_as_go_slice(&unready));
     (false, "ContainersNotReady", message)
 }
 
-fn initialized(inputs: &StatusInputs<'_>, status: &core::PodStatus, phase: &str) -> ConditionDraft {
+fn initialized_condition(
+    inputs: &StatusInputs<'_>,
+    status: &core::PodStatus,
+    phase: &str,
+) -> ConditionWithoutTimestamps {
     let name = "Initialized";
     if phase == "Succeeded" {
-        return ConditionDraft::new(name, true, "PodCompleted", String::new());
+        return ConditionWithoutTimestamps::new(name, true, "PodCompleted", String::new());
     }
     let statuses = status.init_container_statuses.as_deref().unwrap_or_default();
     let complete = |unit: &&PodContainer| {
@@ -139,8 +153,8 @@ fn initialized(inputs: &StatusInputs<'_>, status: &core::PodStatus, phase: &str)
         .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar));
     let missing: Vec<&str> = units.filter(|unit| !complete(unit)).map(PodContainer::name).collect();
     if missing.is_empty() || has_started_regular(status) {
-        return ConditionDraft::new(name, true, "", String::new());
+        return ConditionWithoutTimestamps::new(name, true, "", String::new());
     }
-    let message = format!("containers with incomplete status: {}", go_list(&missing));
-    ConditionDraft::new(name, false, "ContainersNotInitialized", message)
+    let message = format!("containers with incomplete status: {}", format_as_go_slice(&missing));
+    ConditionWithoutTimestamps::new(name, false, "ContainersNotInitialized", message)
 }

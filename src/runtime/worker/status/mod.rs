@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::plan::{Health, attempt_of, is_completed};
+use super::plan::{Health, attempt_of, is_pod_completed};
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
@@ -72,7 +72,7 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     };
     let of = |kinds: &[ContainerKind]| -> Option<Vec<core::ContainerStatus>> {
         let units = inputs.model.units.iter().filter(|unit| kinds.contains(&unit.kind));
-        let list: Vec<_> = units.map(|unit| container(inputs, unit)).collect();
+        let list: Vec<_> = units.map(|unit| compute_container_status(inputs, unit)).collect();
         (!list.is_empty()).then_some(list)
     };
     status.init_container_statuses = of(&[ContainerKind::Init, ContainerKind::Sidecar]);
@@ -85,7 +85,7 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     let phase = match inputs.failure {
         _ if was_terminal => old.phase.clone().unwrap_or_default(),
         Some(_) => "Failed".to_owned(),
-        None => phase(inputs, &status).to_owned(),
+        None => compute_pod_phase(inputs, &status).to_owned(),
     };
     match inputs.failure {
         Some((reason, message)) if !was_terminal => {
@@ -95,8 +95,8 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
         _ if old.phase.as_deref() == Some(&phase) => {}
         _ => (status.reason, status.message) = (None, None),
     }
-    addresses(inputs, &mut status);
-    let conditions = conditions::conditions(inputs, &status, &phase, &old);
+    set_status_ips(inputs, &mut status);
+    let conditions = conditions::compute_pod_conditions(inputs, &status, &phase, &old);
     status.conditions = Some(conditions);
     status.phase = Some(phase);
     let rejected = status.message.as_deref().is_some_and(|text| text.starts_with(REJECTED));
@@ -107,7 +107,7 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     status
 }
 
-fn addresses(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
+fn set_status_ips(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
     let own: Vec<String> = match inputs.model.host_network() {
         true => vec![inputs.host.to_string()],
         false => inputs.addresses.iter().map(ToString::to_string).collect(),
@@ -119,7 +119,7 @@ fn addresses(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
     }
 }
 
-fn terminated(
+fn terminated_state(
     inputs: &StatusInputs<'_>,
     container: &Container,
 ) -> Option<core::ContainerStateTerminated> {
@@ -145,7 +145,7 @@ fn terminated(
     })
 }
 
-fn state(inputs: &StatusInputs<'_>, container: &Container) -> core::ContainerState {
+fn container_state(inputs: &StatusInputs<'_>, container: &Container) -> core::ContainerState {
     let mut state = core::ContainerState::default();
     match &container.state {
         State::Created => state.waiting = Some(core::ContainerStateWaiting::default()),
@@ -153,7 +153,7 @@ fn state(inputs: &StatusInputs<'_>, container: &Container) -> core::ContainerSta
             let started_at = Some(Time(*started_at));
             state.running = Some(core::ContainerStateRunning { started_at });
         }
-        State::Exited { .. } => state.terminated = terminated(inputs, container),
+        State::Exited { .. } => state.terminated = terminated_state(inputs, container),
     }
     state
 }
@@ -210,11 +210,14 @@ fn missing_container_status(
 }
 
 /// Computes the `ContainerStatus` of one container.
-fn container(inputs: &StatusInputs<'_>, unit: &PodContainer) -> core::ContainerStatus {
+fn compute_container_status(
+    inputs: &StatusInputs<'_>,
+    unit: &PodContainer,
+) -> core::ContainerStatus {
     let image = unit.spec.image.clone().unwrap_or_default();
     let mut status =
         core::ContainerStatus { name: unit.spec.name.clone(), image, ..Default::default() };
-    status.volume_mounts = volume_mounts(unit);
+    status.volume_mounts = volume_mount_statuses(unit);
     let list = inputs.attempts.get(unit.name()).map(Vec::as_slice).unwrap_or_default();
     match list.split_last() {
         None => missing_container_status(inputs, unit, &mut status),
@@ -223,9 +226,9 @@ fn container(inputs: &StatusInputs<'_>, unit: &PodContainer) -> core::ContainerS
             status.container_id = Some(format!("docker://{}", newest.id));
             let reference = newest.labels.get(labels::IMAGE).unwrap_or(&newest.image_id);
             status.image_id = reference.clone();
-            status.state = Some(state(inputs, newest));
+            status.state = Some(container_state(inputs, newest));
             status.last_state = match before.last() {
-                Some(previous) => Some(state(inputs, previous)),
+                Some(previous) => Some(container_state(inputs, previous)),
                 None => inputs
                     .model
                     .old_status(unit.name())
@@ -246,12 +249,16 @@ fn container(inputs: &StatusInputs<'_>, unit: &PodContainer) -> core::ContainerS
         let waiting = core::ContainerStateWaiting { message, reason: Some(waiting.reason.clone()) };
         status.state = Some(core::ContainerState { waiting: Some(waiting), ..Default::default() });
     }
-    readiness(inputs, unit, &mut status);
+    set_started_and_ready(inputs, unit, &mut status);
     status.last_state = Some(status.last_state.take().unwrap_or_default());
     status
 }
 
-fn readiness(inputs: &StatusInputs<'_>, unit: &PodContainer, status: &mut core::ContainerStatus) {
+fn set_started_and_ready(
+    inputs: &StatusInputs<'_>,
+    unit: &PodContainer,
+    status: &mut core::ContainerStatus,
+) {
     let state = status.state.as_ref();
     let runs = state.is_some_and(|state| state.running.is_some());
     let id = status.container_id.as_deref().and_then(|id| id.strip_prefix("docker://"));
@@ -271,7 +278,7 @@ fn readiness(inputs: &StatusInputs<'_>, unit: &PodContainer, status: &mut core::
     }
 }
 
-fn volume_mounts(unit: &PodContainer) -> Option<Vec<core::VolumeMountStatus>> {
+fn volume_mount_statuses(unit: &PodContainer) -> Option<Vec<core::VolumeMountStatus>> {
     let mounts = unit.spec.volume_mounts.as_ref()?;
     let status = |mount: &core::VolumeMount| core::VolumeMountStatus {
         mount_path: mount.mount_path.clone(),
@@ -288,7 +295,7 @@ fn volume_mounts(unit: &PodContainer) -> Option<Vec<core::VolumeMountStatus>> {
 
 /// Container counts from which the pod's phase is derived.
 #[derive(Default)]
-struct Counts {
+struct ContainerStateCounts {
     pending_init: usize,
     pending_sidecars: usize,
     failed_init: usize,
@@ -299,8 +306,8 @@ struct Counts {
     succeeded: usize,
 }
 
-impl Counts {
-    fn init(
+impl ContainerStateCounts {
+    fn count_init_container(
         &mut self,
         inputs: &StatusInputs<'_>,
         unit: &PodContainer,
@@ -321,7 +328,7 @@ impl Counts {
         }
     }
 
-    fn sidecar(&mut self, status: &core::ContainerStatus) {
+    fn count_sidecar(&mut self, status: &core::ContainerStatus) {
         let state = status.state.clone().unwrap_or_default();
         let ended_before =
             status.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
@@ -334,7 +341,7 @@ impl Counts {
         }
     }
 
-    fn regular(
+    fn count_regular_container(
         &mut self,
         inputs: &StatusInputs<'_>,
         unit: &PodContainer,
@@ -357,15 +364,15 @@ impl Counts {
     }
 }
 
-fn phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'static str {
-    let mut counts = Counts::default();
+fn compute_pod_phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'static str {
+    let mut counts = ContainerStateCounts::default();
     let all = [&status.init_container_statuses, &status.container_statuses];
     for found in all.into_iter().flatten().flatten() {
         let Some(unit) = inputs.model.unit(&found.name) else { continue };
         match unit.kind {
-            ContainerKind::Init => counts.init(inputs, unit, found),
-            ContainerKind::Sidecar => counts.sidecar(found),
-            ContainerKind::Regular => counts.regular(inputs, unit, found),
+            ContainerKind::Init => counts.count_init_container(inputs, unit, found),
+            ContainerKind::Sidecar => counts.count_sidecar(found),
+            ContainerKind::Regular => counts.count_regular_container(inputs, unit, found),
             ContainerKind::Ephemeral => {}
         }
     }
@@ -408,11 +415,11 @@ pub fn has_ended(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) 
         .values()
         .filter_map(|list| list.last())
         .any(|container| matches!(container.state, State::Running { .. }));
-    is_completed(model, attempts) && !any_runs
+    is_pod_completed(model, attempts) && !any_runs
 }
 
 /// Builds the patch for a condition, setting removed fields to `null`.
-fn changed_condition(before: &[Value], condition: &Value) -> Value {
+fn condition_patch(before: &[Value], condition: &Value) -> Value {
     let mut patch = condition.clone();
     let old = before.iter().find(|old| old["type"] == condition["type"]);
     let fields = old.and_then(Value::as_object).into_iter().flatten().map(|(field, _)| field);
@@ -441,7 +448,7 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
                 let changed: Vec<Value> = list
                     .iter()
                     .filter(|one| !before.contains(one))
-                    .map(|one| changed_condition(before, one))
+                    .map(|one| condition_patch(before, one))
                     .collect();
                 // Only the order differs.
                 if changed.is_empty() {

@@ -1,10 +1,10 @@
 //! Tests of the status rules.
 
 use super::*;
-use crate::runtime::pod::model::tests::model;
+use crate::runtime::pod::model::tests::pod_model_from_spec;
 use serde_json::json;
 
-struct Case {
+struct StatusTestCase {
     model: PodModel,
     attempts: BTreeMap<String, Vec<Container>>,
     health: BTreeMap<String, Health>,
@@ -13,14 +13,14 @@ struct Case {
     ended: bool,
 }
 
-fn at(second: i64) -> Timestamp {
+fn timestamp_at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-impl Case {
+impl StatusTestCase {
     fn new(spec: Value) -> Self {
         Self {
-            model: model(spec),
+            model: pod_model_from_spec(spec),
             attempts: BTreeMap::new(),
             health: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -29,7 +29,7 @@ impl Case {
         }
     }
 
-    fn with(mut self, name: &str, state: State) -> Self {
+    fn with_container(mut self, name: &str, state: State) -> Self {
         let list = self.attempts.entry(name.to_owned()).or_default();
         let id = format!("{name}-{}", list.len());
         if matches!(state, State::Running { .. }) {
@@ -41,7 +41,7 @@ impl Case {
             id,
             labels: attempt,
             image_id: "sha256:1".into(),
-            created_at: at(0),
+            created_at: timestamp_at(0),
             state,
         });
         self
@@ -59,8 +59,8 @@ impl Case {
             host: "192.0.2.1".parse().unwrap(),
             failure: self.failure.as_ref(),
             ended: self.ended,
-            first_seen: at(10),
-            now: at(100),
+            first_seen: timestamp_at(10),
+            now: timestamp_at(100),
         })
     }
 
@@ -69,12 +69,12 @@ impl Case {
     }
 }
 
-fn running() -> State {
-    State::Running { pid: 1, started_at: at(50) }
+fn running_state() -> State {
+    State::Running { pid: 1, started_at: timestamp_at(50) }
 }
 
-fn exited(code: i32) -> State {
-    let (started_at, finished_at) = (Some(at(50)), at(60));
+fn exited_state(code: i32) -> State {
+    let (started_at, finished_at) = (Some(timestamp_at(50)), timestamp_at(60));
     State::Exited { code, started_at, finished_at, oom: false, error: String::new() }
 }
 
@@ -90,35 +90,46 @@ fn phases_follow_containers_and_policy() {
         let containers = json!([{"name": "a"}, {"name": "b"}]);
         json!({"restartPolicy": policy, "containers": containers})
     };
-    assert_eq!(Case::new(pod("Always")).phase(), "Pending");
-    assert_eq!(Case::new(pod("Always")).with("a", running()).phase(), "Pending");
-    let both = |policy: &str, a: State, b: State| Case::new(pod(policy)).with("a", a).with("b", b);
-    assert_eq!(both("Always", running(), running()).phase(), "Running");
-    assert_eq!(both("Always", exited(0), exited(0)).phase(), "Running");
-    assert_eq!(both("OnFailure", exited(0), exited(1)).phase(), "Running");
-    assert_eq!(both("OnFailure", exited(0), exited(0)).phase(), "Succeeded");
-    assert_eq!(both("Never", exited(0), running()).phase(), "Running");
-    assert_eq!(both("Never", exited(0), exited(1)).phase(), "Failed");
-    let mut ending = both("Always", exited(0), exited(143));
+    assert_eq!(StatusTestCase::new(pod("Always")).phase(), "Pending");
+    assert_eq!(
+        StatusTestCase::new(pod("Always")).with_container("a", running_state()).phase(),
+        "Pending"
+    );
+    let both = |policy: &str, a: State, b: State| {
+        StatusTestCase::new(pod(policy)).with_container("a", a).with_container("b", b)
+    };
+    assert_eq!(both("Always", running_state(), running_state()).phase(), "Running");
+    assert_eq!(both("Always", exited_state(0), exited_state(0)).phase(), "Running");
+    assert_eq!(both("OnFailure", exited_state(0), exited_state(1)).phase(), "Running");
+    assert_eq!(both("OnFailure", exited_state(0), exited_state(0)).phase(), "Succeeded");
+    assert_eq!(both("Never", exited_state(0), running_state()).phase(), "Running");
+    assert_eq!(both("Never", exited_state(0), exited_state(1)).phase(), "Failed");
+    let mut ending = both("Always", exited_state(0), exited_state(143));
     ending.ended = true;
     assert_eq!(ending.phase(), "Failed");
     let init = json!({"restartPolicy": "Never", "initContainers": [{"name": "i"}],
         "containers": [{"name": "a"}]});
-    assert_eq!(Case::new(init.clone()).with("i", exited(2)).phase(), "Failed");
-    assert_eq!(Case::new(init).with("i", running()).phase(), "Pending");
+    assert_eq!(
+        StatusTestCase::new(init.clone()).with_container("i", exited_state(2)).phase(),
+        "Failed"
+    );
+    assert_eq!(StatusTestCase::new(init).with_container("i", running_state()).phase(), "Pending");
 }
 
 #[test]
 fn conditions_report_why_a_pod_is_not_ready() {
     let spec = json!({"initContainers": [{"name": "i"}], "containers": [{"name": "a"}],
         "readinessGates": [{"conditionType": "example.com/lb"}]});
-    let status = Case::new(spec.clone()).with("i", running()).status();
+    let status = StatusTestCase::new(spec.clone()).with_container("i", running_state()).status();
     assert_eq!(
         condition_status(&status, "Initialized"),
         ("False".into(), "ContainersNotInitialized".into())
     );
     assert_eq!(condition_status(&status, "Ready"), ("False".into(), "ContainersNotReady".into()));
-    let status = Case::new(spec).with("i", exited(0)).with("a", running()).status();
+    let status = StatusTestCase::new(spec)
+        .with_container("i", exited_state(0))
+        .with_container("a", running_state())
+        .status();
     assert_eq!(condition_status(&status, "Initialized").0, "True");
     assert_eq!(condition_status(&status, "ContainersReady").0, "True");
     assert_eq!(
@@ -130,7 +141,8 @@ fn conditions_report_why_a_pod_is_not_ready() {
 
 #[test]
 fn a_crash_loop_reports_the_waiting_reason_and_last_state() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", exited(3));
+    let mut case = StatusTestCase::new(json!({"containers": [{"name": "a"}]}))
+        .with_container("a", exited_state(3));
     let waiting = Waiting { reason: "CrashLoopBackOff".into(), message: "back-off 10s".into() };
     case.waiting.insert("a".into(), waiting);
     let status = case.status();
@@ -143,10 +155,10 @@ fn a_crash_loop_reports_the_waiting_reason_and_last_state() {
 
 #[test]
 fn a_patch_contains_only_changed_fields() {
-    let case = Case::new(json!({"containers": [{"name": "a"}]}));
+    let case = StatusTestCase::new(json!({"containers": [{"name": "a"}]}));
     let before = case.status();
     assert_eq!(patch("u-1", &before, &before), None);
-    let after = case.with("a", running()).status();
+    let after = case.with_container("a", running_state()).status();
     let patch = patch("u-1", &before, &after).unwrap();
     assert_eq!(patch["metadata"]["uid"], "u-1");
     let conditions = patch["status"]["conditions"].as_array().unwrap();

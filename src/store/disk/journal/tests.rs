@@ -9,16 +9,16 @@ use super::*;
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn put(journal: &Journal, key: &[u8], value: &[u8], sync: bool) {
-    change(journal, &[Change::Put(key, value)], sync);
+    write_changes(journal, &[Change::Put(key, value)], sync);
 }
 
-fn change(journal: &Journal, all: &[Change], sync: bool) {
-    let mut changes = Changes::default();
+fn write_changes(journal: &Journal, all: &[Change], sync: bool) {
+    let mut changes = ChangeBatch::default();
     all.iter().for_each(|change| changes.add(change));
     journal.write(changes, sync).unwrap();
 }
 
-fn rows(journal: &Journal) -> Rows {
+fn read_all_rows(journal: &Journal) -> Rows {
     let mut rows = Rows::new();
     let mut take = |key: &[u8], value: &[u8]| {
         rows.insert(key.to_vec(), value.to_vec());
@@ -26,24 +26,24 @@ fn rows(journal: &Journal) -> Rows {
     };
     journal.scan(&[], &mut take).unwrap();
     for (key, value) in &rows {
-        assert_eq!(journal.row(key).unwrap().as_ref(), Some(value));
+        assert_eq!(journal.get_row(key).unwrap().as_ref(), Some(value));
     }
     rows
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
     files.sort();
     files
 }
 
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+fn edit_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     fs::write(path, bytes).unwrap();
 }
 
-fn refusal(dir: &Path) -> String {
+fn expect_corruption_error(dir: &Path) -> String {
     match Journal::open(dir) {
         Err(Error::Corrupt(text)) => text,
         other => panic!("{:?}", other.map(drop)),
@@ -63,21 +63,21 @@ fn rows_survive_reopening_and_segments_are_reused() {
         expected.insert(key(number), value);
         if number % 50 == 49 {
             // Truncate all but the last few.
-            change(&journal, &[Change::DeleteRange(&key(0), &key(number - 5))], false);
+            write_changes(&journal, &[Change::DeleteRange(&key(0), &key(number - 5))], false);
             expected.retain(|row, _| row[0] != b'e' || *row >= key(number - 5));
-            assert_eq!(rows(&journal), expected);
+            assert_eq!(read_all_rows(&journal), expected);
         }
         if number % 70 == 69 {
             drop(journal);
             journal = Journal::open(dir.path()).unwrap();
-            assert_eq!(rows(&journal), expected);
+            assert_eq!(read_all_rows(&journal), expected);
         }
     }
     let max = 60 * 100_000 / SEGMENT_BYTES as usize + 2 + SPARE_FILES_MAX;
-    assert!(files(dir.path()).len() <= max, "{:?}", files(dir.path()));
-    change(&journal, &[Change::Delete(b"identity"), Change::DeleteRange(b"z", b"a")], true);
+    assert!(list_files(dir.path()).len() <= max, "{:?}", list_files(dir.path()));
+    write_changes(&journal, &[Change::Delete(b"identity"), Change::DeleteRange(b"z", b"a")], true);
     expected.remove(&b"identity"[..]);
-    assert_eq!(rows(&journal), expected);
+    assert_eq!(read_all_rows(&journal), expected);
 }
 
 #[test]
@@ -85,18 +85,21 @@ fn records_are_atomic() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
-    let before = rows(&journal);
+    let before = read_all_rows(&journal);
     let from = 64;
-    change(&journal, &[Change::Put(b"a", b"2"), Change::Put(b"b", &[7; 100])], true);
-    let after = rows(&journal);
+    write_changes(&journal, &[Change::Put(b"a", b"2"), Change::Put(b"b", &[7; 100])], true);
+    let after = read_all_rows(&journal);
     drop(journal);
-    let file = files(dir.path()).remove(0);
+    let file = list_files(dir.path()).remove(0);
     let complete = fs::read(&file).unwrap();
     let end = complete.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     for cut in from..=end {
-        edit(&file, |bytes| bytes[cut..].fill(0));
+        edit_file(&file, |bytes| bytes[cut..].fill(0));
         let journal = Journal::open(dir.path()).unwrap();
-        assert_eq!(rows(&journal), if cut == end { after.clone() } else { before.clone() });
+        assert_eq!(
+            read_all_rows(&journal),
+            if cut == end { after.clone() } else { before.clone() }
+        );
         fs::write(&file, &complete).unwrap();
     }
 }
@@ -109,13 +112,13 @@ fn records_after_a_torn_record_stay_discarded() {
     put(&journal, b"b", b"1", false);
     put(&journal, b"c", b"1", false);
     drop(journal);
-    edit(&files(dir.path())[0], |bytes| bytes[64] ^= 1);
+    edit_file(&list_files(dir.path())[0], |bytes| bytes[64] ^= 1);
     let journal = Journal::open(dir.path()).unwrap();
-    assert_eq!(rows(&journal), Rows::from([(b"a".to_vec(), b"1".to_vec())]));
+    assert_eq!(read_all_rows(&journal), Rows::from([(b"a".to_vec(), b"1".to_vec())]));
     put(&journal, b"d", b"1", true);
-    let expected = rows(&journal);
+    let expected = read_all_rows(&journal);
     drop(journal);
-    assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
+    assert_eq!(read_all_rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
 /// A power loss keeps all synced data. Each page written since has either its old or its new contents.
@@ -135,7 +138,7 @@ fn power_loss_keeps_synced_records_without_gaps() {
             let cut = Change::DeleteRange(&[0; 8], &gone);
             let sync = random.random_bool(0.5);
             let segment = journal.0.lock().newest;
-            change(&journal, &[Change::Put(&key, &value), cut], sync);
+            write_changes(&journal, &[Change::Put(&key, &value), cut], sync);
             expected.insert(key.to_vec(), value);
             expected.retain(|row, _| row.as_slice() >= gone.as_slice());
             if journal.0.lock().newest != segment {
@@ -156,7 +159,7 @@ fn power_loss_keeps_synced_records_without_gaps() {
                 continue;
             }
             drop(journal);
-            for path in files(dir.path()) {
+            for path in list_files(dir.path()) {
                 let (old, mut new) = (kept.get(&path), fs::read(&path).unwrap());
                 let old = old.map_or(&[][..], |old| old);
                 let pages = old.chunks(PAGE_BYTES).zip(new.chunks_mut(PAGE_BYTES));
@@ -172,7 +175,7 @@ fn power_loss_keeps_synced_records_without_gaps() {
             // A file's deletion may not have reached the disk.
             kept.iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
             journal = Journal::open(dir.path()).unwrap();
-            let found = rows(&journal);
+            let found = read_all_rows(&journal);
             assert!(possible.contains(&found), "{:?}", found.keys());
             possible = vec![found];
         }
@@ -186,24 +189,24 @@ fn corrupt_synced_record_is_rejected_in_any_segment() {
     for number in 0..60_u8 {
         put(&journal, &[number], &[number; 100_000], true);
     }
-    let expected = rows(&journal);
+    let expected = read_all_rows(&journal);
     drop(journal);
-    let files = files(dir.path());
+    let files = list_files(dir.path());
     assert!(files.len() > 2);
     for file in &files {
         let complete = fs::read(file).unwrap();
-        edit(file, |bytes| bytes[100] ^= 1);
-        let text = refusal(dir.path());
+        edit_file(file, |bytes| bytes[100] ^= 1);
+        let text = expect_corruption_error(dir.path());
         assert!(text.contains("is damaged"), "{text}");
         fs::remove_file(file).unwrap();
         // The journal cannot detect a missing newest segment; only a comparison with the state's applied
         // index can.
         if file != &files[files.len() - 1] {
-            refusal(dir.path());
+            expect_corruption_error(dir.path());
         }
         fs::write(file, complete).unwrap();
     }
-    assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
+    assert_eq!(read_all_rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
 #[test]
@@ -211,7 +214,7 @@ fn corrupt_last_record_is_rejected_once_marked_synced() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
-    let written = || fs::read(&files(dir.path())[0]).unwrap();
+    let written = || fs::read(&list_files(dir.path())[0]).unwrap();
     let before = written();
     journal.mark_synced().unwrap();
     let after = written();
@@ -219,8 +222,8 @@ fn corrupt_last_record_is_rejected_once_marked_synced() {
     journal.mark_synced().unwrap();
     assert_eq!(written(), after, "a second call writes nothing");
     drop(journal);
-    edit(&files(dir.path())[0], |bytes| bytes[42] ^= 1);
-    refusal(dir.path());
+    edit_file(&list_files(dir.path())[0], |bytes| bytes[42] ^= 1);
+    expect_corruption_error(dir.path());
 }
 
 #[test]
@@ -231,7 +234,7 @@ fn interrupted_rewrite_leaves_a_valid_log() {
     for (number, length) in [(0, 1_000_000), (1, 1_500_000)] {
         put(&journal, &[number], &vec![number; length], true);
     }
-    let expected = rows(&journal);
+    let expected = read_all_rows(&journal);
     // Run a rewrite up to its first batch of rows.
     let mut inner = journal.0.lock();
     inner.rewriting = true;
@@ -241,7 +244,7 @@ fn interrupted_rewrite_leaves_a_valid_log() {
     inner.write(first, false).unwrap();
     drop(inner);
     drop(journal);
-    assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
+    assert_eq!(read_all_rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
 #[test]
@@ -254,10 +257,10 @@ fn many_restarts_leave_few_segments() {
         let value = vec![run; if run == 0 { 100_000 } else { 10 }];
         put(&journal, &[run], &value, true);
         expected.insert(vec![run], value);
-        assert_eq!(rows(&journal), expected);
+        assert_eq!(read_all_rows(&journal), expected);
     }
     let max = SPARSE_SEGMENTS_MAX as usize + 2 + SPARE_FILES_MAX;
-    assert!(files(dir.path()).len() <= max, "{:?}", files(dir.path()));
+    assert!(list_files(dir.path()).len() <= max, "{:?}", list_files(dir.path()));
 }
 
 #[test]
@@ -268,16 +271,16 @@ fn rewrite_removes_all_stale_data() {
         put(&journal, &[number], &[b'o'; 100_000], false);
         put(&journal, &[number], &[b'n'; 100_000], false);
     }
-    let (old, expected) = (files(dir.path()), rows(&journal));
-    journal.rewrite().unwrap();
-    assert_eq!(rows(&journal), expected);
-    let new = files(dir.path());
+    let (old, expected) = (list_files(dir.path()), read_all_rows(&journal));
+    journal.rewrite_live_rows().unwrap();
+    assert_eq!(read_all_rows(&journal), expected);
+    let new = list_files(dir.path());
     assert!(new.iter().all(|file| !old.contains(file)), "{new:?}");
     for file in new {
         assert!(!fs::read(file).unwrap().windows(50).any(|part| part == [b'o'; 50]));
     }
     drop(journal);
-    assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
+    assert_eq!(read_all_rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
 #[test]
@@ -289,15 +292,15 @@ fn writes_fail_after_the_first_failure() {
         let mut inner = journal.0.lock();
         std::mem::replace(&mut inner.segments.get_mut(&1).unwrap().file, file)
     };
-    let good = swap(File::open(&files(dir.path())[0]).unwrap());
+    let good = swap(File::open(&list_files(dir.path())[0]).unwrap());
     for _ in 0..2 {
-        let mut changes = Changes::default();
+        let mut changes = ChangeBatch::default();
         changes.add(&Change::Put(b"b", b"1"));
         assert!(matches!(journal.write(changes, true), Err(Error::Disk(_))));
         // The second write would succeed on disk.
         swap(good.try_clone().unwrap());
     }
-    assert_eq!(rows(&journal).len(), 1);
+    assert_eq!(read_all_rows(&journal).len(), 1);
 }
 
 #[test]
@@ -306,6 +309,6 @@ fn unreadable_sector_counts_as_corruption() {
     drop(Journal::open(dir.path()).unwrap());
     // Reading this file at offset 0 fails with EIO, because that address is never mapped.
     std::os::unix::fs::symlink("/proc/self/mem", dir.path().join("00000001.rows")).unwrap();
-    let text = refusal(dir.path());
+    let text = expect_corruption_error(dir.path());
     assert!(text.contains("os error 5"), "{text}");
 }

@@ -4,19 +4,19 @@
 use super::*;
 use crate::store::encoding::command::Command;
 use crate::store::state::lease::{Lease, LeaseOp};
-use crate::store::state::machine::{Applied, State, apply};
+use crate::store::state::machine::{AppliedEffects, State, apply};
 use crate::store::txn::{EventKind, Keyspace, OpResult, Txn, TxnReply};
 
 const SPACE: Keyspace = Keyspace::Etcd;
 
-fn key(text: &str) -> Bytes {
+fn key_bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 /// Applies one transaction as the next log entry.
 fn run(state: &mut State, txn: Txn) -> Result<TxnReply, Error> {
     let command = Command { compact: Vec::new(), txns: vec![txn] };
-    let mut applied = Applied::default();
+    let mut applied = AppliedEffects::default();
     apply(state, (state.index + 1, 1), Some(command), &mut applied);
     applied.outcomes.remove(0)
 }
@@ -26,7 +26,7 @@ fn put(state: &mut State, name: &str, value: &str) -> u64 {
     run(state, Txn::new(SPACE).then(op)).unwrap().revision
 }
 
-fn lease(state: &mut State, op: LeaseOp) -> Option<Lease> {
+fn apply_lease_op(state: &mut State, op: LeaseOp) -> Option<Lease> {
     let reply = run(state, Txn::new(SPACE).then(Op::Lease(op))).unwrap();
     match reply.results[..] {
         [OpResult::Lease(lease)] => lease,
@@ -34,8 +34,8 @@ fn lease(state: &mut State, op: LeaseOp) -> Option<Lease> {
     }
 }
 
-fn leased(name: &str, value: Option<&str>, lease: Option<i64>) -> Op {
-    Op::PutLeased { key: key(name), value: value.map(key), lease }
+fn put_with_lease_op(name: &str, value: Option<&str>, lease: Option<i64>) -> Op {
+    Op::PutLeased { key: key_bytes(name), value: value.map(key_bytes), lease }
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn range_comparison_applies_to_every_key() {
     put(&mut state, "a1", "x");
     put(&mut state, "a2", "y");
     put(&mut state, "a2", "y");
-    let range = |text: &str| KeyRange::prefix(key(text));
+    let range = |text: &str| KeyRange::prefix(key_bytes(text));
     let mut holds = |range: KeyRange, field: Field, relation| {
         let compare = Compare::Each { range, field, relation };
         run(&mut state, Txn::new(SPACE).when(compare)).unwrap().succeeded
@@ -54,22 +54,22 @@ fn range_comparison_applies_to_every_key() {
     assert!(!holds(range("a"), Field::Version(1), Equal));
     assert!(holds(range("a"), Field::ModRevision(5), Less));
     assert!(!holds(range("a"), Field::CreateRevision(2), Greater));
-    assert!(holds(range("a"), Field::Value(key("z")), Less));
+    assert!(holds(range("a"), Field::Value(key_bytes("z")), Less));
     assert!(holds(range("a"), Field::Lease(0), Equal));
     // A missing key has zeros in its numeric fields, and even `NotEqual` fails on its value.
     assert!(holds(KeyRange::key("b"), Field::CreateRevision(0), Equal));
     assert!(holds(range("b"), Field::Version(-1), Greater));
     assert!(!holds(KeyRange::key("b"), Field::Value(Bytes::new()), Equal));
-    assert!(!holds(KeyRange::key("b"), Field::Value(key("x")), NotEqual));
+    assert!(!holds(KeyRange::key("b"), Field::Value(key_bytes("x")), NotEqual));
 }
 
 #[test]
 fn nested_comparisons_see_the_state_before_the_transaction() {
     let mut state = State::default();
-    let absent = || Compare::Version { key: key("a"), equals: 0 };
+    let absent = || Compare::Version { key: key_bytes("a"), equals: 0 };
     let inner = |value: &str| Nested {
         compares: vec![absent()],
-        success: vec![Op::put(key("b"), key(value)), Op::Look { at: None }],
+        success: vec![Op::put(key_bytes("b"), key_bytes(value)), Op::Look { at: None }],
         failure: Vec::new(),
     };
     let outer = Nested {
@@ -91,7 +91,7 @@ fn nested_comparisons_see_the_state_before_the_transaction() {
         "deep",
         "the view is from that point of the transaction"
     );
-    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "flat");
+    assert_eq!(state.keyspace_state(SPACE).map.get(&b"b"[..]).unwrap().value, "flat");
     let reply = run(&mut state, txn).unwrap();
     assert!(matches!(reply.results[2], OpResult::Nested { succeeded: false, .. }));
 }
@@ -101,9 +101,9 @@ fn failed_transaction_makes_no_changes() {
     let mut state = State::default();
     put(&mut state, "a", "1");
     let refused = [
-        leased("a", Some("2"), Some(7)),
-        leased("b", None, Some(0)),
-        leased("b", Some("2"), None),
+        put_with_lease_op("a", Some("2"), Some(7)),
+        put_with_lease_op("b", None, Some(0)),
+        put_with_lease_op("b", Some("2"), None),
         Op::Look { at: Some(3) },
         Op::Compact { revision: 9 },
         Op::Compact { revision: 1 },
@@ -113,8 +113,8 @@ fn failed_transaction_makes_no_changes() {
         for op in [op, Op::Nested(Box::new(nested))] {
             let txn = Txn::new(SPACE).then(Op::put("a", "lost")).then(op.clone());
             assert!(run(&mut state, txn).is_err(), "{op:?}");
-            assert_eq!(state.space(SPACE).revision, 2);
-            assert_eq!(state.space(SPACE).map.get(&b"a"[..]).unwrap().value, "1");
+            assert_eq!(state.keyspace_state(SPACE).revision, 2);
+            assert_eq!(state.keyspace_state(SPACE).map.get(&b"a"[..]).unwrap().value, "1");
         }
     }
 }
@@ -122,46 +122,56 @@ fn failed_transaction_makes_no_changes() {
 #[test]
 fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     let mut state = State::default();
-    let granted = lease(&mut state, LeaseOp::Grant { id: 7, ttl: 60 }).unwrap();
-    assert_eq!(lease(&mut state, LeaseOp::Grant { id: 7, ttl: 5 }), None, "the id is in use");
-    assert_eq!(state.space(SPACE).revision, 1, "a grant does not take a revision");
-    for op in [leased("a", Some("1"), Some(7)), leased("b", Some("1"), Some(7))] {
+    let granted = apply_lease_op(&mut state, LeaseOp::Grant { id: 7, ttl: 60 }).unwrap();
+    assert_eq!(
+        apply_lease_op(&mut state, LeaseOp::Grant { id: 7, ttl: 5 }),
+        None,
+        "the id is in use"
+    );
+    assert_eq!(state.keyspace_state(SPACE).revision, 1, "a grant does not take a revision");
+    for op in
+        [put_with_lease_op("a", Some("1"), Some(7)), put_with_lease_op("b", Some("1"), Some(7))]
+    {
         run(&mut state, Txn::new(SPACE).then(op)).unwrap();
     }
-    run(&mut state, Txn::new(SPACE).then(leased("a", Some("2"), None))).unwrap();
-    run(&mut state, Txn::new(SPACE).then(leased("b", None, Some(0)))).unwrap();
-    run(&mut state, Txn::new(SPACE).then(leased("c", Some("1"), Some(7)))).unwrap();
-    assert_eq!(state.leases.keys(7), ["a", "c"]);
-    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "1", "the value is reused");
+    run(&mut state, Txn::new(SPACE).then(put_with_lease_op("a", Some("2"), None))).unwrap();
+    run(&mut state, Txn::new(SPACE).then(put_with_lease_op("b", None, Some(0)))).unwrap();
+    run(&mut state, Txn::new(SPACE).then(put_with_lease_op("c", Some("1"), Some(7)))).unwrap();
+    assert_eq!(state.leases.attached_keys(7), ["a", "c"]);
+    assert_eq!(
+        state.keyspace_state(SPACE).map.get(&b"b"[..]).unwrap().value,
+        "1",
+        "the value is reused"
+    );
     // A revocation that predates the last renewal has no effect.
-    let renewed = lease(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
+    let renewed = apply_lease_op(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
     assert!(renewed.renewed > granted.renewed);
     let late = LeaseOp::Revoke { id: 7, renewed: Some(granted.renewed) };
-    assert_eq!(lease(&mut state, late), None);
-    let revision = state.space(SPACE).revision;
+    assert_eq!(apply_lease_op(&mut state, late), None);
+    let revision = state.keyspace_state(SPACE).revision;
     let end = LeaseOp::Revoke { id: 7, renewed: Some(renewed.renewed) };
-    assert_eq!(lease(&mut state, end), Some(renewed));
-    let gone = state.space(SPACE).history.range((revision + 1, 0)..);
+    assert_eq!(apply_lease_op(&mut state, end), Some(renewed));
+    let gone = state.keyspace_state(SPACE).history.range((revision + 1, 0)..);
     let gone: Vec<_> = gone.map(|(place, event)| (place.0, event.kind)).collect();
     assert_eq!(gone, [(revision + 1, EventKind::Delete); 2]);
-    assert_eq!(state.space(SPACE).map.len(), 1);
-    assert_eq!(lease(&mut state, LeaseOp::Renew { id: 7 }), None);
+    assert_eq!(state.keyspace_state(SPACE).map.len(), 1);
+    assert_eq!(apply_lease_op(&mut state, LeaseOp::Renew { id: 7 }), None);
 }
 
 #[test]
 fn lease_operation_must_be_alone_and_in_the_etcd_keyspace() {
     let grant = || Op::Lease(LeaseOp::Grant { id: 1, ttl: 9 });
-    assert!(Txn::new(SPACE).then(grant()).check().is_ok());
-    assert!(Txn::new(SPACE).then(grant()).then(Op::delete("a")).check().is_err());
-    assert!(Txn::new(Keyspace::Kubernetes).then(grant()).check().is_err());
+    assert!(Txn::new(SPACE).then(grant()).validate_limits().is_ok());
+    assert!(Txn::new(SPACE).then(grant()).then(Op::delete("a")).validate_limits().is_err());
+    assert!(Txn::new(Keyspace::Kubernetes).then(grant()).validate_limits().is_err());
     let nested = |op| Op::Nested(Box::new(Nested { success: vec![op], ..Nested::default() }));
-    assert!(Txn::new(SPACE).then(nested(grant())).check().is_err());
-    let elsewhere = Txn::new(Keyspace::Internal).then(nested(leased("a", None, None)));
-    assert!(elsewhere.check().is_err());
+    assert!(Txn::new(SPACE).then(nested(grant())).validate_limits().is_err());
+    let elsewhere = Txn::new(Keyspace::Internal).then(nested(put_with_lease_op("a", None, None)));
+    assert!(elsewhere.validate_limits().is_err());
     let mut deep = Op::Look { at: None };
     for depth in 0..=NESTING_MAX {
-        assert!(Txn::new(SPACE).then(deep.clone()).check().is_ok(), "{depth} deep");
+        assert!(Txn::new(SPACE).then(deep.clone()).validate_limits().is_ok(), "{depth} deep");
         deep = nested(deep);
     }
-    assert!(Txn::new(SPACE).then(deep).check().is_err());
+    assert!(Txn::new(SPACE).then(deep).validate_limits().is_err());
 }

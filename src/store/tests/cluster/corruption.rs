@@ -4,31 +4,31 @@ use std::sync::Arc;
 
 use super::*;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::rows::{Row, Table};
-use crate::store::lifecycle::{Recovery, recover};
+use crate::store::encoding::rows::{RowChange, Table};
+use crate::store::lifecycle::{RecoveredStore, recover};
 use crate::store::state::machine::State;
 
 /// Modifies the state rows of a stopped member.
-fn modify_state_rows(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
+fn modify_state_rows(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<RowChange>) {
     let member_dir = dir.join(id.to_string());
     let disk = Arc::new(Disk::open(&member_dir).unwrap());
     let config = Config { node_id: id, ..Config::new(&member_dir) };
-    let Recovery { disk, state, .. } = recover(&config, disk, 0).unwrap();
+    let RecoveredStore { disk, state, .. } = recover(&config, disk, 0).unwrap();
     let mut batch = Batch::default();
-    rows(state).into_iter().for_each(|row| disk.add(&mut batch, row));
+    rows(state).into_iter().for_each(|row| disk.add_state_row(&mut batch, row));
     disk.write_state(batch).unwrap();
     disk.flush_state().unwrap();
 }
 
 /// Changes the value of `a` on a stopped member, with valid checksums.
-fn change_value(dir: &Path, id: u64, value: &'static str) {
+fn overwrite_value_on_disk(dir: &Path, id: u64, value: &'static str) {
     modify_state_rows(dir, id, |mut state| {
-        let map = &mut state.space_mut(SPACE).map;
+        let map = &mut state.keyspace_state_mut(SPACE).map;
         let mut entry = Entry::clone(&map[&b"a"[..]]);
         entry.value = value.into();
         map.insert(entry.key.clone(), Arc::new(entry));
         let mut all = Vec::new();
-        rows::all(&state, |row| all.push(row));
+        rows::emit_all_rows(&state, |row| all.push(row));
         all
     });
 }
@@ -36,33 +36,35 @@ fn change_value(dir: &Path, id: u64, value: &'static str) {
 /// Starts a cluster, writes a key and stops a follower. Returns cluster, leader and follower id.
 async fn cluster_with_stopped_follower(dir: &Path) -> (Cluster, Store, u64) {
     let cluster = Cluster::start(dir, |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     put(&leader, "a", "1").await;
-    let corrupted = others(id)[0];
-    cluster.stop(corrupted).await;
+    let corrupted = other_member_ids(id)[0];
+    cluster.stop_member(corrupted).await;
     (cluster, leader, corrupted)
 }
 
-async fn assert_follows(store: &Store, leader: &Store) {
+async fn assert_replicates_leader(store: &Store, leader: &Store) {
     let revision = put(leader, "a", "2").await;
     store.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    assert_same(leader, store).await;
+    assert_same_state(leader, store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_member_is_detected_and_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |config| config.check_ticks = 20).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     let revision = put(&leader, "a", "right").await;
-    let diverged = others(id)[0];
+    let diverged = other_member_ids(id)[0];
     cluster.member(diverged).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    cluster.stop(diverged).await;
-    change_value(dir.path(), diverged, "wrong");
-    let store = cluster.open(diverged).await;
-    assert_eq!(value(&store.view(SPACE), "a"), "wrong");
-    eventually("the diverged member is repaired", || value(&store.view(SPACE), "a") == "right")
-        .await;
+    cluster.stop_member(diverged).await;
+    overwrite_value_on_disk(dir.path(), diverged, "wrong");
+    let store = cluster.start_member(diverged).await;
+    assert_eq!(read_string_value(&store.view(SPACE), "a"), "wrong");
+    eventually("the diverged member is repaired", || {
+        read_string_value(&store.view(SPACE), "a") == "right"
+    })
+    .await;
     let all_agree = || {
         let found = (1..=3).flat_map(|id| cluster.member(id).consistency()).collect::<Vec<_>>();
         let last = found.iter().map(|found| found.index).max();
@@ -79,10 +81,10 @@ async fn corrupt_state_row_is_repaired_by_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
     modify_state_rows(dir.path(), corrupted, |_| {
-        vec![Row::Put(Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec())]
+        vec![RowChange::Put(Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec())]
     });
-    let store = cluster.open(corrupted).await;
-    assert_follows(&store, &leader).await;
+    let store = cluster.start_member(corrupted).await;
+    assert_replicates_leader(&store, &leader).await;
     cluster.shutdown().await;
 }
 
@@ -113,10 +115,10 @@ async fn unopenable_state_is_quarantined_and_replaced() {
         let current = state.join("CURRENT");
         let manifest = std::fs::read_to_string(&current).unwrap();
         corrupt(&state.join(manifest.trim()), &current);
-        let store = cluster.open(corrupted).await;
+        let store = cluster.start_member(corrupted).await;
         assert!(member_dir.join(format!("damaged-{}", before + 1)).is_dir());
-        assert_follows(&store, &leader).await;
-        cluster.stop(corrupted).await;
+        assert_replicates_leader(&store, &leader).await;
+        cluster.stop_member(corrupted).await;
     }
     cluster.shutdown().await;
 }
@@ -125,12 +127,12 @@ async fn unopenable_state_is_quarantined_and_replaced() {
 async fn corrupt_state_files_are_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
-    let store = cluster.open(corrupted).await;
+    let store = cluster.start_member(corrupted).await;
     let large = "x".repeat(VALUE_BYTES_MAX);
     let revision = put(&leader, "large", &large).await;
     store.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
     drop(store);
-    cluster.stop(corrupted).await;
+    cluster.stop_member(corrupted).await;
     let member_dir = dir.path().join(corrupted.to_string());
     let files =
         std::fs::read_dir(member_dir.join("state")).unwrap().map(|file| file.unwrap().path());
@@ -147,12 +149,12 @@ async fn corrupt_state_files_are_not_reused() {
         }
     }
     assert_eq!(count, 1);
-    let store = cluster.open(corrupted).await;
+    let store = cluster.start_member(corrupted).await;
     assert!(member_dir.join("damaged-1").is_dir());
-    assert_follows(&store, &leader).await;
-    cluster.stop(corrupted).await;
+    assert_replicates_leader(&store, &leader).await;
+    cluster.stop_member(corrupted).await;
     // The next start finds no corruption.
-    cluster.open(corrupted).await;
+    cluster.start_member(corrupted).await;
     assert!(!member_dir.join("damaged-2").exists());
     cluster.shutdown().await;
 }
@@ -161,14 +163,14 @@ async fn corrupt_state_files_are_not_reused() {
 async fn two_diverged_members_are_reported_but_not_repaired() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |config| config.check_ticks = 20).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    let [diverged, removed] = others(id)[..] else { panic!("three members") };
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    let [diverged, removed] = other_member_ids(id)[..] else { panic!("three members") };
     let revision = put(&leader, "a", "one").await;
     leader.remove(removed).await.unwrap();
     cluster.member(diverged).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    cluster.stop(diverged).await;
-    change_value(dir.path(), diverged, "other");
-    let store = cluster.open(diverged).await;
+    cluster.stop_member(diverged).await;
+    overwrite_value_on_disk(dir.path(), diverged, "other");
+    let store = cluster.start_member(diverged).await;
     let leads = || cluster.member(id).leadership().borrow().is_self;
     let shown = || {
         let leading = if leads() { &leader } else { &store };
@@ -176,8 +178,8 @@ async fn two_diverged_members_are_reported_but_not_repaired() {
         found.len() == 2 && found.iter().all(|found| found.agrees == Some(false))
     };
     eventually("both members are reported as mismatched", shown).await;
-    assert_eq!(value(&leader.view(SPACE), "a"), "one");
-    assert_eq!(value(&store.view(SPACE), "a"), "other");
+    assert_eq!(read_string_value(&leader.view(SPACE), "a"), "one");
+    assert_eq!(read_string_value(&store.view(SPACE), "a"), "other");
     cluster.shutdown().await;
 }
 
@@ -190,7 +192,7 @@ async fn member_with_a_corrupt_log_must_rejoin_with_a_new_id() {
         let disk = Disk::open(&member_dir).unwrap();
         let mut batch = Batch::default();
         let entry = [&b"e"[..], &3_u64.to_be_bytes()].concat();
-        disk.add_log(&mut batch, &entry, b"\x01\x00garbage");
+        disk.add_log_row(&mut batch, &entry, b"\x01\x00garbage");
         disk.write_log(batch, true).unwrap();
     }
     let config = Config { node_id: corrupted, ..Config::new(&member_dir) };
@@ -202,13 +204,13 @@ async fn member_with_a_corrupt_log_must_rejoin_with_a_new_id() {
     let quarantined = quarantine(&member_dir).unwrap();
     assert!(quarantined.join("journal").is_dir() && quarantined.join("state").is_dir());
     std::fs::rename(&member_dir, dir.path().join("4")).unwrap();
-    let store = cluster.open(4).await;
+    let store = cluster.start_member(4).await;
     leader.add_learner(4).await.unwrap();
     leader.remove(corrupted).await.unwrap();
     while let Err(Error::Behind { .. }) = leader.promote(4).await {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(value(&store.linearizable_view(SPACE).await.unwrap(), "a"), "1");
-    assert_same(&leader, &store).await;
+    assert_eq!(read_string_value(&store.linearizable_view(SPACE).await.unwrap(), "a"), "1");
+    assert_same_state(&leader, &store).await;
     cluster.shutdown().await;
 }

@@ -10,8 +10,8 @@ use crate::store::raft::ConfState;
 use crate::store::raft::storage::{decode_members, encode_members};
 
 /// Adds a learner and promotes it once it has caught up.
-async fn join(cluster: &Cluster, through: &Store, id: u64) -> Store {
-    let store = cluster.open(id).await;
+async fn add_and_promote_learner(cluster: &Cluster, through: &Store, id: u64) -> Store {
+    let store = cluster.start_member(id).await;
     through.add_learner(id).await.unwrap();
     loop {
         match through.promote(id).await {
@@ -32,8 +32,8 @@ async fn wait_for_voters(store: &Store, voters: &[u64]) {
 async fn membership_changes_under_load_lose_no_writes() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (old, _) = cluster.leader(&[1, 2, 3]).await;
-    let stays = others(old)[0];
+    let (old, _) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    let stays = other_member_ids(old)[0];
     let done = AtomicBool::new(false);
     let store = cluster.member(stays);
     let load = async {
@@ -46,11 +46,11 @@ async fn membership_changes_under_load_lose_no_writes() {
     };
     let changes = async {
         let follower = cluster.member(stays);
-        join(&cluster, &follower, 4).await;
-        join(&cluster, &follower, 5).await;
+        add_and_promote_learner(&cluster, &follower, 4).await;
+        add_and_promote_learner(&cluster, &follower, 5).await;
         // Remove the leader, which transfers leadership first.
         follower.remove(old).await.unwrap();
-        cluster.stop(old).await;
+        cluster.stop_member(old).await;
         // Repeating a change that is already applied succeeds.
         follower.remove(old).await.unwrap();
         follower.add_learner(5).await.unwrap();
@@ -58,18 +58,18 @@ async fn membership_changes_under_load_lose_no_writes() {
         done.store(true, Ordering::Relaxed);
     };
     let (written, ()) = tokio::join!(load, changes);
-    let mut expected = others(old);
+    let mut expected = other_member_ids(old);
     expected.extend([4, 5]);
     for id in &expected {
         wait_for_voters(&cluster.member(*id), &expected).await;
-        assert_same(&store, &cluster.member(*id)).await;
+        assert_same_state(&store, &cluster.member(*id)).await;
     }
     let view = store.view(SPACE);
     assert_eq!(view.count(&KeyRange::prefix("w/"), None), written);
     assert!(view.range(&KeyRange::all(), None).all(|entry| entry.version == 1));
     let shown = async {
         loop {
-            let (_, leader) = cluster.leader(&expected).await;
+            let (_, leader) = cluster.wait_for_leader(&expected).await;
             let ids: Vec<u64> = leader.progress().iter().map(|member| member.id).collect();
             if ids == expected {
                 break;
@@ -87,8 +87,8 @@ async fn membership_changes_under_load_lose_no_writes() {
 async fn unsafe_membership_changes_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    let follower = cluster.member(others(id)[0]);
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    let follower = cluster.member(other_member_ids(id)[0]);
     let invalid = |rejected: Result<(), Error>| match rejected {
         Err(Error::Invalid(text)) => text,
         other => panic!("{other:?}"),
@@ -103,9 +103,9 @@ async fn unsafe_membership_changes_are_rejected() {
     follower.remove(7).await.unwrap();
 
     // One member has just stopped and the leader has not noticed. The other two are needed for a quorum.
-    let stopped = others(id)[1];
-    cluster.stop(stopped).await;
-    let text = invalid(leader.remove(others(id)[0]).await);
+    let stopped = other_member_ids(id)[1];
+    cluster.stop_member(stopped).await;
+    let text = invalid(leader.remove(other_member_ids(id)[0]).await);
     assert!(text.contains("remove those that do not answer first"), "{text}");
     leader.remove(stopped).await.unwrap();
     follower.remove(id).await.unwrap();
@@ -120,22 +120,22 @@ async fn unsafe_membership_changes_are_rejected() {
 async fn membership_survives_a_full_restart() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    join(&cluster, &leader, 4).await;
-    leader.remove(others(id)[0]).await.unwrap();
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    add_and_promote_learner(&cluster, &leader, 4).await;
+    leader.remove(other_member_ids(id)[0]).await.unwrap();
     put(&leader, "a", "1").await;
-    let mut rest = vec![id, others(id)[1], 4];
+    let mut rest = vec![id, other_member_ids(id)[1], 4];
     rest.sort_unstable();
-    futures::future::join_all(rest.iter().map(|id| cluster.stop(*id))).await;
+    futures::future::join_all(rest.iter().map(|id| cluster.stop_member(*id))).await;
     for id in &rest {
-        cluster.open(*id).await;
+        cluster.start_member(*id).await;
     }
-    let (_, leader) = cluster.leader(&rest).await;
+    let (_, leader) = cluster.wait_for_leader(&rest).await;
     assert_eq!(leader.members().voters, rest);
     put(&leader, "a", "2").await;
     for id in &rest {
         wait_for_voters(&cluster.member(*id), &rest).await;
-        assert_same(&leader, &cluster.member(*id)).await;
+        assert_same_state(&leader, &cluster.member(*id)).await;
     }
     cluster.shutdown().await;
 }
@@ -146,12 +146,12 @@ async fn membership_survives_a_full_restart() {
 async fn next_leader_completes_an_interrupted_membership_change() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    cluster.open(4).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    cluster.start_member(4).await;
     leader.add_learner(4).await.unwrap();
     cluster.member(4).wait_applied(SPACE, 1, TIMEOUT).await.unwrap();
     put(&leader, "a", "1").await;
-    cluster.set_filter(move |from, _, wire| match wire {
+    cluster.set_message_filter(move |from, _, wire| match wire {
         PeerMessage::Raft(message) if from == id => message.entries.iter().all(|entry| {
             let is_end = entry.entry_type == 2 && entry.data.is_empty();
             !is_end
@@ -164,7 +164,7 @@ async fn next_leader_completes_an_interrupted_membership_change() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let follower = cluster.member(others(id)[0]);
+    let follower = cluster.member(other_member_ids(id)[0]);
     let joint = async {
         let mut members = follower.watch_members();
         members.wait_for(|now| !now.outgoing.is_empty()).await.unwrap();
@@ -174,15 +174,15 @@ async fn next_leader_completes_an_interrupted_membership_change() {
         () = promote => panic!("the promotion completed unexpectedly"),
         () = joint => {}
     }
-    let mut rest = others(id);
+    let mut rest = other_member_ids(id);
     rest.push(4);
-    let (_, new) = cluster.leader(&rest).await;
+    let (_, new) = cluster.wait_for_leader(&rest).await;
     wait_for_voters(&new, &[1, 2, 3, 4]).await;
     put(&new, "a", "2").await;
-    cluster.clear_filter();
+    cluster.clear_message_filter();
     cluster.network.isolated.lock().clear();
     wait_for_voters(&leader, &[1, 2, 3, 4]).await;
-    assert_same(&new, &leader).await;
+    assert_same_state(&new, &leader).await;
     cluster.shutdown().await;
 }
 
@@ -192,7 +192,7 @@ async fn cluster_with_fixed_leader(dir: &std::path::Path) -> Cluster {
         config.election_ticks = if config.node_id == 1 { 10 } else { 1_000_000 };
     })
     .await;
-    let (_, leader) = cluster.leader(&[1]).await;
+    let (_, leader) = cluster.wait_for_leader(&[1]).await;
     let revision = put(&leader, "a", "1").await;
     for other in [2, 3] {
         cluster.member(other).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
@@ -204,10 +204,10 @@ async fn cluster_with_fixed_leader(dir: &std::path::Path) -> Cluster {
 async fn leader_transfers_leadership_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster_with_fixed_leader(dir.path()).await;
-    cluster.stop(1).await;
-    let (id, new) = cluster.leader(&[2, 3]).await;
+    cluster.stop_member(1).await;
+    let (id, new) = cluster.wait_for_leader(&[2, 3]).await;
     assert_ne!(id, 1);
-    assert_eq!(value(&new.view(SPACE), "a"), "1");
+    assert_eq!(read_string_value(&new.view(SPACE), "a"), "1");
     // Remove the other members, or shutdown would wait for a leadership transfer for this test's very
     // long election timeout.
     new.remove(1).await.unwrap();
@@ -219,11 +219,11 @@ async fn leader_transfers_leadership_on_shutdown() {
 async fn forced_new_cluster_keeps_its_data_and_rejects_old_members() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     let revision = put(&leader, "a", "1").await;
-    let survivor = others(id)[0];
+    let survivor = other_member_ids(id)[0];
     cluster.member(survivor).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    cluster.stop(survivor).await;
+    cluster.stop_member(survivor).await;
     let member_dir = dir.path().join(survivor.to_string());
     let position = last_log_position(&member_dir).unwrap();
     assert_eq!(position, last_log_position(&member_dir).unwrap());
@@ -243,7 +243,7 @@ async fn forced_new_cluster_keeps_its_data_and_rejects_old_members() {
     };
     let store = Store::open(alone, &tasks).await.unwrap();
     assert_eq!(store.members(), Members { voters: vec![survivor], ..Members::default() });
-    assert_eq!(value(&store.view(SPACE), "a"), "1");
+    assert_eq!(read_string_value(&store.view(SPACE), "a"), "1");
     // Watchers of the old cluster must relist, even if they were ahead of this member.
     let stale = store.watch(SPACE, KeyRange::all(), revision + 1000).map(drop);
     assert!(matches!(stale, Err(Error::Compacted { .. })), "{stale:?}");
@@ -255,7 +255,7 @@ async fn forced_new_cluster_keeps_its_data_and_rejects_old_members() {
     assert!(matches!(store.deliver(id, &old), Err(Error::Invalid(_))));
     tasks.shutdown().await;
     assert_eq!(tasks.failure(), None);
-    assert_eq!(value(&leader.linearizable_view(SPACE).await.unwrap(), "a"), "1");
+    assert_eq!(read_string_value(&leader.linearizable_view(SPACE).await.unwrap(), "a"), "1");
     cluster.shutdown().await;
 }
 
@@ -274,7 +274,7 @@ async fn reported_leader_exit_triggers_an_immediate_election() {
     let cluster = cluster_with_fixed_leader(dir.path()).await;
     cluster.network.isolated.lock().insert(1);
     [2, 3].into_iter().for_each(|other| cluster.member(other).report_member_down(1));
-    let (_, new) = cluster.leader(&[2, 3]).await;
+    let (_, new) = cluster.wait_for_leader(&[2, 3]).await;
     put(&new, "a", "2").await;
     cluster.shutdown().await;
 }
@@ -285,10 +285,10 @@ async fn reported_leader_exit_triggers_an_immediate_election() {
 async fn member_that_lost_its_log_stops() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = cluster_with_fixed_leader(dir.path()).await;
-    cluster.stop(2).await;
+    cluster.stop_member(2).await;
     let member_dir = dir.path().join("2");
     std::fs::remove_dir_all(&member_dir).unwrap();
-    cluster.set_filter(|_, to, wire| match wire {
+    cluster.set_message_filter(|_, to, wire| match wire {
         PeerMessage::Raft(message) => {
             to != 2 || message.get_msg_type() == MessageType::MsgHeartbeat
         }

@@ -86,13 +86,13 @@ impl Cluster {
         let (network, tasks) = (Arc::new(Network::default()), Mutex::default());
         let cluster = Self { network, dir: dir.to_owned(), change, tasks };
         for id in 1..=3 {
-            cluster.open(id).await;
+            cluster.start_member(id).await;
         }
         cluster
     }
 
     /// Starts or restarts a member. Members with an id above 3 join the existing cluster.
-    async fn open(&self, id: u64) -> Store {
+    async fn start_member(&self, id: u64) -> Store {
         let mut config = Config {
             node_id: id,
             cluster_id: "group".to_owned(),
@@ -113,7 +113,7 @@ impl Cluster {
     }
 
     /// Shuts a member down gracefully.
-    async fn stop(&self, id: u64) {
+    async fn stop_member(&self, id: u64) {
         let tasks = self.tasks.lock().remove(&id).unwrap();
         tasks.shutdown().await;
         assert_eq!(tasks.failure(), None);
@@ -125,7 +125,7 @@ impl Cluster {
     }
 
     /// Waits until one of `among` is the leader.
-    async fn leader(&self, among: &[u64]) -> (u64, Store) {
+    async fn wait_for_leader(&self, among: &[u64]) -> (u64, Store) {
         let waits = among.iter().map(|id| {
             let (id, store) = (*id, self.member(*id));
             Box::pin(async move {
@@ -137,11 +137,14 @@ impl Cluster {
         tokio::time::timeout(TIMEOUT, found).await.expect("a leader").0
     }
 
-    fn set_filter(&self, arrives: impl Fn(u64, u64, &PeerMessage) -> bool + Send + 'static) {
+    fn set_message_filter(
+        &self,
+        arrives: impl Fn(u64, u64, &PeerMessage) -> bool + Send + 'static,
+    ) {
         *self.network.filter.lock() = Some(Box::new(arrives));
     }
 
-    fn clear_filter(&self) {
+    fn clear_message_filter(&self) {
         *self.network.filter.lock() = None;
     }
 
@@ -154,7 +157,7 @@ impl Cluster {
     }
 }
 
-fn others(id: u64) -> Vec<u64> {
+fn other_member_ids(id: u64) -> Vec<u64> {
     (1..=3).filter(|other| *other != id).collect()
 }
 
@@ -163,7 +166,7 @@ async fn put(store: &Store, key: &str, value: &str) -> u64 {
     store.txn(Txn::new(SPACE).then(op)).await.expect("put").revision
 }
 
-fn value(view: &View, key: &str) -> String {
+fn read_string_value(view: &View, key: &str) -> String {
     String::from_utf8(view.get(key.as_bytes()).expect(key).value.to_vec()).unwrap()
 }
 
@@ -177,10 +180,10 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Returns all rows of a state.
-fn bytes(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn dump_state_rows(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
-    rows::all(state, |row| {
-        if let rows::Row::Put(_, key, value) = row {
+    rows::emit_all_rows(state, |row| {
+        if let rows::RowChange::Put(_, key, value) = row {
             all.push((key, value));
         }
     });
@@ -188,11 +191,11 @@ fn bytes(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Waits until both stores have applied the same index, then compares their rows.
-async fn assert_same(left: &Store, right: &Store) {
+async fn assert_same_state(left: &Store, right: &Store) {
     loop {
         let (one, two) = (left.shared.state.load_full(), right.shared.state.load_full());
         if one.index == two.index {
-            let (one, two) = (bytes(&one), bytes(&two));
+            let (one, two) = (dump_state_rows(&one), dump_state_rows(&two));
             let first = one.iter().zip(&two).find(|(one, two)| one != two);
             assert_eq!(first, None, "the first difference");
             return assert_eq!(one.len(), two.len());

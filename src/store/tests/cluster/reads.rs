@@ -7,8 +7,9 @@ use crate::store::raft::{Message, MessageType};
 async fn every_member_serves_linearizable_reads() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    let followers = others(id).into_iter().map(|other| cluster.member(other)).collect::<Vec<_>>();
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    let followers =
+        other_member_ids(id).into_iter().map(|other| cluster.member(other)).collect::<Vec<_>>();
     for number in 0..20 {
         put(&leader, &format!("k{}", number % 7), &format!("{number}")).await;
         for follower in &followers {
@@ -18,7 +19,7 @@ async fn every_member_serves_linearizable_reads() {
     }
     assert!(leader.linearizable_view(SPACE).await.is_ok());
     for follower in &followers {
-        assert_same(&leader, follower).await;
+        assert_same_state(&leader, follower).await;
     }
     cluster.shutdown().await;
 }
@@ -28,7 +29,7 @@ async fn isolated_leader_neither_commits_nor_serves_stale_reads() {
     let dir = tempfile::tempdir().unwrap();
     let quick = |config: &mut Config| config.read_timeout = Duration::from_millis(500);
     let cluster = Cluster::start(dir.path(), quick).await;
-    let (old_id, old) = cluster.leader(&[1, 2, 3]).await;
+    let (old_id, old) = cluster.wait_for_leader(&[1, 2, 3]).await;
     put(&old, "a", "before").await;
     let old_term = old.leadership().borrow().term;
     cluster.network.isolated.lock().insert(old_id);
@@ -36,21 +37,21 @@ async fn isolated_leader_neither_commits_nor_serves_stale_reads() {
     let fenced = Txn::new(SPACE).then(Op::put("a", "fenced")).in_term(old_term);
     let fenced_late = old.txn(fenced.clone());
     let meanwhile = async {
-        let (_, new) = cluster.leader(&others(old_id)).await;
+        let (_, new) = cluster.wait_for_leader(&other_member_ids(old_id)).await;
         put(&new, "a", "after").await;
-        assert_eq!(value(&old.view(SPACE), "a"), "before");
+        assert_eq!(read_string_value(&old.view(SPACE), "a"), "before");
         let stale = old.linearizable_view(SPACE).await;
         assert!(matches!(stale, Err(Error::Timeout)), "{stale:?}");
         assert!(matches!(new.txn(fenced).await, Err(Error::Fenced { .. })));
-        assert_eq!(value(&new.view(SPACE), "a"), "after");
+        assert_eq!(read_string_value(&new.view(SPACE), "a"), "after");
         cluster.network.isolated.lock().clear();
         new
     };
     let (late, fenced_late, new) = tokio::join!(late, fenced_late, meanwhile);
     assert!(late.is_ok(), "the write is resent to the new leader: {late:?}");
     assert!(matches!(fenced_late, Err(Error::Fenced { .. })), "{fenced_late:?}");
-    assert_eq!(value(&old.view(SPACE), "a"), "late");
-    assert_same(&new, &old).await;
+    assert_eq!(read_string_value(&old.view(SPACE), "a"), "late");
+    assert_same_state(&new, &old).await;
     assert_eq!(new.view(SPACE).get(b"a").unwrap().version, 3);
     cluster.shutdown().await;
 }
@@ -67,7 +68,7 @@ async fn late_acknowledgements_do_not_confirm_a_later_read() {
         }
     };
     let cluster = Cluster::start(dir.path(), never_ticks).await;
-    let (first, leader) = cluster.leader(&[2, 3]).await;
+    let (first, leader) = cluster.wait_for_leader(&[2, 3]).await;
     let revision = put(&leader, "a", "before").await;
     let paused = cluster.member(1);
     paused.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
@@ -76,7 +77,7 @@ async fn late_acknowledgements_do_not_confirm_a_later_read() {
     take_over.set_msg_type(MessageType::MsgTimeoutNow);
     let take_over = PeerMessage::Raft(Box::new(take_over)).encode(paused.shared.cluster_tag, 1);
     paused.deliver(first, &take_over).unwrap();
-    let (id, _) = cluster.leader(&[1]).await;
+    let (id, _) = cluster.wait_for_leader(&[1]).await;
     assert_eq!(id, 1);
     let term = paused.leadership().borrow().term;
 
@@ -97,7 +98,7 @@ async fn late_acknowledgements_do_not_confirm_a_later_read() {
     };
     let later = async {
         let acknowledgements = enough.await;
-        let (_, new) = cluster.leader(&[2, 3]).await;
+        let (_, new) = cluster.wait_for_leader(&[2, 3]).await;
         put(&new, "a", "after").await;
         // Start the second read, then deliver the acknowledgements for the first one.
         let replay = async {
@@ -108,7 +109,11 @@ async fn late_acknowledgements_do_not_confirm_a_later_read() {
         tokio::join!(paused.linearizable_view(SPACE), replay).0
     };
     let (early, later) = tokio::join!(early, later);
-    assert_eq!(value(&early.unwrap(), "a"), "before", "the first read started before the write");
+    assert_eq!(
+        read_string_value(&early.unwrap(), "a"),
+        "before",
+        "the first read started before the write"
+    );
     assert!(matches!(later, Err(Error::Timeout)), "{later:?}");
     // Member 1 never ticks, so only messages can make it step down.
     *cluster.network.paused.lock() = None;

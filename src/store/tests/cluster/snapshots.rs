@@ -7,13 +7,13 @@ use crate::store::disk::{Batch, Disk};
 use crate::store::raft::storage::add_snapshot_request;
 
 /// Configures a short log and chunks of one or two rows.
-fn short_log(config: &mut Config) {
+fn configure_short_log(config: &mut Config) {
     config.log_entries_max = 20;
     config.snapshot_piece_bytes = 64;
 }
 
 /// Writes until the leader has truncated the entries that `behind` needs.
-async fn write_past(leader: &Store, behind: &Store) -> u64 {
+async fn write_until_log_truncated(leader: &Store, behind: &Store) -> u64 {
     let last = behind.shared.state.load().index;
     let mut revision = leader.view(SPACE).revision();
     while leader.stats().log_first_index <= last + 1 {
@@ -25,17 +25,17 @@ async fn write_past(leader: &Store, behind: &Store) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_miss_no_events_across_two_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(dir.path(), short_log).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let cluster = Cluster::start(dir.path(), configure_short_log).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     put(&leader, "k", "first").await;
-    let behind_id = others(id)[0];
+    let behind_id = other_member_ids(id)[0];
     let behind = cluster.member(behind_id);
     behind.wait_applied(SPACE, 2, TIMEOUT).await.unwrap();
     let mut watcher = behind.watch(SPACE, KeyRange::all(), 0).unwrap();
     let mut expected = 3;
     for _ in 0..2 {
         cluster.network.isolated.lock().insert(behind_id);
-        let revision = write_past(&leader, &behind).await;
+        let revision = write_until_log_truncated(&leader, &behind).await;
         cluster.network.isolated.lock().clear();
         behind.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
         while expected <= revision {
@@ -45,10 +45,10 @@ async fn watchers_miss_no_events_across_two_snapshots() {
             }
         }
     }
-    let leader = cluster.leader(&[1, 2, 3]).await.1;
+    let leader = cluster.wait_for_leader(&[1, 2, 3]).await.1;
     let revision = put(&leader, "k", "last").await;
     behind.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    assert_same(&leader, &behind).await;
+    assert_same_state(&leader, &behind).await;
     cluster.shutdown().await;
 }
 
@@ -56,14 +56,14 @@ async fn watchers_miss_no_events_across_two_snapshots() {
 async fn interrupted_snapshot_transfer_resumes_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |config| config.snapshot_piece_bytes = 64).await;
-    let (_, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (_, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     for number in 0..40 {
         put(&leader, &format!("k{number}"), &"v".repeat(100)).await;
     }
     let (chunks, restarts) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (seen, restart_count) = (chunks.clone(), restarts.clone());
     let requests = AtomicUsize::new(0);
-    cluster.set_filter(move |_, _, wire| match wire {
+    cluster.set_message_filter(move |_, _, wire| match wire {
         PeerMessage::ChunkRequest { cursor, .. } => {
             if cursor.is_empty() {
                 restart_count.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +75,7 @@ async fn interrupted_snapshot_transfer_resumes_under_load() {
         _ => true,
     });
     let joins = async {
-        let store = cluster.open(4).await;
+        let store = cluster.start_member(4).await;
         leader.add_learner(4).await.unwrap();
         store.wait_applied(SPACE, 41, TIMEOUT).await.unwrap();
         store
@@ -91,7 +91,7 @@ async fn interrupted_snapshot_transfer_resumes_under_load() {
     };
     assert!(chunks.load(Ordering::Relaxed) > 40);
     assert_eq!(restarts.load(Ordering::Relaxed), 1, "the transfer must not restart");
-    assert_same(&leader, &store).await;
+    assert_same_state(&leader, &store).await;
     assert_eq!(store.members().learners, [4]);
     put(&store, "from", "a learner").await;
     cluster.shutdown().await;
@@ -101,14 +101,14 @@ async fn interrupted_snapshot_transfer_resumes_under_load() {
 async fn snapshot_larger_than_one_message_is_transferred() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (_, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (_, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     for number in 0..4 {
         put(&leader, &format!("k{number}"), &"x".repeat(VALUE_BYTES_MAX)).await;
     }
-    let store = cluster.open(4).await;
+    let store = cluster.start_member(4).await;
     leader.add_learner(4).await.unwrap();
     store.wait_applied(SPACE, 5, TIMEOUT).await.unwrap();
-    assert_same(&leader, &store).await;
+    assert_same_state(&leader, &store).await;
     assert!(cluster.network.lengths.lock().iter().all(|length| *length < 1024 * 1024 + 100));
     cluster.shutdown().await;
 }
@@ -117,11 +117,11 @@ async fn snapshot_larger_than_one_message_is_transferred() {
 async fn interrupted_snapshot_installation_is_retried() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     let revision = put(&leader, "a", "1").await;
-    let corrupted = others(id)[0];
+    let corrupted = other_member_ids(id)[0];
     cluster.member(corrupted).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    cluster.stop(corrupted).await;
+    cluster.stop_member(corrupted).await;
     {
         // Simulate a crash during `install`: marker written, old rows deleted, few new rows written.
         let disk = Disk::open(&dir.path().join(corrupted.to_string())).unwrap();
@@ -129,18 +129,20 @@ async fn interrupted_snapshot_installation_is_retried() {
         add_snapshot_request(&disk, &mut batch);
         disk.write_log(batch, true).unwrap();
         let mut batch = Batch::default();
-        disk.add_clear(&mut batch);
-        let half = rows::page(&leader.shared.state.load(), &[], 1, |row| disk.add(&mut batch, row));
+        disk.add_delete_all_state(&mut batch);
+        let half = rows::emit_row_page(&leader.shared.state.load(), &[], 1, |row| {
+            disk.add_state_row(&mut batch, row)
+        });
         assert!(half.unwrap().is_some());
         disk.write_state(batch).unwrap();
         disk.flush_state().unwrap();
     }
-    let store = cluster.open(corrupted).await;
+    let store = cluster.start_member(corrupted).await;
     let revision = put(&leader, "a", "2").await;
     store.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
-    assert_same(&leader, &store).await;
+    assert_same_state(&leader, &store).await;
     // The repaired member counts towards the quorum again.
-    cluster.stop(others(id)[1]).await;
+    cluster.stop_member(other_member_ids(id)[1]).await;
     put(&store, "a", "3").await;
     cluster.shutdown().await;
 }

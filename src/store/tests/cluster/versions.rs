@@ -4,33 +4,33 @@ use super::*;
 use crate::stdx::format::{MARKER, SUPPORTED};
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::codec;
-use crate::store::encoding::rows::{Row, Table};
+use crate::store::encoding::rows::{RowChange, Table};
 
 const NEXT: u32 = SUPPORTED + 1;
 
 /// Makes a running member act as a release that supports `version`, until it is restarted.
-fn run_release(cluster: &Cluster, id: u64, version: u32) {
+fn set_supported_version(cluster: &Cluster, id: u64, version: u32) {
     let store = cluster.member(id);
     store.shared.supported_version.store(version, Ordering::Relaxed);
     store.spawn_version_reporter(&cluster.tasks.lock()[&id]);
 }
 
-async fn raise(store: &Store, timeout: Duration) -> u32 {
+async fn poll_and_raise_version(store: &Store, timeout: Duration) -> u32 {
     let reports = store.poll_versions(timeout).await.unwrap();
     store.raise_cluster_version(&reports).await.unwrap();
     store.cluster_version()
 }
 
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_files_recursively(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let read = |path: PathBuf| match path.is_dir() {
-        true => files(&path),
+        true => read_files_recursively(&path),
         false => [(path.clone(), std::fs::read(path).unwrap())].into(),
     };
     paths.flat_map(read).collect()
 }
 
-async fn assert_unsupported(cluster: &Cluster, id: u64) {
+async fn assert_version_unsupported(cluster: &Cluster, id: u64) {
     let config = Config {
         node_id: id,
         transport: Some(Arc::new(TestTransport { from: id, network: cluster.network.clone() })),
@@ -46,36 +46,36 @@ async fn the_version_rises_only_with_every_member_and_then_prevents_rollback() {
     let cluster = Cluster::start(dir.path(), |_| {}).await;
     let store = cluster.member(1);
     for (id, version) in [(1, NEXT), (2, SUPPORTED), (3, NEXT)] {
-        run_release(&cluster, id, version);
+        set_supported_version(&cluster, id, version);
     }
-    assert_eq!(raise(&store, TIMEOUT).await, SUPPORTED);
+    assert_eq!(poll_and_raise_version(&store, TIMEOUT).await, SUPPORTED);
 
     // Member 3 goes back to a release that never reports: its earlier report must not count.
-    cluster.stop(3).await;
-    cluster.open(3).await;
+    cluster.stop_member(3).await;
+    cluster.start_member(3).await;
     cluster.member(2).shared.supported_version.store(NEXT, Ordering::Relaxed);
-    assert_eq!(raise(&store, Duration::from_millis(300)).await, SUPPORTED);
+    assert_eq!(poll_and_raise_version(&store, Duration::from_millis(300)).await, SUPPORTED);
     assert!(store.require_version(NEXT).is_err());
-    assert_eq!(store.admit_version(SUPPORTED), Ok(()));
+    assert_eq!(store.check_member_version(SUPPORTED), Ok(()));
 
-    run_release(&cluster, 3, NEXT);
-    assert_eq!(raise(&store, TIMEOUT).await, NEXT);
+    set_supported_version(&cluster, 3, NEXT);
+    assert_eq!(poll_and_raise_version(&store, TIMEOUT).await, NEXT);
     assert!(store.require_version(NEXT).is_ok());
-    assert!(store.admit_version(SUPPORTED).is_err());
+    assert!(store.check_member_version(SUPPORTED).is_err());
     let backup = store.export().next_chunk(usize::MAX).unwrap().unwrap();
     assert!(matches!(Import::default().add_chunk(&backup), Err(Error::UnsupportedVersion(_))));
 
     let revision = store.view(Keyspace::Internal).revision();
     cluster.member(3).wait_applied(Keyspace::Internal, revision, TIMEOUT).await.unwrap();
-    cluster.stop(3).await;
+    cluster.stop_member(3).await;
     let third = dir.path().join("3");
-    let before = files(&third);
-    assert_unsupported(&cluster, 3).await;
+    let before = read_files_recursively(&third);
+    assert_version_unsupported(&cluster, 3).await;
     assert!(matches!(force_new_cluster(&third), Err(Error::UnsupportedVersion(_))));
     assert!(matches!(quarantine(&third), Err(Error::UnsupportedVersion(_))));
-    assert!(files(&third) == before, "the directory was changed");
+    assert!(read_files_recursively(&third) == before, "the directory was changed");
     std::fs::remove_file(third.join(MARKER)).unwrap();
-    assert_unsupported(&cluster, 3).await;
+    assert_version_unsupported(&cluster, 3).await;
     cluster.shutdown().await;
 }
 
@@ -85,13 +85,13 @@ async fn an_older_member_stops_at_a_newer_log_entry_or_snapshot() {
     let cluster = Cluster::start(dir.path(), |_| {}).await;
     let store = cluster.member(1);
     store.add_learner(4).await.unwrap();
-    let by_log = cluster.open(4).await;
+    let by_log = cluster.start_member(4).await;
     by_log.watch_members().wait_for(|members| members.contains(4)).await.unwrap();
-    (1..=3).for_each(|id| run_release(&cluster, id, NEXT));
+    (1..=3).for_each(|id| set_supported_version(&cluster, id, NEXT));
     let raise = Op::put(version::CLUSTER_KEY, NEXT.to_string());
     store.txn(Txn::new(Keyspace::Internal).then(raise)).await.unwrap();
     store.add_learner(5).await.unwrap();
-    let by_snapshot = cluster.open(5).await;
+    let by_snapshot = cluster.start_member(5).await;
     for member in [by_log, by_snapshot] {
         let tasks = cluster.tasks.lock().remove(&member.member_id()).unwrap();
         tokio::time::timeout(TIMEOUT, tasks.stop_token().cancelled()).await.unwrap();
@@ -107,26 +107,30 @@ async fn a_row_of_an_unknown_format_does_not_make_a_member_discard_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
     cluster.member(3).txn(Txn::new(SPACE).then(Op::put("a", "b"))).await.unwrap();
-    cluster.stop(3).await;
+    cluster.stop_member(3).await;
     let write = |row| {
         let (disk, mut batch) = (Disk::open(&dir.path().join("3")).unwrap(), Batch::default());
-        disk.add(&mut batch, row);
+        disk.add_state_row(&mut batch, row);
         disk.write_state(batch).unwrap();
         disk.flush_state().unwrap();
     };
     let unknown_format = [&[9, 0][..], &crc32fast::hash(&[9, 0]).to_le_bytes()].concat();
     for (table, key, value) in [
         (Table::State, b"\x01new".to_vec(), unknown_format),
-        (Table::State, b"\x09new".to_vec(), codec::envelope(|_| {})),
-        (Table::Meta, b"new".to_vec(), codec::envelope(|_| {})),
-        (Table::Meta, b"l12345678".to_vec(), codec::envelope(|lease| lease.numbers(&[1, 2, 3]))),
+        (Table::State, b"\x09new".to_vec(), codec::encode_with_checksum(|_| {})),
+        (Table::Meta, b"new".to_vec(), codec::encode_with_checksum(|_| {})),
+        (
+            Table::Meta,
+            b"l12345678".to_vec(),
+            codec::encode_with_checksum(|lease| lease.write_varints(&[1, 2, 3])),
+        ),
     ] {
-        write(Row::Put(table, key.clone(), value));
-        assert_unsupported(&cluster, 3).await;
-        write(Row::Delete(table, key));
+        write(RowChange::Put(table, key.clone(), value));
+        assert_version_unsupported(&cluster, 3).await;
+        write(RowChange::Delete(table, key));
     }
     cluster.network.isolated.lock().insert(3);
-    assert_eq!(cluster.open(3).await.view(SPACE).get(b"a").unwrap().value, "b");
+    assert_eq!(cluster.start_member(3).await.view(SPACE).get(b"a").unwrap().value, "b");
     cluster.shutdown().await;
 }
 

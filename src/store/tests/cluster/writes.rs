@@ -3,7 +3,7 @@
 use super::*;
 
 /// Writes `count` keys unconditionally, so that a duplicate shows in the key's version.
-async fn write_all(store: Store, name: String, count: usize) {
+async fn put_numbered_keys(store: Store, name: String, count: usize) {
     for number in 0..count {
         put(&store, &format!("{name}/{number:03}"), "v").await;
         let key = format!("{name}/{number:03}");
@@ -24,10 +24,10 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
     const COUNT: usize = 60;
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    cluster.leader(&[1, 2, 3]).await;
+    cluster.wait_for_leader(&[1, 2, 3]).await;
     let writers = (1..=3).flat_map(|id| {
         let store = cluster.member(id);
-        (0..4).map(move |part| write_all(store.clone(), format!("{id}-{part}"), COUNT))
+        (0..4).map(move |part| put_numbered_keys(store.clone(), format!("{id}-{part}"), COUNT))
     });
     let done = std::cell::Cell::new(false);
     let writes = async {
@@ -37,7 +37,7 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
     let moves = async {
         let mut moved = 0;
         while !done.get() || moved < 3 {
-            let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+            let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
             let before = leader.view(SPACE).revision();
             let some = leader.wait_applied(SPACE, before + 80, Duration::from_secs(1));
             // Ignore a timeout: the writers may have fewer than 80 writes left.
@@ -46,7 +46,7 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
                 0 => leader.transfer_leadership(None).await.unwrap(),
                 _ => {
                     cluster.network.isolated.lock().insert(id);
-                    cluster.leader(&others(id)).await;
+                    cluster.wait_for_leader(&other_member_ids(id)).await;
                     cluster.network.isolated.lock().clear();
                 }
             }
@@ -54,13 +54,13 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
         }
     };
     tokio::join!(writes, moves);
-    let (_, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (_, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     leader.linearizable_view(SPACE).await.unwrap();
     for id in 1..=3 {
         for part in 0..4 {
             assert_written_once(&leader, &format!("{id}-{part}"), COUNT);
         }
-        assert_same(&leader, &cluster.member(id)).await;
+        assert_same_state(&leader, &cluster.member(id)).await;
     }
     cluster.shutdown().await;
 }
@@ -69,10 +69,10 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
 async fn lost_or_duplicated_forwarded_write_is_applied_once() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
     let count = std::sync::atomic::AtomicUsize::new(0);
     let network = cluster.network.clone();
-    cluster.set_filter(move |from, to, wire| {
+    cluster.set_message_filter(move |from, to, wire| {
         let PeerMessage::Write(_) = wire else { return true };
         let number = count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         if number % 3 == 1 {
@@ -82,11 +82,11 @@ async fn lost_or_duplicated_forwarded_write_is_applied_once() {
         }
         !number.is_multiple_of(3)
     });
-    let follower = cluster.member(others(id)[0]);
-    write_all(follower.clone(), "w".to_owned(), 12).await;
-    cluster.clear_filter();
+    let follower = cluster.member(other_member_ids(id)[0]);
+    put_numbered_keys(follower.clone(), "w".to_owned(), 12).await;
+    cluster.clear_message_filter();
     assert_written_once(&follower, "w", 12);
-    assert_same(&leader, &follower).await;
+    assert_same_state(&leader, &follower).await;
     cluster.shutdown().await;
 }
 
@@ -100,11 +100,11 @@ async fn leader_with_a_full_disk_transfers_leadership() {
     })
     .await;
     let full = cluster.member(1);
-    let (_, leader) = cluster.leader(&[2, 3]).await;
+    let (_, leader) = cluster.wait_for_leader(&[2, 3]).await;
     put(&full, "a", "1").await;
     assert!(full.stats().disk_full);
-    assert_eq!(value(&full.linearizable_view(SPACE).await.unwrap(), "a"), "1");
-    assert_same(&leader, &full).await;
+    assert_eq!(read_string_value(&full.linearizable_view(SPACE).await.unwrap(), "a"), "1");
+    assert_same_state(&leader, &full).await;
     cluster.shutdown().await;
 }
 
@@ -158,12 +158,12 @@ async fn follower_with_a_full_disk_lags_without_blocking_writes() {
 async fn follower_forwards_a_transaction_larger_than_one_message() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), |_| {}).await;
-    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
-    let follower = cluster.member(others(id)[0]);
+    let (id, leader) = cluster.wait_for_leader(&[1, 2, 3]).await;
+    let follower = cluster.member(other_member_ids(id)[0]);
     let large = "x".repeat(VALUE_BYTES_MAX);
     let ops = (0..5).map(|number| Op::put(format!("k{number}"), large.clone()));
     follower.txn(ops.fold(Txn::new(SPACE), Txn::then)).await.unwrap();
-    assert_same(&leader, &follower).await;
+    assert_same_state(&leader, &follower).await;
     assert!(cluster.network.lengths.lock().iter().all(|length| *length < 1024 * 1024 + 100));
     cluster.shutdown().await;
 }

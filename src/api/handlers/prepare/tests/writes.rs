@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use crate::api::handlers::tests::{client, make_namespace};
+use crate::api::handlers::tests::{make_namespace, new_local_client};
 use crate::api::kind::{Kind, Subresource};
 use crate::api::local::LocalClient;
 use crate::api::{resources, storage};
@@ -14,23 +14,23 @@ use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 use crate::store::{Config, Keyspace, Op, Store, Txn};
 
-struct Server {
+struct TestApiServer {
     client: LocalClient,
     store: Store,
     tasks: Tasks,
     _dir: tempfile::TempDir,
 }
 
-fn kind(name: &str) -> Kind {
+fn built_in_kind(name: &str) -> Kind {
     resources::all().into_iter().find(|kind| kind.gvk.kind == name).unwrap()
 }
 
-fn yaml(text: &str) -> Value {
+fn parse_yaml(text: &str) -> Value {
     decode::yaml_documents(text.as_bytes()).unwrap().remove(0)
 }
 
 /// Names the object `x` and returns its namespace.
-fn complete(kind: &Kind, object: &mut Value) -> &'static str {
+fn set_test_name(kind: &Kind, object: &mut Value) -> &'static str {
     object["apiVersion"] = kind.gvk.api_version().into();
     object["kind"] = kind.gvk.kind.as_str().into();
     if meta::name(object).is_empty() {
@@ -42,18 +42,18 @@ fn complete(kind: &Kind, object: &mut Value) -> &'static str {
     if kind.namespaced { "a" } else { "" }
 }
 
-impl Server {
+impl TestApiServer {
     async fn start() -> Self {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
         let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
-        let client = client(&store, &tasks);
+        let client = new_local_client(&store, &tasks);
         make_namespace(&client).await;
         Self { client, store, tasks, _dir: dir }
     }
 
     /// Stores an object without normalizing or validating it.
-    async fn put(&self, kind: &Kind, mut object: Value) -> Target {
-        let namespace = complete(kind, &mut object);
+    async fn store_unvalidated(&self, kind: &Kind, mut object: Value) -> Target {
+        let namespace = set_test_name(kind, &mut object);
         for name in ["uid", "resourceVersion"] {
             object["metadata"][name] = "1".into();
         }
@@ -72,8 +72,8 @@ impl Server {
         self.client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await
     }
 
-    async fn dry_create(&self, kind: &Kind, mut object: Value) -> Result<Value> {
-        let target = Target::all(&kind.gvr(), complete(kind, &mut object));
+    async fn dry_run_create(&self, kind: &Kind, mut object: Value) -> Result<Value> {
+        let target = Target::all(&kind.gvr(), set_test_name(kind, &mut object));
         self.client
             .create(&target, object, &WriteOptions { dry_run: true, ..WriteOptions::default() })
             .await
@@ -81,14 +81,16 @@ impl Server {
 }
 
 /// A value of the type with every field set, down to `depth`.
-fn sample(ty: &Type, depth: usize) -> Value {
+fn fully_populated_value(ty: &Type, depth: usize) -> Value {
     match ty {
         Type::Struct(id) => {
             let fields = schema::builtin().get(*id).fields.iter().filter(|_| depth > 0);
-            fields.map(|field| (field.name.to_string(), sample(&field.ty, depth - 1))).collect()
+            fields
+                .map(|field| (field.name.to_string(), fully_populated_value(&field.ty, depth - 1)))
+                .collect()
         }
-        Type::List(list) => json!([sample(&list.item, depth)]),
-        Type::Map(map) => json!({"a": sample(&map.item, depth)}),
+        Type::List(list) => json!([fully_populated_value(&list.item, depth)]),
+        Type::Map(map) => json!({"a": fully_populated_value(&map.item, depth)}),
         Type::Bool => true.into(),
         Type::Int32 | Type::Int64 | Type::IntOrString => 7.into(),
         Type::String(_) | Type::Bytes | Type::Quantity => "7777".into(),
@@ -98,7 +100,10 @@ fn sample(ty: &Type, depth: usize) -> Value {
 
 /// Returns the fields that a subresource is meant to write, and the metadata fields that it may also
 /// write.
-fn writable(kind: &str, subresource: &str) -> (&'static [&'static str], &'static [&'static str]) {
+fn writable_fields(
+    kind: &str,
+    subresource: &str,
+) -> (&'static [&'static str], &'static [&'static str]) {
     const ALL: &[&str] = &["annotations", "finalizers", "labels", "ownerReferences"];
     match (subresource, kind) {
         ("", _) => (&["spec"], ALL),
@@ -129,7 +134,7 @@ fn writable(kind: &str, subresource: &str) -> (&'static [&'static str], &'static
 /// Returns the object just before and after a patch. The server's own controllers write the status of some
 /// kinds concurrently, so the patch is conditional on the resource version.
 async fn patch_in_isolation(
-    server: &Server,
+    server: &TestApiServer,
     target: &Target,
     subresource: &str,
     mut patch: Value,
@@ -150,7 +155,7 @@ async fn patch_in_isolation(
 
 #[tokio::test]
 async fn every_subresource_writes_only_its_own_fields() {
-    let server = Server::start().await;
+    let server = TestApiServer::start().await;
     let mut checked = 0;
     for kind in
         resources::all().iter().filter(|kind| kind.has_status() && kind.gvk == kind.storage_version)
@@ -171,15 +176,15 @@ async fn every_subresource_writes_only_its_own_fields() {
                 json!({})
             };
             root.normalize(&mut object);
-            let target = server.put(kind, object).await;
+            let target = server.store_unvalidated(kind, object).await;
             // An empty write first, so that what the server adds by itself is in `before`.
             server.patch(&target, subresource, json!({})).await.expect(case.0);
-            let (own, metadata) = writable(case.0, subresource);
-            let mut patch = sample(&Type::Struct(root.id), 3);
+            let (own, metadata) = writable_fields(case.0, subresource);
+            let mut patch = fully_populated_value(&Type::Struct(root.id), 3);
             for path in [own, &["kind"], &["apiVersion"]] {
                 meta::remove(&mut patch, path);
             }
-            patch["metadata"] = yaml(
+            patch["metadata"] = parse_yaml(
                 "{labels: {a: b}, annotations: {a: b}, finalizers: [a.b/c], generation: 9,
                 ownerReferences: [{apiVersion: v1, kind: Pod, name: a, uid: a}],
                 deletionTimestamp: '2020-01-01T00:00:00Z', deletionGracePeriodSeconds: 1,
@@ -202,9 +207,13 @@ async fn every_subresource_writes_only_its_own_fields() {
 
 #[tokio::test]
 async fn a_certificate_request_is_decided_only_through_approval() {
-    let server = Server::start().await;
-    let target =
-        server.put(&kind("CertificateSigningRequest"), json!({"spec": {}, "status": {}})).await;
+    let server = TestApiServer::start().await;
+    let target = server
+        .store_unvalidated(
+            &built_in_kind("CertificateSigningRequest"),
+            json!({"spec": {}, "status": {}}),
+        )
+        .await;
     for (subresource, types, error) in [
         ("status", "Approved", "may not add a condition of type \"Approved\""),
         ("status", "Other Denied", "may not add a condition of type \"Denied\""),
@@ -235,8 +244,8 @@ async fn a_certificate_request_is_decided_only_through_approval() {
     let refused = server.patch(&target, "status", patch.clone()).await.unwrap_err();
     assert!(refused.message.contains("at least one CERTIFICATE PEM block"), "{refused}");
     server
-        .put(
-            &kind("CertificateSigningRequest"),
+        .store_unvalidated(
+            &built_in_kind("CertificateSigningRequest"),
             json!({"spec": {}, "status": {"certificate": "BBBB"}}),
         )
         .await;
@@ -247,10 +256,10 @@ async fn a_certificate_request_is_decided_only_through_approval() {
 
 #[tokio::test]
 async fn objects_of_an_earlier_release_keep_their_spec_and_stay_writable() {
-    let server = Server::start().await;
+    let server = TestApiServer::start().await;
     // A pod with explicit zero values, missing defaults, and a volume and finalizers that current
     // validation rejects.
-    let pod = yaml(
+    let pod = parse_yaml(
         "{hostPID: false, volumes: [{name: v, csi: {driver: 'No Such!'}}],
         containers: [{name: c, image: i, livenessProbe: {tcpSocket: {port: 1}, periodSeconds: 0},
         env: [{name: A, value: ''},
@@ -259,11 +268,14 @@ async fn objects_of_an_earlier_release_keep_their_spec_and_stay_writable() {
     for name in ["Pod", "Deployment", "DaemonSet", "StatefulSet", "Job"] {
         let spec = if name == "Pod" { pod.clone() } else { json!({"template": {"spec": pod}}) };
         let target = server
-            .put(&kind(name), json!({"metadata": {"finalizers": ["a", "b"]}, "spec": spec}))
+            .store_unvalidated(
+                &built_in_kind(name),
+                json!({"metadata": {"finalizers": ["a", "b"]}, "spec": spec}),
+            )
             .await;
         let before = server.client.get(&target).await.unwrap();
         let mut from_go = before.clone();
-        schema::builtin().root(&kind(name).gvk).unwrap().normalize(&mut from_go);
+        schema::builtin().root(&built_in_kind(name).gvk).unwrap().normalize(&mut from_go);
         assert_ne!(from_go["spec"], before["spec"]);
         from_go["metadata"]["labels"] = json!({"a": "b"});
         let after =
@@ -285,9 +297,9 @@ async fn objects_of_an_earlier_release_keep_their_spec_and_stay_writable() {
 
 #[tokio::test]
 async fn the_number_of_reported_errors_is_limited() {
-    let server = Server::start().await;
+    let server = TestApiServer::start().await;
     let pod = json!({"spec": {"containers": vec![json!({}); 1000]}});
-    let status = server.dry_create(&kind("Pod"), pod).await.unwrap_err();
+    let status = server.dry_run_create(&built_in_kind("Pod"), pod).await.unwrap_err();
     assert!(status.message.ends_with(", and 2899 more errors]"), "{status}");
     assert_eq!(status.details.unwrap().causes.len(), 100);
     server.tasks.shutdown().await;
@@ -295,12 +307,12 @@ async fn the_number_of_reported_errors_is_limited() {
 
 #[tokio::test]
 async fn create_responses_match_upstream() {
-    let server = Server::start().await;
-    let cases = yaml(include_str!("../../../../../tests/creates.yaml"));
+    let server = TestApiServer::start().await;
+    let cases = parse_yaml(include_str!("../../../../../tests/creates.yaml"));
     for case in cases.as_array().unwrap() {
-        let kind = kind(meta::text(case, &["kind"]));
+        let kind = built_in_kind(meta::text(case, &["kind"]));
         let expected = |name: &str| case.get(name).cloned().unwrap_or(json!([]));
-        match server.dry_create(&kind, case["object"].clone()).await {
+        match server.dry_run_create(&kind, case["object"].clone()).await {
             Ok(object) => {
                 assert_eq!(expected("causes"), json!([]), "{case}");
                 assert_eq!(

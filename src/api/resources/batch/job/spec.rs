@@ -24,7 +24,7 @@ const CONDITION_PATTERNS_MAX: usize = 20;
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 
 /// Validates a Job. `prefixed` also requires the `batch.kubernetes.io/` pod labels.
-pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
+pub(super) fn validate_job(job: &Value, prefixed: bool, out: &mut Errors) {
     let root = Field::root(job);
     let spec = root.get("spec");
     validate_generated_selector(&root, prefixed, out);
@@ -36,10 +36,10 @@ pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
         out.push(selector.required(""));
     }
     validate::selector_matches(&selector, &spec.get("template"), out);
-    let completions = spec.get("completions").int().unwrap_or(0);
-    if spec.get("completionMode").text() == "Indexed" && completions > 0 {
+    let completions = spec.get("completions").as_integer().unwrap_or(0);
+    if spec.get("completionMode").str_or_empty() == "Indexed" && completions > 0 {
         let host = format!("{}-{}", meta::name(job), completions - 1);
-        if !names::dns_label(&host).is_empty() {
+        if !names::validate_dns_label(&host).is_empty() {
             let metadata = root.get("metadata");
             let name = metadata.get("name");
             let detail = format!("will not able to create pod with invalid DNS label: {host}");
@@ -51,10 +51,10 @@ pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
 fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let selector = spec.get("selector");
-    if spec.get("manualSelector").flag() || !selector.is_set() {
+    if spec.get("manualSelector").is_true() || !selector.is_set() {
         return;
     }
-    let (uid, name) = (metadata.get("uid").text(), metadata.get("name").text());
+    let (uid, name) = (metadata.get("uid").str_or_empty(), metadata.get("name").str_or_empty());
     if uid.is_empty() {
         out.push(metadata.get("uid").required(""));
     }
@@ -65,12 +65,14 @@ fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
     let expected: Vec<(&str, &str)> =
         (0..count).flat_map(|at| [(UID_LABELS[at], uid), (NAME_LABELS[at], name)]).collect();
     for (key, value) in &expected {
-        let label = labels.key(key);
+        let label = labels.map_entry(key);
         if !label.is_set() {
             out.push(label.required(&format!("must be '{value}'")));
-        } else if label.text() != *value {
+        } else if label.str_or_empty() != *value {
             // Upstream reports the whole label map as the invalid value.
-            out.push(label.invalid_as(labels.value().clone(), format!("must be '{value}'")));
+            out.push(
+                label.invalid_with_value(labels.value().clone(), format!("must be '{value}'")),
+            );
         }
     }
     let found = |key: &str| expected.iter().find(|(name, _)| *name == key).map(|(_, value)| *value);
@@ -98,9 +100,9 @@ pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
     validate_managed_by(&spec.get("managedBy"), out);
     let mode = spec.get("completionMode");
     validate::optional_one_of(&mode, &["NonIndexed", "Indexed"], out);
-    if mode.text() == "Indexed" {
-        validate_indexed(spec, out);
-    } else if !mode.is_set() || mode.text() == "NonIndexed" {
+    if mode.str_or_empty() == "Indexed" {
+        validate_indexed_job(spec, out);
+    } else if !mode.is_set() || mode.str_or_empty() == "NonIndexed" {
         for field in [&per_index, &failed].into_iter().filter(|field| field.is_set()) {
             out.push(field.invalid("requires indexed completion mode"));
         }
@@ -117,7 +119,7 @@ pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
     podspec::validate_template(&template, out);
     let pod = template.get("spec");
     let policy = pod.get("restartPolicy");
-    match policy.text() {
+    match policy.str_or_empty() {
         "" | "Always" => out.push(policy.required("valid values: \"OnFailure\", \"Never\"")),
         "Never" => {}
         "OnFailure" if spec.get("podFailurePolicy").is_set() => {
@@ -133,17 +135,17 @@ fn validate_managed_by(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
-    validate::domain_path(field, out);
-    if field.text().len() > MANAGED_BY_BYTES_MAX {
+    validate::domain_prefixed_path(field, out);
+    if field.str_or_empty().len() > MANAGED_BY_BYTES_MAX {
         out.push(field.too_long(MANAGED_BY_BYTES_MAX));
     }
 }
 
-fn validate_indexed(spec: &Field, out: &mut Errors) {
+fn validate_indexed_job(spec: &Field, out: &mut Errors) {
     let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
     let failed = spec.get("maxFailedIndexes");
     let at_most = |field: &Field, max: i64, tail: &str, out: &mut Errors| {
-        if field.int().is_some_and(|number| number > max) {
+        if field.as_integer().is_some_and(|number| number > max) {
             out.push(field.invalid(format!("must be less than or equal to {max}{tail}")));
         }
     };
@@ -152,12 +154,12 @@ fn validate_indexed(spec: &Field, out: &mut Errors) {
     }
     let tail = " when completion mode is Indexed";
     at_most(&parallelism, INDEXED_PARALLELISM_MAX, tail, out);
-    let total = completions.int().unwrap_or(i64::MAX);
-    if failed.int().is_some_and(|failed| failed > total) {
+    let total = completions.as_integer().unwrap_or(i64::MAX);
+    if failed.as_integer().is_some_and(|failed| failed > total) {
         out.push(failed.invalid("must be less than or equal to completions"));
     }
     at_most(&failed, FAILED_INDEXES_MAX, "", out);
-    let many = completions.int().is_some_and(|total| total > COMPLETIONS_SOFT_MAX);
+    let many = completions.as_integer().is_some_and(|total| total > COMPLETIONS_SOFT_MAX);
     if many && spec.get("backoffLimitPerIndex").is_set() {
         if !failed.is_set() {
             out.push(failed.required(&format!(
@@ -182,9 +184,10 @@ fn validate_failure_policy(spec: &Field, out: &mut Errors) {
     for rule in rules.items().take(FAILURE_RULES_MAX) {
         let (action, codes) = (rule.get("action"), rule.get("onExitCodes"));
         let conditions = rule.get("onPodConditions");
-        if action.text().is_empty() {
+        if action.str_or_empty().is_empty() {
             out.push(action.required(&format!("valid values: {ACTIONS:?}").replace(',', "")));
-        } else if action.text() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set() {
+        } else if action.str_or_empty() == "FailIndex" && !spec.get("backoffLimitPerIndex").is_set()
+        {
             out.push(action.invalid("requires the backoffLimitPerIndex to be set"));
         } else {
             validate::optional_one_of(&action, ACTIONS, out);
@@ -207,8 +210,8 @@ fn validate_failure_policy(spec: &Field, out: &mut Errors) {
             out.push(conditions.too_many(CONDITION_PATTERNS_MAX));
         }
         for pattern in conditions.items() {
-            validate::format(&pattern.get("type"), names::qualified_name, out);
-            validate::one_of(&pattern.get("status"), &["False", "True", "Unknown"], out);
+            validate::string_format(&pattern.get("type"), names::validate_qualified_name, out);
+            validate::require_one_of(&pattern.get("status"), &["False", "True", "Unknown"], out);
         }
     }
 }
@@ -223,13 +226,15 @@ pub(super) fn invalid_without_value(
 
 fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
     let (operator, values) = (codes.get("operator"), codes.get("values"));
-    validate::one_of(&operator, &["In", "NotIn"], out);
+    validate::require_one_of(&operator, &["In", "NotIn"], out);
     let container = codes.get("containerName");
     let template = spec.get("template");
     let pod = template.get("spec");
-    let known = ["containers", "initContainers"]
-        .iter()
-        .any(|list| pod.get(list).items().any(|item| item.get("name").text() == container.text()));
+    let known = ["containers", "initContainers"].iter().any(|list| {
+        pod.get(list)
+            .items()
+            .any(|item| item.get("name").str_or_empty() == container.str_or_empty())
+    });
     if container.is_set() && !known {
         let detail = "must be one of the container or initContainer names in the pod template";
         out.push(container.invalid(detail));
@@ -239,14 +244,14 @@ fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
     } else if values.len() > EXIT_CODES_MAX {
         out.push(values.too_many(EXIT_CODES_MAX));
     }
-    let numbers: Vec<i64> = values.items().filter_map(|value| value.int()).collect();
+    let numbers: Vec<i64> = values.items().filter_map(|value| value.as_integer()).collect();
     let mut seen = HashSet::new();
     for (at, number) in numbers.iter().enumerate() {
-        if operator.text() == "In" && *number == 0 {
-            out.push(values.index(at).invalid("must not be 0 for the In operator"));
+        if operator.str_or_empty() == "In" && *number == 0 {
+            out.push(values.list_item(at).invalid("must not be 0 for the In operator"));
         }
         if !seen.insert(number) {
-            out.push(values.index(at).duplicate());
+            out.push(values.list_item(at).duplicate());
         }
     }
     if !numbers.is_sorted() {
@@ -260,12 +265,12 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
     if !policy.is_set() {
         return;
     }
-    if spec.get("completionMode").text() != "Indexed" {
+    if spec.get("completionMode").str_or_empty() != "Indexed" {
         out.push(policy.invalid("requires indexed completion mode"));
         return;
     }
     let rules = policy.get("rules");
-    let total = spec.get("completions").int().unwrap_or(0);
+    let total = spec.get("completions").as_integer().unwrap_or(0);
     if rules.is_empty() {
         let detail = "at least one rules must be specified when the successPolicy is specified";
         out.push(rules.required(detail));
@@ -281,7 +286,7 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
         }
         let mut listed = i64::MAX;
         if indexes.is_set() {
-            match index_count(indexes.text(), total) {
+            match count_completion_indexes(indexes.str_or_empty(), total) {
                 Ok(count) => listed = count,
                 Err(detail) => {
                     listed = 0;
@@ -290,12 +295,12 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
             }
         }
         validate::non_negative(&count, out);
-        if count.int().is_some_and(|count| count > total) {
+        if count.as_integer().is_some_and(|count| count > total) {
             out.push(count.invalid(format!(
                 "must be less than or equal to {total} (the number of specified completions)"
             )));
         }
-        if count.int().is_some_and(|count| count > listed) {
+        if count.as_integer().is_some_and(|count| count > listed) {
             out.push(count.invalid(format!(
                 "must be less than or equal to {listed} (the number of indexes in the specified \
                  succeededIndexes field)"
@@ -305,7 +310,7 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
 }
 
 /// Counts the indexes in a list such as "1,3-5". They must be increasing and less than `total`.
-pub(super) fn index_count(text: &str, total: i64) -> Result<i64, String> {
+pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, String> {
     let (mut count, mut last) = (0, -1);
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (from, to) = part.split_once('-').unwrap_or((part, part));
@@ -333,9 +338,11 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let completions = spec.get("completions");
     let before = meta::at(old, &["spec", "completions"]).unwrap_or(&Value::Null);
     if !validate::semantic_eq(completions.value(), before) {
-        if spec.get("completionMode").text() != "Indexed" {
+        if spec.get("completionMode").str_or_empty() != "Indexed" {
             out.push(completions.invalid(validate::IMMUTABLE));
-        } else if completions.is_set() && completions.int() != spec.get("parallelism").int() {
+        } else if completions.is_set()
+            && completions.as_integer() != spec.get("parallelism").as_integer()
+        {
             out.push(completions.invalid("can only be modified in tandem with spec.parallelism"));
         }
     }
@@ -357,7 +364,7 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
     let suspended = meta::at(old, &["spec", "suspend"]) == Some(&Value::Bool(true));
     let started = !meta::text(old, &["status", "startTime"]).is_empty();
     let has_suspended_condition =
-        super::super::super::columns::condition(old, "Suspended") == "True";
+        super::super::super::columns::condition_status(old, "Suspended") == "True";
     let active = meta::at(old, &["status", "active"]).and_then(Value::as_i64).unwrap_or(0);
     if suspended && (!started || has_suspended_condition) && active == 0 {
         let mut allow_change = |path: &[&str]| match meta::at(&template, path) {

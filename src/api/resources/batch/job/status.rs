@@ -3,14 +3,14 @@
 //!
 //! Only changed fields are checked, so that a Job with an invalid stored status can still be updated.
 
-use super::super::super::columns::{condition, count, number};
+use super::super::super::columns::{condition_status, integer_at, length_at};
 use super::super::super::field::{Errors, Field};
 use super::super::super::validate;
-use super::spec::{index_count, invalid_without_value};
+use super::spec::{count_completion_indexes, invalid_without_value};
 use crate::object::{Value, meta};
 
 fn has_condition(job: &Value, kind: &str) -> bool {
-    condition(job, kind) == "True"
+    condition_status(job, kind) == "True"
 }
 
 fn is_finished(job: &Value) -> bool {
@@ -18,7 +18,7 @@ fn is_finished(job: &Value) -> bool {
 }
 
 /// Validates the status transition from `old` to `new`.
-pub(super) fn check(new: &Value, old: &Value, out: &mut Errors) {
+pub(super) fn validate_status_transition(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let status = root.get("status");
     let counters = ["active", "succeeded", "failed", "ready", "terminating"];
@@ -83,47 +83,50 @@ pub(super) fn check(new: &Value, old: &Value, out: &mut Errors) {
 fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
     let (start, end) = (status.get("startTime"), status.get("completionTime"));
     let before = |name: &str| meta::text(old, &["status", name]).to_owned();
-    let changed = end.text() != before("completionTime");
-    if changed && !end.text().is_empty() && !has_condition(new, "Complete") {
+    let changed = end.str_or_empty() != before("completionTime");
+    if changed && !end.str_or_empty().is_empty() && !has_condition(new, "Complete") {
         let detail = "cannot set completionTime when there is no Complete=True condition";
         out.push(end.invalid(detail));
     }
     if has_condition(new, "Complete")
-        && end.text().is_empty()
+        && end.str_or_empty().is_empty()
         && (changed || !has_condition(old, "Complete"))
     {
         out.push(end.required("completionTime is required for Complete jobs"));
     }
-    if changed && !end.text().is_empty() && !before("completionTime").is_empty() {
+    if changed && !end.str_or_empty().is_empty() && !before("completionTime").is_empty() {
         out.push(end.invalid(validate::IMMUTABLE));
     }
-    if changed && !end.text().is_empty() && end.text() < start.text() {
+    if changed && !end.str_or_empty().is_empty() && end.str_or_empty() < start.str_or_empty() {
         out.push(end.invalid("must be equal to or after `startTime`"));
     }
     let suspended = meta::at(new, &["spec", "suspend"]) == Some(&Value::Bool(true));
-    let resuming = has_condition(old, "Suspended") && condition(new, "Suspended") == "False";
-    let moved = !before("startTime").is_empty() && start.text() != before("startTime");
+    let resuming = has_condition(old, "Suspended") && condition_status(new, "Suspended") == "False";
+    let moved = !before("startTime").is_empty() && start.str_or_empty() != before("startTime");
     if moved && !suspended && !resuming {
-        out.push(start.invalid_as(start.text(), "field is immutable for unsuspended job once set"));
+        out.push(start.invalid_with_value(
+            start.str_or_empty(),
+            "field is immutable for unsuspended job once set",
+        ));
     }
-    let nothing_to_do = suspended && number(new, &["spec", "completions"]) == 0;
+    let nothing_to_do = suspended && integer_at(new, &["spec", "completions"]) == 0;
     let just_finished = is_finished(new) && !is_finished(old);
-    if start.text().is_empty() && just_finished && !nothing_to_do {
+    if start.str_or_empty().is_empty() && just_finished && !nothing_to_do {
         out.push(start.required("startTime is required for finished job"));
     }
 }
 
 fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
-    let before = |name: &str| number(old, &["status", name]);
-    let current = |name: &str| number(new, &["status", name]);
+    let before = |name: &str| integer_at(old, &["status", name]);
+    let current = |name: &str| integer_at(new, &["status", name]);
     let report = |name: &str, detail: &str, out: &mut Errors| {
-        out.push(status.get(name).invalid_as(current(name), detail));
+        out.push(status.get(name).invalid_with_value(current(name), detail));
     };
     if current("failed") < before("failed") {
         report("failed", "cannot decrease the failed counter", out);
     }
     let scaled = meta::text(new, &["spec", "completionMode"]) == "Indexed"
-        && number(new, &["spec", "completions"]) == number(new, &["spec", "parallelism"]);
+        && integer_at(new, &["spec", "completions"]) == integer_at(new, &["spec", "parallelism"]);
     if current("succeeded") < before("succeeded") && !scaled {
         report("succeeded", "cannot decrease the succeeded counter", out);
     }
@@ -138,7 +141,8 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
             report("terminating", "terminating>0 is invalid for finished job", out);
         }
         let uncounted = status.get("uncountedTerminatedPods");
-        let pods = count(uncounted.value(), &["failed"]) + count(uncounted.value(), &["succeeded"]);
+        let pods = length_at(uncounted.value(), &["failed"])
+            + length_at(uncounted.value(), &["succeeded"]);
         if pods > 0 && just_finished {
             out.push(uncounted.invalid("must be empty for finished job"));
         }
@@ -150,13 +154,13 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
 
 fn validate_indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool, out: &mut Errors) {
     let indexed = meta::text(new, &["spec", "completionMode"]) == "Indexed";
-    let total = number(new, &["spec", "completions"]);
+    let total = integer_at(new, &["spec", "completions"]);
     let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    if differs("completedIndexes") && !done.text().is_empty() {
+    if differs("completedIndexes") && !done.str_or_empty().is_empty() {
         if !indexed {
             let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
             out.push(done.invalid(detail));
-        } else if let Err(detail) = index_count(done.text(), total) {
+        } else if let Err(detail) = count_completion_indexes(done.str_or_empty(), total) {
             out.push(done.invalid(format!("error parsing completedIndexes: {detail}")));
         }
     }
@@ -164,7 +168,7 @@ fn validate_indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool,
         if meta::at(new, &["spec", "backoffLimitPerIndex"]).is_none() {
             let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
             out.push(failed.invalid(detail));
-        } else if let Err(detail) = index_count(failed.text(), total) {
+        } else if let Err(detail) = count_completion_indexes(failed.str_or_empty(), total) {
             out.push(failed.invalid(format!("error parsing failedIndexes: {detail}")));
         }
     }

@@ -42,18 +42,20 @@ const CSI_SECRETS: [&str; 4] = [
 ];
 
 /// Validates the spec of the PersistentVolume `name`.
-pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
+pub(super) fn validate_volume_spec(name: &str, spec: &Field, out: &mut Errors) {
     let (modes, capacity) = (spec.get("accessModes"), spec.get("capacity"));
-    validate::required(&modes, out);
+    validate::require_non_empty(&modes, out);
     validate_access_modes(&modes, out);
-    validate::required(&capacity, out);
-    if capacity.len() > 1 || !capacity.key("storage").is_set() {
+    validate::require_non_empty(&capacity, out);
+    if capacity.len() > 1 || !capacity.map_entry("storage").is_set() {
         out.push(capacity.not_supported(&["storage"]));
     }
     for (_, size) in capacity.entries() {
         validate_non_negative_quantity(&size, out);
-        if let Some(amount) = validate::quantity(size.value()).filter(|it| *it <= Quantity::ZERO) {
-            out.push(size.invalid_as(amount.to_string(), validate::NOT_POSITIVE));
+        if let Some(amount) =
+            validate::parse_quantity(size.value()).filter(|it| *it <= Quantity::ZERO)
+        {
+            out.push(size.invalid_with_value(amount.to_string(), validate::NOT_POSITIVE));
         }
     }
     let (policy, affinity) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("nodeAffinity"));
@@ -65,14 +67,14 @@ pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
         out.push(required.required("must specify required node constraints"));
     }
     validate_single_source(name, spec, out);
-    let path = std::path::Path::new(spec.get("hostPath").get("path").text());
-    if path.has_root() && path.parent().is_none() && policy.text() == "Recycle" {
+    let path = std::path::Path::new(spec.get("hostPath").get("path").str_or_empty());
+    if path.has_root() && path.parent().is_none() && policy.str_or_empty() == "Recycle" {
         out.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
     }
-    validate::optional_format(&spec.get("storageClassName"), names::dns_subdomain, out);
+    validate::optional_format(&spec.get("storageClassName"), names::validate_dns_subdomain, out);
     validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
     let class = spec.get("volumeAttributesClassName");
-    validate::optional_format(&class, names::dns_subdomain, out);
+    validate::optional_format(&class, names::validate_dns_subdomain, out);
     if class.is_set() && class.is_empty() {
         out.push(class.required("an empty string is disallowed"));
     }
@@ -84,7 +86,7 @@ pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
 }
 
 /// Validates the `inlineVolumeSpec` of a VolumeAttachment.
-pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_inline_volume_spec(spec: &Field, out: &mut Errors) {
     const CONTEXT: &str = "in the context of inline volumes";
     let given = ["claimRef", "nodeAffinity"].into_iter().filter(|name| spec.get(name).is_set());
     let filled =
@@ -95,14 +97,14 @@ pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
     if !spec.get("csi").is_set() {
         out.push(spec.get("csi").required(&format!("has to be specified {CONTEXT}")));
     }
-    validate::required(&spec.get("accessModes"), out);
+    validate::require_non_empty(&spec.get("accessModes"), out);
     validate_access_modes(&spec.get("accessModes"), out);
     let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
-    if !matches!(policy.text(), "" | "Retain") {
+    if !matches!(policy.str_or_empty(), "" | "Retain") {
         out.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
     }
     validate_single_source("", spec, out);
-    if mode.is_set() && mode.text() != "Filesystem" {
+    if mode.is_set() && mode.str_or_empty() != "Filesystem" {
         out.push(
             mode.forbidden(format!("may not specify volumeMode other than Filesystem {CONTEXT}")),
         );
@@ -126,25 +128,27 @@ fn validate_source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
     match name {
         "csi" => {
             sources::validate_driver_name(&source.get("driver"), out);
-            validate::required(&source.get("volumeHandle"), out);
+            validate::require_non_empty(&source.get("volumeHandle"), out);
             for secret in CSI_SECRETS.iter().map(|name| source.get(name)).filter(Field::is_set) {
-                validate::required_format(&secret.get("name"), names::dns_subdomain, out);
-                validate::required_format(&secret.get("namespace"), names::dns_label, out);
+                validate::required_format(&secret.get("name"), names::validate_dns_subdomain, out);
+                validate::required_format(&secret.get("namespace"), names::validate_dns_label, out);
             }
         }
         // Upstream's field path for this volume source is `persistentDisk`.
-        "gcePersistentDisk" => {
-            sources::check(name, &spec.named("persistentDisk", source.value()), out)
-        }
+        "gcePersistentDisk" => sources::validate_volume_source(
+            name,
+            &spec.named_child("persistentDisk", source.value()),
+            out,
+        ),
         "local" => {
-            validate::required(&source.get("path"), out);
-            validate::no_backsteps(&source.get("path"), out);
+            validate::require_non_empty(&source.get("path"), out);
+            validate::reject_dot_dot_segments(&source.get("path"), out);
             if !spec.get("nodeAffinity").is_set() {
                 out.push(spec.get("nodeAffinity").required("Local volume requires node affinity"));
             }
         }
         _ => {
-            sources::check(name, &source, out);
+            sources::validate_volume_source(name, &source, out);
             validate_persistent_only_rules(volume, name, &source, out);
         }
     }
@@ -155,23 +159,27 @@ fn validate_persistent_only_rules(volume: &str, name: &str, source: &Field, out:
     let secret = source.get("secretRef");
     match name {
         "cinder" | "storageos" if secret.is_set() => {
-            validate::required(&secret.get("namespace"), out)
+            validate::require_non_empty(&secret.get("namespace"), out)
         }
         "azureFile" if source.get("secretNamespace").is_set() => {
-            validate::required(&source.get("secretNamespace"), out)
+            validate::require_non_empty(&source.get("secretNamespace"), out)
         }
         "glusterfs" if source.get("endpointsNamespace").is_set() => {
-            validate::format(&source.get("endpointsNamespace"), names::dns_label, out);
+            validate::string_format(
+                &source.get("endpointsNamespace"),
+                names::validate_dns_label,
+                out,
+            );
         }
         "iscsi" => {
-            let portal = source.get("targetPortal").text();
+            let portal = source.get("targetPortal").str_or_empty();
             if source.get("initiatorName").is_set() && volume.len() + 1 + portal.len() > 64 {
                 let detail = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
                            characters if iscsi.initiatorName is specified.";
-                out.push(source.get("targetportal").invalid_as(portal, detail));
+                out.push(source.get("targetportal").invalid_with_value(portal, detail));
             }
             if secret.is_set() {
-                validate::required(&secret.get("name"), out);
+                validate::require_non_empty(&secret.get("name"), out);
             }
         }
         _ => {}

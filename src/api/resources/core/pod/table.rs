@@ -5,78 +5,80 @@
 
 use jiff::Timestamp;
 
-use super::super::super::columns::{AGE, col, condition, list, number, or, wide};
+use super::super::super::columns::{
+    AGE, condition_status, integer_at, list_at, or_placeholder, string_column, wide_column,
+};
 use crate::api::kind::{Column, age, human_duration};
 use crate::object::{Value, meta};
 
 /// The columns after Name.
 pub(super) const COLUMNS: &[Column] = &[
-    col("Ready"),
-    col("Status"),
-    col("Restarts"),
+    string_column("Ready"),
+    string_column("Status"),
+    string_column("Restarts"),
     AGE,
-    wide("IP"),
-    wide("Node"),
-    wide("Nominated Node"),
-    wide("Readiness Gates"),
+    wide_column("IP"),
+    wide_column("Node"),
+    wide_column("Nominated Node"),
+    wide_column("Readiness Gates"),
 ];
 
 /// Returns the table cells for [`COLUMNS`].
-pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let summary = Summary::from_pod(pod);
-    let ip = list(pod, &["status", "podIPs"]).first().map_or("", |ip| meta::text(ip, &["ip"]));
+pub(super) fn table_cells(pod: &Value, now: Timestamp) -> Vec<Value> {
+    let summary = PodStatusSummary::from_pod(pod);
+    let ip = list_at(pod, &["status", "podIPs"]).first().map_or("", |ip| meta::text(ip, &["ip"]));
     vec![
         format!("{}/{}", summary.ready, summary.containers).into(),
         summary.reason.as_str().into(),
-        summary.restarts(now).into(),
+        summary.restarts_cell(now).into(),
         age(pod, now).into(),
-        or(ip, "<none>").into(),
-        or(meta::text(pod, &["spec", "nodeName"]), "<none>").into(),
-        or(meta::text(pod, &["status", "nominatedNodeName"]), "<none>").into(),
-        readiness_gates(pod).into(),
+        or_placeholder(ip, "<none>").into(),
+        or_placeholder(meta::text(pod, &["spec", "nodeName"]), "<none>").into(),
+        or_placeholder(meta::text(pod, &["status", "nominatedNodeName"]), "<none>").into(),
+        readiness_gates_cell(pod).into(),
     ]
 }
 
 #[derive(Default)]
-struct Restarts {
+struct RestartStats {
     count: i64,
     last: Option<Timestamp>,
 }
 
-impl Restarts {
+impl RestartStats {
     fn add(&mut self, status: &Value) {
-        self.count += number(status, &["restartCount"]);
+        self.count += integer_at(status, &["restartCount"]);
         let terminated = meta::text(status, &["lastState", "terminated", "finishedAt"]);
         self.last = self.last.max(crate::object::time::parse(terminated));
     }
 }
 
-struct Summary {
+struct PodStatusSummary {
     ready: usize,
     containers: usize,
     reason: String,
-    restarts: Restarts,
+    restarts: RestartStats,
 }
 
-impl Summary {
+impl PodStatusSummary {
     fn from_pod(pod: &Value) -> Self {
         let phase = meta::text(pod, &["status", "phase"]);
         let mut summary = Self {
             ready: 0,
-            containers: list(pod, &["spec", "containers"]).len(),
-            reason: or(meta::text(pod, &["status", "reason"]), phase).to_owned(),
-            restarts: Restarts::default(),
+            containers: list_at(pod, &["spec", "containers"]).len(),
+            reason: or_placeholder(meta::text(pod, &["status", "reason"]), phase).to_owned(),
+            restarts: RestartStats::default(),
         };
-        let gated = list(pod, &["status", "conditions"]).iter().any(|condition| {
+        let gated = list_at(pod, &["status", "conditions"]).iter().any(|condition| {
             meta::text(condition, &["type"]) == "PodScheduled"
                 && meta::text(condition, &["reason"]) == "SchedulingGated"
         });
         if gated {
             "SchedulingGated".clone_into(&mut summary.reason);
         }
-        let mut sidecars = Restarts::default();
+        let mut sidecars = RestartStats::default();
         let initializing = summary.add_init_containers(pod, &mut sidecars);
-        if !initializing || condition(pod, "Initialized") == "True" {
+        if !initializing || condition_status(pod, "Initialized") == "True" {
             summary.restarts = sidecars;
             summary.add_containers(pod);
         }
@@ -92,11 +94,11 @@ impl Summary {
 
     /// Summarizes init containers up to the first incomplete one. Returns whether the pod is still
     /// initializing.
-    fn add_init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
-        let specs = list(pod, &["spec", "initContainers"]);
+    fn add_init_containers(&mut self, pod: &Value, sidecars: &mut RestartStats) -> bool {
+        let specs = list_at(pod, &["spec", "initContainers"]);
         let restarts = |spec: &Value| meta::text(spec, &["restartPolicy"]) == "Always";
         self.containers += specs.iter().filter(|spec| restarts(spec)).count();
-        let statuses = list(pod, &["status", "initContainerStatuses"]);
+        let statuses = list_at(pod, &["status", "initContainerStatuses"]);
         for (at, status) in statuses.iter().enumerate() {
             self.restarts.add(status);
             let name = meta::text(status, &["name"]);
@@ -106,11 +108,11 @@ impl Summary {
                 sidecars.add(status);
             }
             let terminated = meta::at(status, &["state", "terminated"]);
-            if terminated.is_some_and(|terminated| number(terminated, &["exitCode"]) == 0) {
+            if terminated.is_some_and(|terminated| integer_at(terminated, &["exitCode"]) == 0) {
                 continue;
             }
-            if sidecar && is_true(status, "started") {
-                self.ready += usize::from(is_true(status, "ready"));
+            if sidecar && is_status_field_true(status, "started") {
+                self.ready += usize::from(is_status_field_true(status, "ready"));
                 continue;
             }
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
@@ -126,7 +128,7 @@ impl Summary {
 
     fn add_containers(&mut self, pod: &Value) {
         let (mut running, mut error) = (false, None);
-        for status in list(pod, &["status", "containerStatuses"]).iter().rev() {
+        for status in list_at(pod, &["status", "containerStatuses"]).iter().rev() {
             self.restarts.add(status);
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
             let terminated = meta::at(status, &["state", "terminated"]);
@@ -134,17 +136,18 @@ impl Summary {
                 waiting.clone_into(&mut self.reason);
             } else if let Some(terminated) = terminated {
                 self.reason = termination_reason(terminated);
-                if number(terminated, &["exitCode"]) != 0 {
+                if integer_at(terminated, &["exitCode"]) != 0 {
                     error = Some(self.reason.clone());
                 }
-            } else if is_true(status, "ready") && meta::at(status, &["state", "running"]).is_some()
+            } else if is_status_field_true(status, "ready")
+                && meta::at(status, &["state", "running"]).is_some()
             {
                 running = true;
                 self.ready += 1;
             }
         }
         if self.reason == "Completed" {
-            if running && condition(pod, "Ready") == "True" {
+            if running && condition_status(pod, "Ready") == "True" {
                 "Running".clone_into(&mut self.reason);
             } else if let Some(error) = error {
                 self.reason = error;
@@ -154,7 +157,7 @@ impl Summary {
         }
     }
 
-    fn restarts(&self, now: Timestamp) -> String {
+    fn restarts_cell(&self, now: Timestamp) -> String {
         let count = self.restarts.count;
         match self.restarts.last.filter(|_| count != 0) {
             Some(last) => {
@@ -166,27 +169,29 @@ impl Summary {
     }
 }
 
-fn is_true(status: &Value, member: &str) -> bool {
+fn is_status_field_true(status: &Value, member: &str) -> bool {
     status.get(member) == Some(&Value::Bool(true))
 }
 
 /// Returns a terminated container's reason, or else its signal or exit code.
 fn termination_reason(terminated: &Value) -> String {
-    let (reason, signal) = (meta::text(terminated, &["reason"]), number(terminated, &["signal"]));
+    let (reason, signal) =
+        (meta::text(terminated, &["reason"]), integer_at(terminated, &["signal"]));
     match (reason, signal) {
-        ("", 0) => format!("ExitCode:{}", number(terminated, &["exitCode"])),
+        ("", 0) => format!("ExitCode:{}", integer_at(terminated, &["exitCode"])),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
 }
 
-fn readiness_gates(pod: &Value) -> String {
-    let gates = list(pod, &["spec", "readinessGates"]);
+fn readiness_gates_cell(pod: &Value) -> String {
+    let gates = list_at(pod, &["spec", "readinessGates"]);
     if gates.is_empty() {
         return "<none>".to_owned();
     }
-    let passed =
-        gates.iter().filter(|gate| condition(pod, meta::text(gate, &["conditionType"])) == "True");
+    let passed = gates
+        .iter()
+        .filter(|gate| condition_status(pod, meta::text(gate, &["conditionType"])) == "True");
     format!("{}/{}", passed.count(), gates.len())
 }
 
@@ -195,13 +200,13 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn row(pod: Value) -> [String; 3] {
+    fn ready_status_restarts(pod: Value) -> [String; 3] {
         let now = "2026-01-01T00:10:00Z".parse().unwrap();
-        let cells = cells(&pod, now);
+        let cells = table_cells(&pod, now);
         [0, 1, 2].map(|at| cells[at].as_str().unwrap().to_owned())
     }
 
-    fn pod(statuses: Value, more: Value) -> Value {
+    fn pod_with_statuses(statuses: Value, more: Value) -> Value {
         let mut status = json!({"phase": "Running", "containerStatuses": statuses});
         status.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         json!({"spec": {"containers": [{"name": "a"}, {"name": "b"}],
@@ -213,19 +218,34 @@ mod tests {
         let up = json!({"name": "a", "ready": true, "state": {"running": {}}});
         let done = json!({"name": "b", "state": {"terminated": {"reason": "Completed"}}});
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        assert_eq!(row(pod(json!([up, done]), ready)), ["1/2", "Running", "0"]);
-        assert_eq!(row(pod(json!([up, done]), json!({}))), ["1/2", "NotReady", "0"]);
-        assert_eq!(row(pod(json!([done]), json!({}))), ["0/2", "Completed", "0"]);
+        assert_eq!(
+            ready_status_restarts(pod_with_statuses(json!([up, done]), ready)),
+            ["1/2", "Running", "0"]
+        );
+        assert_eq!(
+            ready_status_restarts(pod_with_statuses(json!([up, done]), json!({}))),
+            ["1/2", "NotReady", "0"]
+        );
+        assert_eq!(
+            ready_status_restarts(pod_with_statuses(json!([done]), json!({}))),
+            ["0/2", "Completed", "0"]
+        );
         let crash = json!({"name": "a", "restartCount": 3,
             "state": {"waiting": {"reason": "CrashLoopBackOff"}},
             "lastState": {"terminated": {"finishedAt": "2026-01-01T00:05:00Z"}}});
-        assert_eq!(row(pod(json!([crash]), json!({}))), ["0/2", "CrashLoopBackOff", "3 (5m ago)"]);
+        assert_eq!(
+            ready_status_restarts(pod_with_statuses(json!([crash]), json!({}))),
+            ["0/2", "CrashLoopBackOff", "3 (5m ago)"]
+        );
         let init = json!({"phase": "Pending", "initContainerStatuses": [
             {"name": "i", "state": {"terminated": {"exitCode": 0}}},
             {"name": "j", "state": {"running": {}}}]});
-        assert_eq!(row(pod(json!([]), init)), ["0/2", "Init:1/2", "0"]);
-        let mut deleting = pod(json!([up]), json!({}));
+        assert_eq!(
+            ready_status_restarts(pod_with_statuses(json!([]), init)),
+            ["0/2", "Init:1/2", "0"]
+        );
+        let mut deleting = pod_with_statuses(json!([up]), json!({}));
         deleting["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-        assert_eq!(row(deleting), ["1/2", "Terminating", "0"]);
+        assert_eq!(ready_status_restarts(deleting), ["1/2", "Terminating", "0"]);
     }
 }

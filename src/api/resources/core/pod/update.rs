@@ -5,8 +5,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::super::columns::list;
-use super::super::super::diff::unified;
+use super::super::super::columns::list_at;
+use super::super::super::diff::unified_diff;
 use super::super::super::field::{Errors, Field};
 use super::super::super::{names, podspec, validate as checks};
 use crate::object::{Value, meta};
@@ -36,14 +36,14 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
         return out;
     }
     validate_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), &mut out);
-    validate_gates(&spec, &old_spec, &mut out);
+    validate_scheduling_gates(&spec, &old_spec, &mut out);
     if checks::semantic_eq(spec.value(), old_spec.value()) {
         return out;
     }
     let mut comparable = spec.value().clone();
     revert_mutable_fields(&mut comparable, &spec, &old_spec, &mut out);
     if !checks::semantic_eq(&comparable, old_spec.value()) {
-        let diff = unified(old_spec.value(), &comparable);
+        let diff = unified_diff(old_spec.value(), &comparable);
         out.push(spec.forbidden(format!(
             "pod updates may not change fields other than {UPDATABLE}\n{diff}"
         )));
@@ -54,7 +54,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
 /// Validates a change of `activeDeadlineSeconds`. Returns `false` if validation should stop.
 fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
     let (new, old) = (spec.get("activeDeadlineSeconds"), old_spec.get("activeDeadlineSeconds"));
-    match (new.int(), old.int()) {
+    match (new.as_integer(), old.as_integer()) {
         (Some(seconds), _) if !(0..=i64::from(i32::MAX)).contains(&seconds) => {
             let max = i32::MAX;
             out.push(new.invalid(format!("must be between 0 and {max}, inclusive")));
@@ -87,13 +87,13 @@ fn validate_tolerations(new: &Field, old: &Field, out: &mut Errors) {
     }
 }
 
-fn validate_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
+fn validate_scheduling_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
     let (new, old) = (spec.get("schedulingGates"), old_spec.get("schedulingGates"));
-    let old = checks::values_of(&old, "name");
+    let old = checks::distinct_field_values(&old, "name");
     for gate in new.items() {
         let name = gate.get("name");
-        if !old.contains(name.text()) {
-            let text = name.text();
+        if !old.contains(name.str_or_empty()) {
+            let text = name.str_or_empty();
             out.push(name.forbidden(format!(
                 "only deletion is allowed, but found new scheduling gate '{text}'"
             )));
@@ -105,7 +105,7 @@ fn validate_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
 fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field, out: &mut Errors) {
     let old = old_spec.value();
     for name in CONTAINER_LISTS {
-        let images: Vec<Value> = list(old, &[name])
+        let images: Vec<Value> = list_at(old, &[name])
             .iter()
             .map(|container| container.get("image").cloned().unwrap_or_default())
             .collect();
@@ -122,7 +122,9 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
     restore("schedulingGates");
     restore("tolerations");
     let grace = "terminationGracePeriodSeconds";
-    if old_spec.get(grace).int().is_some_and(|old| old < 0) && spec.get(grace).int() == Some(1) {
+    if old_spec.get(grace).as_integer().is_some_and(|old| old < 0)
+        && spec.get(grace).as_integer() == Some(1)
+    {
         restore(grace);
     }
     if old_spec.get("schedulingGates").is_empty() {
@@ -130,7 +132,10 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
     }
     // While a pod has scheduling gates, its node selector and affinity may be narrowed.
     let (selector, old_selector) = (spec.get("nodeSelector"), old_spec.get("nodeSelector"));
-    if old_selector.entries().any(|(key, value)| selector.key(key).text() != value.text()) {
+    if old_selector
+        .entries()
+        .any(|(key, value)| selector.map_entry(key).str_or_empty() != value.str_or_empty())
+    {
         let detail = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
         out.push(selector.invalid(detail));
     }
@@ -145,7 +150,7 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
 fn validate_node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let path = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
-    let (new, old) = (list(spec.value(), &path), list(old_spec.value(), &path));
+    let (new, old) = (list_at(spec.value(), &path), list_at(old_spec.value(), &path));
     let (affinity, node) = (spec.get("affinity"), "nodeAffinity");
     let node = affinity.get(node);
     let required = node.get(REQUIRED);
@@ -160,16 +165,16 @@ fn validate_node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
     }
     let only_added = |new: &Value, old: &Value| {
         let members = ["matchExpressions", "matchFields"];
-        let was_empty = members.iter().all(|member| list(old, &[member]).is_empty());
+        let was_empty = members.iter().all(|member| list_at(old, &[member]).is_empty());
         members.iter().all(|member| {
-            let (new, old) = (list(new, &[member]), list(old, &[member]));
+            let (new, old) = (list_at(new, &[member]), list_at(old, &[member]));
             new.starts_with(old) && (!was_empty || new.is_empty())
         })
     };
     for (at, (new, old)) in new.iter().zip(old).enumerate() {
         if !only_added(new, old) {
             let detail = "only additions are allowed (no mutations or deletions)";
-            out.push(terms.index(at).invalid(detail));
+            out.push(terms.list_item(at).invalid(detail));
         }
     }
 }
@@ -187,10 +192,12 @@ fn validate_annotations(new: &Value, old: &Value, out: &mut Errors) {
             continue;
         }
         if key.starts_with(APPARMOR) {
-            out.push(field.key(key).forbidden("may not remove or update AppArmor annotations"));
+            out.push(
+                field.map_entry(key).forbidden("may not remove or update AppArmor annotations"),
+            );
         } else if key == MIRROR {
             let detail = "may not remove or update mirror pod annotation";
-            out.push(field.key(key).forbidden(detail));
+            out.push(field.map_entry(key).forbidden(detail));
         }
     }
     for (key, added) in field.entries() {
@@ -215,7 +222,7 @@ pub(super) fn prepare_ephemeral_containers(new: &mut Value, old: &Value) {
 }
 
 /// Ephemeral containers may be added, never changed or removed.
-pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
+pub(super) fn validate_ephemeral_update(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
     let root = Field::root(new);
     let spec = root.get("spec");
@@ -224,8 +231,8 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
         return vec![root.forbidden("static pods do not support ephemeral containers")];
     }
     let by_name: HashMap<_, _> =
-        field.items().map(|item| (item.get("name").text(), item)).collect();
-    for before in list(old, &["spec", "ephemeralContainers"]) {
+        field.items().map(|item| (item.get("name").str_or_empty(), item)).collect();
+    for before in list_at(old, &["spec", "ephemeralContainers"]) {
         let name = meta::text(before, &["name"]);
         match by_name.get(name) {
             None => {
@@ -234,7 +241,7 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
                 )))
             }
             Some(current) if !checks::semantic_eq(current.value(), before) => {
-                let diff = unified(before, current.value());
+                let diff = unified_diff(before, current.value());
                 out.push(field.forbidden(format!(
                     "existing ephemeral containers {name:?} may not be changed\n{diff}"
                 )));
@@ -249,7 +256,7 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
 /// changed, leaves the spec for validation to reject.
 pub(super) fn prepare_resize(new: &mut Value, old: &Value) {
     let names = |object: &Value, member: &str| -> Vec<String> {
-        let containers = list(object, &["spec", member]).iter();
+        let containers = list_at(object, &["spec", member]).iter();
         containers.map(|container| meta::text(container, &["name"]).to_owned()).collect()
     };
     if CONTAINER_LISTS.iter().any(|member| names(new, member) != names(old, member)) {
@@ -257,7 +264,7 @@ pub(super) fn prepare_resize(new: &mut Value, old: &Value) {
     }
     let mut spec = old.get("spec").cloned().unwrap_or_default();
     for member in CONTAINER_LISTS {
-        let requested = list(new, &["spec", member]);
+        let requested = list_at(new, &["spec", member]);
         let containers = spec.get_mut(member).and_then(Value::as_array_mut);
         for (container, requested) in containers.into_iter().flatten().zip(requested) {
             for field in ["resources", "resizePolicy"] {
@@ -286,24 +293,27 @@ pub(super) fn validate_resize(new: &Value, old: &Value) -> Errors {
     if class(old) != class(new) {
         let displayed = meta::text(new, &["status", "qosClass"]);
         out.push(
-            spec.invalid_as(displayed, "Pod QOS Class may not change as a result of resizing"),
+            spec.invalid_with_value(
+                displayed,
+                "Pod QOS Class may not change as a result of resizing",
+            ),
         );
     }
     // A node that supports resizing reports the resources of each running container.
-    let running = list(old, &["status", "containerStatuses"]).iter();
+    let running = list_at(old, &["status", "containerStatuses"]).iter();
     if running.into_iter().any(|status| {
         meta::at(status, &["state", "running"]).is_some() && status.get("resources").is_none()
     }) {
         out.push(spec.forbidden("Pod running on node without support for resize"));
     }
     for member in CONTAINER_LISTS {
-        let (current, before) = (spec.get(member), list(old, &["spec", member]));
+        let (current, before) = (spec.get(member), list_at(old, &["spec", member]));
         if current.len() != before.len() {
             out.push(current.forbidden("containers may not be added or removed on resize"));
             return out;
         }
         for (container, before) in current.items().zip(before) {
-            if container.get("name").text() != meta::text(before, &["name"]) {
+            if container.get("name").str_or_empty() != meta::text(before, &["name"]) {
                 out.push(current.forbidden("containers may not be renamed or reordered on resize"));
                 return out;
             }
@@ -319,7 +329,7 @@ fn validate_container_resize(spec: &Field, container: &Field, before: &Value, ou
         let current = resources.get(which);
         let before = meta::at(before, &["resources", which]).and_then(Value::as_object);
         let removed =
-            before.is_some_and(|before| before.keys().any(|key| !current.key(key).is_set()));
+            before.is_some_and(|before| before.keys().any(|key| !current.map_entry(key).is_set()));
         if removed {
             out.push(current.forbidden(format!("resource {which} cannot be removed")));
         }
@@ -362,7 +372,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     }
     sync_pod_ips(new);
     let mut before: HashMap<&str, Vec<&Value>> = HashMap::new();
-    for condition in list(old, &["status", "conditions"]).iter().rev() {
+    for condition in list_at(old, &["status", "conditions"]).iter().rev() {
         if let Some(generation) = condition.get("observedGeneration") {
             before.entry(meta::text(condition, &["type"])).or_default().push(generation);
         }
@@ -375,7 +385,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
             meta::set(condition, &["observedGeneration"], generation.clone());
         }
     }
-    if list(new, &["status", "conditions"]).is_empty() {
+    if list_at(new, &["status", "conditions"]).is_empty() {
         meta::remove(new, &["status", "conditions"]);
     }
 }
@@ -384,7 +394,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
 fn sync_pod_ips(new: &mut Value) {
     let item = meta::text(new, &["status", "podIP"]).to_owned();
     let first =
-        list(new, &["status", "podIPs"]).first().map(|ip| meta::text(ip, &["ip"]).to_owned());
+        list_at(new, &["status", "podIPs"]).first().map(|ip| meta::text(ip, &["ip"]).to_owned());
     match first {
         Some(first) if item.is_empty() => meta::set(new, &["status", "podIP"], first),
         None if !item.is_empty() => {
@@ -402,32 +412,34 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     let (status, old_status) = (new_root.get("status"), old_root.get("status"));
     let (nominated, old_nominated) =
         (status.get("nominatedNodeName"), old_status.get("nominatedNodeName"));
-    if nominated.text() != old_nominated.text() && !nominated.text().is_empty() {
-        checks::format(&nominated, names::dns_subdomain, &mut out);
+    if nominated.str_or_empty() != old_nominated.str_or_empty()
+        && !nominated.str_or_empty().is_empty()
+    {
+        checks::string_format(&nominated, names::validate_dns_subdomain, &mut out);
         if !meta::text(old, &["spec", "nodeName"]).is_empty() {
             let detail = "may not be set on pods that are already bound to a node";
             out.push(nominated.forbidden(detail));
         }
     }
     let observed = status.get("observedGeneration");
-    if observed.int().is_some_and(|generation| generation < 0) {
+    if observed.as_integer().is_some_and(|generation| generation < 0) {
         out.push(observed.invalid("must be a non-negative integer"));
     }
     validate_conditions(&status.get("conditions"), &mut out);
     checks::immutable(&status.get("qosClass"), &old_status.get("qosClass"), &mut out);
     validate_container_state_transitions(&status, &old_status, old, &mut out);
     let ip = status.get("podIP");
-    if ip.text() != old_status.get("podIP").text() {
-        checks::optional_format(&ip, names::ip, &mut out);
+    if ip.str_or_empty() != old_status.get("podIP").str_or_empty() {
+        checks::optional_format(&ip, names::validate_ip_address, &mut out);
     }
     for ips in ["podIPs", "hostIPs"] {
         let (ips, old_ips) = (status.get(ips), old_status.get(ips));
-        let old_ips = checks::values_of(&old_ips, "ip");
+        let old_ips = checks::distinct_field_values(&old_ips, "ip");
         for ip in ips.items() {
-            let text = ip.get("ip").text().to_owned();
+            let text = ip.get("ip").str_or_empty().to_owned();
             if !old_ips.contains(text.as_str()) {
-                names::ip(&text).into_iter().for_each(|message| {
-                    out.push(ip.invalid_as(text.as_str(), message));
+                names::validate_ip_address(&text).into_iter().for_each(|message| {
+                    out.push(ip.invalid_with_value(text.as_str(), message));
                 });
             }
         }
@@ -438,12 +450,16 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
 fn validate_conditions(list: &Field, out: &mut Errors) {
     for condition in list.items() {
         let generation = condition.get("observedGeneration");
-        if generation.int().is_some_and(|generation| generation < 0) {
+        if generation.as_integer().is_some_and(|generation| generation < 0) {
             out.push(generation.invalid("must be a non-negative integer"));
         }
         let kind = condition.get("type");
         // Upstream capitalizes this field path.
-        checks::format(&condition.named("Type", kind.value()), names::qualified_name, out);
+        checks::string_format(
+            &condition.named_child("Type", kind.value()),
+            names::validate_qualified_name,
+            out,
+        );
     }
 }
 
@@ -455,7 +471,7 @@ fn validate_container_state_transitions(
     out: &mut Errors,
 ) {
     let policy = meta::text(pod, &["spec", "restartPolicy"]);
-    let has_container_policy = list(pod, &["spec", "containers"])
+    let has_container_policy = list_at(pod, &["spec", "containers"])
         .iter()
         .any(|container| container.get("restartPolicy").is_some());
     if policy == "Always" || has_container_policy {
@@ -463,18 +479,18 @@ fn validate_container_state_transitions(
     }
     let statuses = status.get("containerStatuses");
     let by_name: HashMap<_, _> =
-        statuses.items().map(|item| (item.get("name").text(), item)).collect();
+        statuses.items().map(|item| (item.get("name").str_or_empty(), item)).collect();
     for (at, old) in old_status.get("containerStatuses").items().enumerate() {
         let state = old.get("state");
         let terminated = state.get("terminated");
-        let failed = terminated.get("exitCode").int().unwrap_or(0) != 0;
+        let failed = terminated.get("exitCode").as_integer().unwrap_or(0) != 0;
         if !terminated.is_set() || (failed && policy == "OnFailure") {
             continue;
         }
-        let name = old.get("name").text();
+        let name = old.get("name").str_or_empty();
         let current = by_name.get(name);
         if current.is_some_and(|current| !current.get("state").get("terminated").is_set()) {
-            let item = statuses.index(at);
+            let item = statuses.list_item(at);
             let detail = "may not be transitioned to non-terminated state";
             out.push(item.get("state").forbidden(detail));
         }

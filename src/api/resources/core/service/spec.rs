@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use super::super::super::field::{Errors, Field};
 use super::super::super::{names, validate};
 use super::super::endpoints::validate_endpoint_ip;
-use super::{is_external, needs_health_port, text, value};
+use super::{is_externally_accessible, needs_health_port, spec_field, spec_string};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
@@ -22,49 +22,49 @@ const MODE: &str = "service.kubernetes.io/topology-mode";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 fn is_headless(service: &Value) -> bool {
-    value(service, "clusterIPs")
+    spec_field(service, "clusterIPs")
         .as_array()
         .is_some_and(|ips| matches!(ips.as_slice(), [item] if item == "None"))
 }
 
 /// Validates a Service on create and update.
-pub(super) fn check(service: &Value, old: Option<&Value>, out: &mut Errors) {
+pub(super) fn validate_service(service: &Value, old: Option<&Value>, out: &mut Errors) {
     let root = Field::root(service);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
     validate_topology_annotations(&metadata.get("annotations"), out);
     let ports = spec.get("ports");
     let kind = spec.get("type");
-    if ports.is_empty() && !is_headless(service) && kind.text() != "ExternalName" {
+    if ports.is_empty() && !is_headless(service) && kind.str_or_empty() != "ExternalName" {
         out.push(ports.required(""));
     }
     validate_type_specific_fields(&spec, service, out);
     validate_ports(&ports, out);
     validate::labels(&spec.get("selector"), out);
-    validate_affinity(&spec, out);
-    if kind.text() != "ExternalName" {
+    validate_session_affinity(&spec, out);
+    if kind.str_or_empty() != "ExternalName" {
         validate_cluster_ips(&spec, service, old, out);
     }
     validate_external_ips(&spec.get("externalIPs"), old, out);
-    validate::one_of(&kind, TYPES, out);
+    validate::require_one_of(&kind, TYPES, out);
     validate_port_conflicts(&spec, out);
     validate_load_balancer(&spec, &metadata.get("annotations"), out);
     validate_traffic_policies(&spec, service, out);
 }
 
 fn validate_topology_annotations(annotations: &Field, out: &mut Errors) {
-    let (hints, mode) = (annotations.key(HINTS), annotations.key(MODE));
-    if hints.is_set() && mode.is_set() && hints.text() != mode.text() {
+    let (hints, mode) = (annotations.map_entry(HINTS), annotations.map_entry(MODE));
+    if hints.is_set() && mode.is_set() && hints.str_or_empty() != mode.str_or_empty() {
         out.push(mode.invalid(format!("must match annotations[{HINTS}] when both are specified")));
     }
 }
 
 fn validate_type_specific_fields(spec: &Field, service: &Value, out: &mut Errors) {
     let ips = spec.get("clusterIPs");
-    match spec.get("type").text() {
+    match spec.get("type").str_or_empty() {
         kind @ ("LoadBalancer" | "NodePort") if is_headless(service) => {
             let detail = format!("may not be set to 'None' for {kind} services");
-            out.push(ips.index(0).invalid(detail));
+            out.push(ips.list_item(0).invalid(detail));
         }
         "ExternalName" => {
             for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
@@ -74,12 +74,14 @@ fn validate_type_specific_fields(spec: &Field, service: &Value, out: &mut Errors
                 }
             }
             let name = spec.get("externalName");
-            let text = name.text().strip_suffix('.').unwrap_or(name.text());
+            let text = name.str_or_empty().strip_suffix('.').unwrap_or(name.str_or_empty());
             if text.is_empty() {
                 out.push(name.required(""));
             }
-            for message in names::dns_subdomain(text).into_iter().filter(|_| !text.is_empty()) {
-                out.push(name.invalid_as(text, message));
+            for message in
+                names::validate_dns_subdomain(text).into_iter().filter(|_| !text.is_empty())
+            {
+                out.push(name.invalid_with_value(text, message));
             }
         }
         _ => {}
@@ -91,31 +93,31 @@ fn validate_ports(ports: &Field, out: &mut Errors) {
     for port in ports.items() {
         let name = port.get("name");
         if ports.len() > 1 {
-            validate::required_format(&name, names::dns_label, out);
+            validate::required_format(&name, names::validate_dns_label, out);
         } else {
-            validate::optional_format(&name, names::dns_label, out);
+            validate::optional_format(&name, names::validate_dns_label, out);
         }
-        if !name.text().is_empty() && seen.contains(&name.text()) {
+        if !name.str_or_empty().is_empty() && seen.contains(&name.str_or_empty()) {
             out.push(name.duplicate());
         }
-        seen.insert(name.text());
+        seen.insert(name.str_or_empty());
         validate::port_number(&port.get("port"), out);
         validate::protocol(&port.get("protocol"), out);
         validate::port_number_or_name(&port.get("targetPort"), out);
         let protocol = port.get("appProtocol");
         if protocol.is_set() {
-            validate::format(&protocol, names::qualified_name, out);
+            validate::string_format(&protocol, names::validate_qualified_name, out);
         }
     }
 }
 
-fn validate_affinity(spec: &Field, out: &mut Errors) {
+fn validate_session_affinity(spec: &Field, out: &mut Errors) {
     let (affinity, config) = (spec.get("sessionAffinity"), spec.get("sessionAffinityConfig"));
-    validate::one_of(&affinity, &["ClientIP", "None"], out);
-    if affinity.text() == "None" && config.is_set() {
+    validate::require_one_of(&affinity, &["ClientIP", "None"], out);
+    if affinity.str_or_empty() == "None" && config.is_set() {
         out.push(config.forbidden("must not be set when session affinity is None"));
     }
-    if affinity.text() != "ClientIP" {
+    if affinity.str_or_empty() != "ClientIP" {
         return;
     }
     let client = config.get("clientIP");
@@ -123,7 +125,7 @@ fn validate_affinity(spec: &Field, out: &mut Errors) {
     let missing = [&config, &client, &seconds].into_iter().find(|field| !field.is_set());
     if let Some(missing) = missing {
         out.push(missing.required("when session affinity type is ClientIP"));
-    } else if !(1..=AFFINITY_SECONDS_MAX).contains(&seconds.int().unwrap_or(0)) {
+    } else if !(1..=AFFINITY_SECONDS_MAX).contains(&seconds.as_integer().unwrap_or(0)) {
         let detail = format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}");
         out.push(seconds.invalid(detail));
     }
@@ -131,37 +133,40 @@ fn validate_affinity(spec: &Field, out: &mut Errors) {
 
 fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Errors) {
     let (ip, ips) = (spec.get("clusterIP"), spec.get("clusterIPs"));
-    match (ip.text(), ips.items().next()) {
+    match (ip.str_or_empty(), ips.items().next()) {
         ("", Some(_)) => {
             out.push(ips.invalid("must be empty when `clusterIP` is not specified"));
         }
         ("", None) => {}
         (_, None) => out.push(ips.required("")),
-        (item, Some(first)) if first.text() != item => {
+        (item, Some(first)) if first.str_or_empty() != item => {
             out.push(ips.invalid("first value must match `clusterIP`"));
         }
         _ => {}
     }
     let families = spec.get("ipFamilies");
     for (at, family) in families.items().enumerate() {
-        if !FAMILIES.contains(&family.text()) {
+        if !FAMILIES.contains(&family.str_or_empty()) {
             out.push(family.not_supported(FAMILIES));
         }
-        if families.items().take(at.min(FAMILIES.len())).any(|other| other.text() == family.text())
+        if families
+            .items()
+            .take(at.min(FAMILIES.len()))
+            .any(|other| other.str_or_empty() == family.str_or_empty())
         {
             out.push(family.duplicate());
         }
     }
     validate::optional_one_of(&spec.get("ipFamilyPolicy"), FAMILY_POLICIES, out);
     let before = out.len();
-    let known = old.map_or(&Value::Null, |old| value(old, "clusterIPs"));
+    let known = old.map_or(&Value::Null, |old| spec_field(old, "clusterIPs"));
     for (at, item) in ips.items().enumerate() {
-        if at == 0 && item.text() == "None" {
+        if at == 0 && item.str_or_empty() == "None" {
             if ips.len() > 1 {
                 out.push(ips.invalid("'None' must be the first and only value"));
             }
         } else if !known.as_array().is_some_and(|known| known.contains(item.value())) {
-            validate::format(&item, names::ip, out);
+            validate::string_format(&item, names::validate_ip_address, out);
         }
     }
     let valid = out.len() == before;
@@ -171,13 +176,13 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
     if !valid || is_headless(service) {
         return;
     }
-    let is_v6 = |ip: &Field| ip.text().contains(':');
-    if ips.len() > 1 && is_v6(&ips.index(0)) == is_v6(&ips.index(1)) {
+    let is_v6 = |ip: &Field| ip.str_or_empty().contains(':');
+    if ips.len() > 1 && is_v6(&ips.list_item(0)) == is_v6(&ips.list_item(1)) {
         out.push(ips.invalid("may specify no more than one IP for each IP family"));
     }
     for ((at, item), family) in ips.items().enumerate().zip(families.items()) {
-        if (family.text() == "IPv6") != is_v6(&item) {
-            let family = family.text();
+        if (family.str_or_empty() == "IPv6") != is_v6(&item) {
+            let family = family.str_or_empty();
             out.push(
                 item.invalid(format!(
                     "expected an {family} value as indicated by `ipFamilies[{at}]`"
@@ -188,12 +193,12 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
 }
 
 fn validate_external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
-    let known = old.map_or(&Value::Null, |old| value(old, "externalIPs"));
-    let known: HashSet<&str> = items(known).iter().filter_map(Value::as_str).collect();
+    let known = old.map_or(&Value::Null, |old| spec_field(old, "externalIPs"));
+    let known: HashSet<&str> = array_or_empty(known).iter().filter_map(Value::as_str).collect();
     for ip in list.items() {
         let before = out.len();
-        if !known.contains(ip.text()) {
-            validate::format(&ip, names::ip, out);
+        if !known.contains(ip.str_or_empty()) {
+            validate::string_format(&ip, names::validate_ip_address, out);
         }
         if out.len() == before {
             validate_endpoint_ip(&ip, out);
@@ -205,9 +210,9 @@ fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
     let ports = spec.get("ports");
     let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
     for port in ports.items() {
-        let (protocol, node) = (port.get("protocol").text(), port.get("nodePort"));
-        let Some(number) = node.int().filter(|number| *number != 0) else { continue };
-        if spec.get("type").text() == "ClusterIP" {
+        let (protocol, node) = (port.get("protocol").str_or_empty(), port.get("nodePort"));
+        let Some(number) = node.as_integer().filter(|number| *number != 0) else { continue };
+        if spec.get("type").str_or_empty() == "ClusterIP" {
             out.push(node.forbidden("may not be used when `type` is 'ClusterIP'"));
         }
         if !nodes.insert((protocol, number)) {
@@ -215,7 +220,8 @@ fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
         }
     }
     for port in ports.items() {
-        let (protocol, number) = (port.get("protocol").text(), port.get("port").int().unwrap_or(0));
+        let (protocol, number) =
+            (port.get("protocol").str_or_empty(), port.get("port").as_integer().unwrap_or(0));
         if !seen.insert((protocol, number)) {
             let displayed = serde_json::json!({ "protocol": protocol, "port": number });
             out.push(FieldError::duplicate(port.path(), displayed));
@@ -224,28 +230,28 @@ fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
 }
 
 fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
-    let is_load_balancer = spec.get("type").text() == "LoadBalancer";
+    let is_load_balancer = spec.get("type").str_or_empty() == "LoadBalancer";
     let ranges = spec.get("loadBalancerSourceRanges");
-    let annotation = annotations.key(SOURCE_RANGES);
+    let annotation = annotations.map_entry(SOURCE_RANGES);
     if !ranges.is_empty() {
         // Upstream capitalizes this field path.
-        let displayed = spec.named("LoadBalancerSourceRanges", ranges.value());
+        let displayed = spec.named_child("LoadBalancerSourceRanges", ranges.value());
         if !is_load_balancer {
             out.push(displayed.forbidden(BALANCER_ONLY));
         }
         for range in displayed.items() {
-            for message in names::cidr(range.text().trim()) {
-                out.push(range.invalid_as(range.text().trim(), message));
+            for message in names::validate_cidr(range.str_or_empty().trim()) {
+                out.push(range.invalid_with_value(range.str_or_empty().trim(), message));
             }
         }
     } else if annotation.is_set() {
         if !is_load_balancer {
             out.push(annotation.forbidden(BALANCER_ONLY));
         }
-        let text = annotation.text().trim();
+        let text = annotation.str_or_empty().trim();
         for range in text.split(',').map(str::trim).filter(|_| !text.is_empty()) {
-            for message in names::cidr(range) {
-                out.push(annotation.invalid_as(range, message));
+            for message in names::validate_cidr(range) {
+                out.push(annotation.invalid_with_value(range, message));
             }
         }
     }
@@ -259,7 +265,7 @@ fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
     }
     if class.is_set() {
         if is_load_balancer {
-            validate::format(&class, names::qualified_name, out);
+            validate::string_format(&class, names::validate_qualified_name, out);
         } else {
             out.push(class.forbidden(BALANCER_ONLY));
         }
@@ -269,13 +275,13 @@ fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
 fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
     let (external, internal) =
         (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
-    if is_external(service) {
-        validate::one_of(&external, POLICIES, out);
-    } else if !external.text().is_empty() {
+    if is_externally_accessible(service) {
+        validate::require_one_of(&external, POLICIES, out);
+    } else if !external.str_or_empty().is_empty() {
         out.push(external.invalid("may only be set for externally-accessible services"));
     }
     let health = spec.get("healthCheckNodePort");
-    let number = health.int().unwrap_or(0);
+    let number = health.as_integer().unwrap_or(0);
     if needs_health_port(service) {
         if number == 0 {
             out.push(health.required(""));
@@ -288,7 +294,7 @@ fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
         out.push(health.invalid(detail));
     }
     if !internal.is_set()
-        && matches!(spec.get("type").text(), "ClusterIP" | "NodePort" | "LoadBalancer")
+        && matches!(spec.get("type").str_or_empty(), "ClusterIP" | "NodePort" | "LoadBalancer")
     {
         out.push(internal.required(""));
     }
@@ -300,7 +306,7 @@ fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
 pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");
-    let is_external_name = |service: &Value| text(service, "type") == "ExternalName";
+    let is_external_name = |service: &Value| spec_string(service, "type") == "ExternalName";
     if !is_external_name(new) && !is_external_name(old) {
         let (was_headless, now_headless) = (is_headless(old), is_headless(new));
         if !(was_headless && now_headless) {
@@ -310,29 +316,29 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
             validate_ip_families_update(&spec, new, old, out);
         }
     }
-    let is_load_balancer = |service: &Value| text(service, "type") == "LoadBalancer";
+    let is_load_balancer = |service: &Value| spec_string(service, "type") == "LoadBalancer";
     if is_load_balancer(new) && is_load_balancer(old) {
         let class = spec.get("loadBalancerClass");
-        if !validate::semantic_eq(class.value(), value(old, "loadBalancerClass")) {
+        if !validate::semantic_eq(class.value(), spec_field(old, "loadBalancerClass")) {
             out.push(class.invalid("may not change once set"));
         }
     }
     let health = spec.get("healthCheckNodePort");
     if needs_health_port(new)
         && needs_health_port(old)
-        && !validate::semantic_eq(health.value(), value(old, "healthCheckNodePort"))
+        && !validate::semantic_eq(health.value(), spec_field(old, "healthCheckNodePort"))
     {
         out.push(health.forbidden("field is immutable"));
     }
 }
 
-fn items(value: &Value) -> &[Value] {
+fn array_or_empty(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 fn validate_single_stack(spec: &Field, what: &str, out: &mut Errors) {
     let policy = spec.get("ipFamilyPolicy");
-    if policy.text() != "SingleStack" {
+    if policy.str_or_empty() != "SingleStack" {
         let detail = format!("must be set to 'SingleStack' when releasing the secondary {what}");
         out.push(policy.invalid(detail));
     }
@@ -340,10 +346,13 @@ fn validate_single_stack(spec: &Field, what: &str, out: &mut Errors) {
 
 fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("clusterIPs");
-    let (current, before) = (items(value(new, "clusterIPs")), items(value(old, "clusterIPs")));
+    let (current, before) = (
+        array_or_empty(spec_field(new, "clusterIPs")),
+        array_or_empty(spec_field(old, "clusterIPs")),
+    );
     let changed = |at: usize, out: &mut Errors| {
         let displayed = field.value().clone();
-        out.push(field.index(at).invalid_as(displayed, "may not change once set"));
+        out.push(field.list_item(at).invalid_with_value(displayed, "may not change once set"));
     };
     if current.len() == before.len() {
         (0..current.len()).filter(|at| current[*at] != before[*at]).for_each(|at| changed(at, out));
@@ -351,7 +360,9 @@ fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut
     }
     if current.is_empty() {
         let displayed = field.value().clone();
-        out.push(field.index(0).invalid_as(displayed, "primary clusterIP can not be unset"));
+        out.push(
+            field.list_item(0).invalid_with_value(displayed, "primary clusterIP can not be unset"),
+        );
     } else if !before.is_empty() && current[0] != before[0] {
         changed(0, out);
     }
@@ -362,7 +373,10 @@ fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut
 
 fn validate_ip_families_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("ipFamilies");
-    let (current, before) = (items(value(new, "ipFamilies")), items(value(old, "ipFamilies")));
+    let (current, before) = (
+        array_or_empty(spec_field(new, "ipFamilies")),
+        array_or_empty(spec_field(old, "ipFamilies")),
+    );
     let differs = if current.len() == before.len() {
         current != before
     } else {
@@ -370,12 +384,16 @@ fn validate_ip_families_update(spec: &Field, new: &Value, old: &Value, out: &mut
     };
     if differs {
         let displayed = field.value().clone();
-        out.push(field.index(0).invalid_as(displayed, "may not change once set"));
+        out.push(field.list_item(0).invalid_with_value(displayed, "may not change once set"));
     }
     if current.len() < before.len() {
-        if meta::at(new, &["spec", "clusterIPs"]).is_none_or(|ips| items(ips).is_empty()) {
+        if meta::at(new, &["spec", "clusterIPs"]).is_none_or(|ips| array_or_empty(ips).is_empty()) {
             let displayed = field.value().clone();
-            out.push(field.index(0).invalid_as(displayed, "primary ipFamily can not be unset"));
+            out.push(
+                field
+                    .list_item(0)
+                    .invalid_with_value(displayed, "primary ipFamily can not be unset"),
+            );
         }
         if current.len() == 1 {
             validate_single_stack(spec, "ipFamily", out);

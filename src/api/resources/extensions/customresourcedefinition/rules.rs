@@ -2,7 +2,7 @@
 
 use crate::api::resources::field::{Errors, Field};
 use crate::object::Value;
-use crate::object::cel::{self, Expected};
+use crate::object::cel::{self, ValidationRuleField};
 use crate::object::structural::{Schema, path};
 
 /// Limits of the estimated CEL cost, per rule and per schema, for the largest possible object.
@@ -13,10 +13,10 @@ const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
 /// Validates the fields of an `x-kubernetes-validations` rule without compiling its CEL.
-pub(super) fn check_fields(rule: &Field, node: &Value, out: &mut Errors) {
+pub(super) fn check_rule_fields(rule: &Field, node: &Value, out: &mut Errors) {
     let (expression, message) = (rule.get("rule"), rule.get("message"));
-    let is_blank = |field: &Field| field.text().trim().is_empty();
-    let has_lines = |field: &Field| field.text().trim().contains(['\n', '\r']);
+    let is_blank = |field: &Field| field.str_or_empty().trim().is_empty();
+    let has_lines = |field: &Field| field.str_or_empty().trim().contains(['\n', '\r']);
     if is_blank(&expression) {
         out.push(expression.required("rule is not specified"));
     } else if !message.is_empty() && is_blank(&message) {
@@ -27,21 +27,33 @@ pub(super) fn check_fields(rule: &Field, node: &Value, out: &mut Errors) {
         out.push(message.required("message must be specified if rule contains line breaks"));
     }
     let reason = rule.get("reason");
-    if reason.is_set() && !REASONS.contains(&reason.text()) {
+    if reason.is_set() && !REASONS.contains(&reason.str_or_empty()) {
         out.push(reason.not_supported(&REASONS));
     }
-    if let Err(detail) = path::resolve(rule.get("fieldPath").text(), node) {
+    if let Err(detail) = path::resolve_in_schema(rule.get("fieldPath").str_or_empty(), node) {
         out.push(rule.get("fieldPath").invalid(format!("must be a valid path: {detail}")));
     }
 }
 
 pub(super) fn check_defaults(root: &Field, out: &mut Errors) {
-    visit_defaults(root, &Schema::compile(root.value()), true, &mut { cel::COST_BUDGET }, out);
+    check_nested_defaults(
+        root,
+        &Schema::compile(root.value()),
+        true,
+        &mut { cel::COST_BUDGET },
+        out,
+    );
 }
 
 /// Validates the `default` values in a schema node and its children. `prunes` is false in embedded
 /// metadata, whose fields the schema need not declare.
-fn visit_defaults(node: &Field, schema: &Schema, prunes: bool, budget: &mut u64, out: &mut Errors) {
+fn check_nested_defaults(
+    node: &Field,
+    schema: &Schema,
+    prunes: bool,
+    budget: &mut u64,
+    out: &mut Errors,
+) {
     let default = node.get("default");
     if default.is_set() {
         if prunes && !schema.prune(&mut default.value().clone()).is_empty() {
@@ -58,27 +70,32 @@ fn visit_defaults(node: &Field, schema: &Schema, prunes: bool, budget: &mut u64,
     if !schema.has_defaults() {
         return;
     }
-    if let Some(items) = schema.items() {
-        visit_defaults(&node.get("items"), items, prunes, budget, out);
+    if let Some(items) = schema.item_schema() {
+        check_nested_defaults(&node.get("items"), items, prunes, budget, out);
     }
     for (name, property) in node.get("properties").entries() {
-        let is_metadata = name == "metadata" && node.get("x-kubernetes-embedded-resource").flag();
-        if let Some(member) = schema.member(name) {
-            visit_defaults(&property, member, prunes && !is_metadata, budget, out);
+        let is_metadata =
+            name == "metadata" && node.get("x-kubernetes-embedded-resource").is_true();
+        if let Some(member) = schema.property_schema(name) {
+            check_nested_defaults(&property, member, prunes && !is_metadata, budget, out);
         }
     }
 }
 
 /// Compiles every CEL validation rule and checks its estimated cost.
 pub(super) fn check_expressions(root: &Field, out: &mut Errors) {
-    let mut compiler = Compiler { total_cost: 0, out };
-    compiler.visit(root, None, Position { is_root: true, count: Some(1), has_old_value: true });
+    let mut compiler = CelRuleCompiler { total_cost: 0, out };
+    compiler.compile_schema_rules(
+        root,
+        None,
+        SchemaNodeContext { is_root: true, count: Some(1), has_old_value: true },
+    );
     let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
     compiler.check_cost(root, what, compiler.total_cost, SCHEMA_COST_MAX);
 }
 
 #[derive(Clone, Copy)]
-struct Position {
+struct SchemaNodeContext {
     is_root: bool,
     /// The maximum cardinality of the schema node in one object, if the schema bounds it.
     count: Option<u64>,
@@ -86,13 +103,18 @@ struct Position {
     has_old_value: bool,
 }
 
-struct Compiler<'a> {
+struct CelRuleCompiler<'a> {
     total_cost: u64,
     out: &'a mut Errors,
 }
 
-impl Compiler<'_> {
-    fn visit(&mut self, node: &Field, mut self_type: Option<cel::Type>, at: Position) {
+impl CelRuleCompiler<'_> {
+    fn compile_schema_rules(
+        &mut self,
+        node: &Field,
+        mut self_type: Option<cel::Type>,
+        at: SchemaNodeContext,
+    ) {
         if !node.value().is_object() {
             return;
         }
@@ -103,36 +125,49 @@ impl Compiler<'_> {
                 None => self.out.push(rule.forbidden("a schema without a type cannot have rules")),
             }
         }
-        let at = Position { is_root: false, ..at };
+        let at = SchemaNodeContext { is_root: false, ..at };
         for (name, property) in node.get("properties").entries() {
-            self.visit(&property, self_type.as_ref().and_then(|of| of.property(name)), at);
+            self.compile_schema_rules(
+                &property,
+                self_type.as_ref().and_then(|of| of.property_type(name)),
+                at,
+            );
         }
-        let is_keyed = node.get("x-kubernetes-list-type").text() == "map";
+        let is_keyed = node.get("x-kubernetes-list-type").str_or_empty() == "map";
         for (child, bound, is_keyed) in
             [("items", "maxItems", is_keyed), ("additionalProperties", "maxProperties", true)]
         {
-            let bound = node.get(bound).int().map(|bound| bound.max(0).unsigned_abs());
+            let bound = node.get(bound).as_integer().map(|bound| bound.max(0).unsigned_abs());
             let count = at.count.zip(bound).map(|(count, bound)| count.saturating_mul(bound));
-            let at = Position { count, has_old_value: at.has_old_value && is_keyed, ..at };
-            self.visit(&node.get(child), self_type.as_ref().and_then(cel::Type::element), at);
+            let at = SchemaNodeContext { count, has_old_value: at.has_old_value && is_keyed, ..at };
+            self.compile_schema_rules(
+                &node.get(child),
+                self_type.as_ref().and_then(cel::Type::element_type),
+                at,
+            );
         }
     }
 
-    fn compile(&mut self, rule: &Field, self_type: &cel::Type, at: Position) {
+    fn compile(&mut self, rule: &Field, self_type: &cel::Type, at: SchemaNodeContext) {
         let optional = rule.get("optionalOldSelf");
         let count = at.count.unwrap_or_else(|| self_type.max_cardinality());
-        for (name, expected, count) in
-            [("rule", Expected::Bool, count), ("messageExpression", Expected::String, 1)]
-        {
+        for (name, expected, count) in [
+            ("rule", ValidationRuleField::Bool, count),
+            ("messageExpression", ValidationRuleField::String, 1),
+        ] {
             let field = rule.get(name);
             if field.is_empty() {
                 continue;
             }
-            let program =
-                match cel::compile_rule(field.text(), self_type, optional.flag(), expected) {
-                    Ok(program) => program,
-                    Err(detail) => return self.out.push(field.invalid(detail)),
-                };
+            let program = match cel::compile_rule(
+                field.str_or_empty(),
+                self_type,
+                optional.is_true(),
+                expected,
+            ) {
+                Ok(program) => program,
+                Err(detail) => return self.out.push(field.invalid(detail)),
+            };
             let cost = program.estimated_cost().saturating_mul(count);
             self.total_cost = self.total_cost.saturating_add(cost);
             self.check_cost(&field, &format!("estimated {name} cost"), cost, RULE_COST_MAX);

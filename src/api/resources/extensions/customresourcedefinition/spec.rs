@@ -11,26 +11,28 @@ use crate::object::structural::path;
 
 const SELECTABLE_FIELDS_MAX: usize = 8;
 
-pub(super) fn check(object: &Value, out: &mut Errors) {
+pub(super) fn validate_crd_spec(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let group = spec.get("group");
     if group.is_empty() {
         out.push(group.required(""));
-    } else if let Some(detail) = names::first(names::dns_subdomain, group.text()) {
+    } else if let Some(detail) =
+        names::first_validation_error(names::validate_dns_subdomain, group.str_or_empty())
+    {
         out.push(group.invalid(detail));
-    } else if !group.text().contains('.') {
+    } else if !group.str_or_empty().contains('.') {
         out.push(group.invalid("should be a domain with at least one dot"));
     }
-    validate::one_of(&spec.get("scope"), &["Cluster", "Namespaced"], out);
+    validate::require_one_of(&spec.get("scope"), &["Cluster", "Namespaced"], out);
     for name in ["plural", "singular", "kind", "listKind"] {
-        validate::required(&spec.get("names").get(name), out);
+        validate::require_non_empty(&spec.get("names").get(name), out);
     }
     check_names(&spec.get("names"), out);
     check_versions(&spec, out);
     check_stored_versions(&root.get("status").get("storedVersions"), &spec.get("versions"), out);
     check_conversion(&spec.get("conversion"), out);
-    if spec.get("preserveUnknownFields").flag() {
+    if spec.get("preserveUnknownFields").is_true() {
         out.push(spec.get("preserveUnknownFields").invalid(
             "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
              spec.versions[*].schema instead",
@@ -48,11 +50,11 @@ pub(super) fn check(object: &Value, out: &mut Errors) {
         "additionalPrinterColumns",
         "additionalPrinterColumns",
         |columns, _| {
-            columns.items().for_each(|column| check_column(&column, out));
+            columns.items().for_each(|column| check_printer_column(&column, out));
         },
     );
     check_per_version(&spec, "selectableFields", "selectableFields", |fields, version| {
-        check_selectable(fields, &version["schema"]["openAPIV3Schema"], out);
+        check_selectable_fields(fields, &version["schema"]["openAPIV3Schema"], out);
     });
 }
 
@@ -67,7 +69,7 @@ fn check_per_version(
     let versions = spec.get("versions");
     let first = &versions.value()[0];
     if versions.items().all(|version| version.value()[name] == first[name]) {
-        check(&spec.named(shared_name, &first[name]), first);
+        check(&spec.named_child(shared_name, &first[name]), first);
     } else {
         versions.items().for_each(|version| check(&version.get(name), version.value()));
     }
@@ -78,8 +80,8 @@ fn check_schema(schema: &Field, has_status: bool, out: &mut Errors) {
         return;
     }
     let before = out.len();
-    structure::check(schema, out);
-    keywords::check(schema, has_status, out);
+    structure::validate_structural_schema(schema, out);
+    keywords::validate_schema_keywords(schema, has_status, out);
     if out.len() == before {
         rules::check_defaults(schema, out);
     }
@@ -88,59 +90,63 @@ fn check_schema(schema: &Field, has_status: bool, out: &mut Errors) {
     }
 }
 
-fn check_label(field: &Field, out: &mut Errors) {
-    let errors = names::dns_1035_label(field.text());
+fn check_dns_label(field: &Field, out: &mut Errors) {
+    let errors = names::dns_1035_label(field.str_or_empty());
     if !errors.is_empty() {
-        out.push(field.invalid_as(field.text(), errors.join(",")));
+        out.push(field.invalid_with_value(field.str_or_empty(), errors.join(",")));
     }
 }
 
 pub(super) fn check_names(of: &Field, out: &mut Errors) {
     for field in [of.get("plural"), of.get("singular")].iter().filter(|item| !item.is_empty()) {
-        check_label(field, out);
+        check_dns_label(field, out);
     }
     let (kind, list_kind) = (of.get("kind"), of.get("listKind"));
     for field in [kind, list_kind].iter().filter(|item| !item.is_empty()) {
-        if let Some(detail) = names::first(names::dns_1035_label, &field.text().to_lowercase()) {
+        if let Some(detail) = names::first_validation_error(
+            names::dns_1035_label,
+            &field.str_or_empty().to_lowercase(),
+        ) {
             let detail = format!("may have mixed case, but should otherwise match: {detail}");
             out.push(field.invalid(detail));
         }
     }
-    if !kind.is_empty() && kind.text() == list_kind.text() {
+    if !kind.is_empty() && kind.str_or_empty() == list_kind.str_or_empty() {
         out.push(list_kind.invalid("kind and listKind may not be the same"));
     }
     for list in ["shortNames", "categories"] {
-        of.get(list).items().for_each(|name| check_label(&name, out));
+        of.get(list).items().for_each(|name| check_dns_label(&name, out));
     }
 }
 
 fn check_versions(spec: &Field, out: &mut Errors) {
     let versions = spec.get("versions");
     for version in versions.items() {
-        check_label(&version.get("name"), out);
+        check_dns_label(&version.get("name"), out);
         if !version.get("schema").get("openAPIV3Schema").is_set() {
             out.push(version.get("schema").get("openAPIV3Schema").required(""));
         }
         let warning = version.get("deprecationWarning");
         let is_valid =
             |text: &str| (1..=256).contains(&text.len()) && !text.contains(char::is_control);
-        if warning.is_set() && !version.get("deprecated").flag() {
+        if warning.is_set() && !version.get("deprecated").is_true() {
             out.push(warning.invalid("can only be set for deprecated versions"));
-        } else if warning.is_set() && !is_valid(warning.text()) {
+        } else if warning.is_set() && !is_valid(warning.str_or_empty()) {
             out.push(warning.invalid("must be 1 to 256 printable characters"));
         }
     }
-    let all: Vec<&str> = versions.items().map(|version| version.get("name").text()).collect();
+    let all: Vec<&str> =
+        versions.items().map(|version| version.get("name").str_or_empty()).collect();
     if all.iter().collect::<HashSet<_>>().len() < all.len() {
-        out.push(versions.invalid_as(all.clone(), "must contain unique version names"));
+        out.push(versions.invalid_with_value(all.clone(), "must contain unique version names"));
     }
-    if versions.items().filter(|version| version.get("storage").flag()).count() != 1 {
+    if versions.items().filter(|version| version.get("storage").is_true()).count() != 1 {
         let detail = "must have exactly one version marked as storage version";
-        out.push(versions.invalid_as(all, detail));
+        out.push(versions.invalid_with_value(all, detail));
     }
-    let first = spec.named("version", &versions.value()[0]["name"]);
+    let first = spec.named_child("version", &versions.value()[0]["name"]);
     if !first.is_empty() {
-        check_label(&first, out);
+        check_dns_label(&first, out);
     }
 }
 
@@ -148,15 +154,16 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
     if stored.is_empty() {
         return out.push(stored.invalid("must have at least one stored version"));
     }
-    let names: HashSet<&str> = stored.items().map(|item| item.text()).collect();
-    let storage = versions.items().filter(|item| item.get("storage").flag());
+    let names: HashSet<&str> = stored.items().map(|item| item.str_or_empty()).collect();
+    let storage = versions.items().filter(|item| item.get("storage").is_true());
     if let Some(name) =
-        storage.map(|item| item.get("name").text()).find(|item| !names.contains(item))
+        storage.map(|item| item.get("name").str_or_empty()).find(|item| !names.contains(item))
     {
         out.push(stored.invalid(format!("must have the storage version {name}")));
     }
-    let defined: HashSet<&str> = versions.items().map(|item| item.get("name").text()).collect();
-    for version in stored.items().filter(|item| !defined.contains(item.text())) {
+    let defined: HashSet<&str> =
+        versions.items().map(|item| item.get("name").str_or_empty()).collect();
+    for version in stored.items().filter(|item| !defined.contains(item.str_or_empty())) {
         out.push(version.invalid(
             "missing from spec.versions; it was a storage version, and must remain until its \
              objects are migrated and it is removed from status.storedVersions",
@@ -166,11 +173,12 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
 
 fn check_conversion(conversion: &Field, out: &mut Errors) {
     let strategy = conversion.get("strategy");
-    validate::one_of(&strategy, &["None", "Webhook"], out);
+    validate::require_one_of(&strategy, &["None", "Webhook"], out);
     let hook = &conversion.value()["webhook"];
-    let client = conversion.named("webhookClientConfig", &hook["clientConfig"]);
-    let versions = conversion.named("conversionReviewVersions", &hook["conversionReviewVersions"]);
-    if strategy.text() != "Webhook" {
+    let client = conversion.named_child("webhookClientConfig", &hook["clientConfig"]);
+    let versions =
+        conversion.named_child("conversionReviewVersions", &hook["conversionReviewVersions"]);
+    if strategy.str_or_empty() != "Webhook" {
         let detail = "should not be set when strategy is not set to Webhook";
         out.extend(client.is_set().then(|| client.forbidden(detail)));
         out.extend((!versions.is_empty()).then(|| versions.forbidden(detail)));
@@ -196,47 +204,52 @@ fn check_scale(scale: &Field, out: &mut Errors) {
         let path = scale.get(name);
         if path.is_empty() {
             out.extend((name != "labelSelectorPath").then(|| path.required("")));
-        } else if !parents.iter().any(|parent| path.text().starts_with(&format!("{parent}."))) {
+        } else if !parents
+            .iter()
+            .any(|parent| path.str_or_empty().starts_with(&format!("{parent}.")))
+        {
             out.push(path.invalid(format!("should be a json path under {}", parents.join(" or "))));
         }
     }
 }
 
-fn check_column(column: &Field, out: &mut Errors) {
-    let path = column.named("JSONPath", &column.value()["jsonPath"]);
+fn check_printer_column(column: &Field, out: &mut Errors) {
+    let path = column.named_child("JSONPath", &column.value()["jsonPath"]);
     for field in [column.get("name"), column.get("type"), path] {
-        validate::required(&field, out);
+        validate::require_non_empty(&field, out);
     }
     for (field, allowed) in [
         (column.get("type"), "boolean,date,integer,number,string"),
         (column.get("format"), "byte,date,date-time,double,float,int32,int64,password"),
     ] {
-        if !field.is_empty() && !allowed.split(',').any(|name| name == field.text()) {
+        if !field.is_empty() && !allowed.split(',').any(|name| name == field.str_or_empty()) {
             out.push(field.invalid(format!("must be one of {allowed}")));
         }
     }
-    if !path.is_empty() && !path.text().starts_with('.') {
+    if !path.is_empty() && !path.str_or_empty().starts_with('.') {
         out.push(path.invalid("must be a simple json path starting with ."));
     }
 }
 
-fn check_selectable(fields: &Field, schema: &Value, out: &mut Errors) {
+fn check_selectable_fields(fields: &Field, schema: &Value, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in fields.items() {
         let field = item.get("jsonPath");
         let is_scalar =
             |of: &Value| matches!(of["type"].as_str(), Some("string" | "boolean" | "integer"));
-        out.push(match path::resolve(field.text(), schema) {
+        out.push(match path::resolve_in_schema(field.str_or_empty(), schema) {
             _ if field.is_empty() => field.required(""),
-            _ if field.text().contains('[') => field.invalid("array notation is not allowed"),
+            _ if field.str_or_empty().contains('[') => {
+                field.invalid("array notation is not allowed")
+            }
             Err(detail) => field.invalid(format!("is an invalid path: {detail}")),
-            Ok(_) if field.text().starts_with(".metadata.") => {
+            Ok(_) if field.str_or_empty().starts_with(".metadata.") => {
                 field.invalid("must not point to fields in metadata")
             }
             Ok((_, target)) if !is_scalar(target) => {
                 field.invalid("must point to a field of type string, boolean or integer")
             }
-            Ok(_) if !seen.insert(field.text()) => field.duplicate(),
+            Ok(_) if !seen.insert(field.str_or_empty()) => field.duplicate(),
             Ok(_) => continue,
         });
     }

@@ -1,20 +1,20 @@
 //! Tests CustomResourceDefinition validation.
 
 use super::*;
-use crate::api::resources::testing::{create_errors, created, update_errors};
+use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
-fn definition(spec: &Value) -> Value {
+fn crd_with_spec(spec: &Value) -> Value {
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
     let object = json!({"metadata": {"name": "things.example.org"}, "spec": {
         "group": "example.org", "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"},
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
     }});
-    created(&CustomResourceDefinition, object)
+    prepared_for_create(&CustomResourceDefinition, object)
 }
 
 #[test]
 fn a_generated_schema_is_accepted() {
-    let object = definition(&json!({"type": "object", "default": {}, "properties": {
+    let object = crd_with_spec(&json!({"type": "object", "default": {}, "properties": {
         "port": {"x-kubernetes-int-or-string": true,
                  "anyOf": [{"type": "integer"}, {"type": "string"}]},
         "name": {"type": "string", "format": "custom",
@@ -46,7 +46,7 @@ fn an_invalid_schema_is_rejected_at_its_keyword() {
          "items.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost"],
     ]);
     for case in cases.as_array().unwrap() {
-        let errors = create_errors(&CustomResourceDefinition, &definition(&case[0]));
+        let errors = create_errors(&CustomResourceDefinition, &crd_with_spec(&case[0]));
         let end = case[1].as_str().unwrap();
         let expected = format!("spec.validation.openAPIV3Schema.properties[spec].{end}");
         assert!(
@@ -58,18 +58,18 @@ fn an_invalid_schema_is_rejected_at_its_keyword() {
 
 #[test]
 fn an_invalid_stored_definition_can_be_labelled_or_corrected() {
-    let old = definition(&json!({"type": "No Such!"}));
+    let old = crd_with_spec(&json!({"type": "No Such!"}));
     let errors = |new: &Value| update_errors(&CustomResourceDefinition, "", new, &old).len();
     let mut labelled = old.clone();
     labelled["metadata"]["labels"] = json!({"a": "b"});
     assert_eq!(errors(&labelled), 0);
-    assert_eq!(errors(&definition(&json!({"type": "object"}))), 0);
-    assert_eq!(errors(&definition(&json!({"type": "Other"}))), 1);
+    assert_eq!(errors(&crd_with_spec(&json!({"type": "object"}))), 0);
+    assert_eq!(errors(&crd_with_spec(&json!({"type": "Other"}))), 1);
 }
 
 #[test]
 fn a_stored_version_cannot_be_removed() {
-    let old = definition(&json!({"type": "object"}));
+    let old = crd_with_spec(&json!({"type": "object"}));
     let mut new = old.clone();
     new["spec"]["versions"][0]["name"] = json!("v2");
     new["status"]["storedVersions"] = json!(["v1", "v2"]);
