@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-use super::commands::{encryption, member, snapshot, token};
+use super::commands::{certificate, encryption, install, member, snapshot, support_bundle, token};
 use super::ctl;
 use crate::config::{self, Agent, Server};
 use crate::stdx::cidr::Cidr;
@@ -26,6 +26,12 @@ pub enum Command {
     Server(Box<ServerOptions>),
     /// Run a worker node that connects to existing masters
     Agent(Box<AgentOptions>),
+    /// Install a server or an agent as a systemd service, and start it
+    Install(Box<install::InstallOptions>),
+    /// Check and rotate this machine's certificates
+    Certificate(Box<certificate::CertificateOptions>),
+    /// Collect logs and state for a bug report, without secrets
+    SupportBundle(Box<support_bundle::SupportBundleOptions>),
     /// Manage join tokens
     Token(Box<token::TokenCommand>),
     /// Manage the masters of a cluster
@@ -56,6 +62,8 @@ pub struct AgentOptions {
     /// Port on which collectors scrape this node's metrics; 0 opens none
     #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
     pub kubelet_port: u16,
+    #[command(flatten)]
+    pub kubelet: crate::runtime::options::KubeletOptions,
 }
 
 /// The flags shared by `check` and `uninstall`.
@@ -99,9 +107,8 @@ pub struct ServerOptions {
     /// The flags that are part of the public configuration type.
     #[command(flatten)]
     pub options: Server,
-    /// Built-in features to disable; use the same list on every master
-    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
-    pub disable: Vec<super::server::components::Feature>,
+    #[command(flatten)]
+    pub additional: super::server::options::AdditionalOptions,
 }
 
 /// The flags of `clusterd check`.

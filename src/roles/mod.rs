@@ -20,7 +20,9 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::{self, LogFormat};
 use cli::{Cli, Command};
-use commands::{check, encryption, member, snapshot, token, uninstall};
+use commands::{
+    certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
+};
 
 /// Exit code of a runtime failure.
 pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
@@ -43,21 +45,24 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
     };
     match cli.command {
         Command::Server(flags) => {
-            let cli::ServerOptions { options, disable } = *flags;
+            let cli::ServerOptions { options, additional } = *flags;
             if let Err(error) = options.validate() {
                 return report_config_error(&error);
             }
             start_logging(options.log_format, options.verbose);
-            run(server::run(options, disable), 0)
+            run(server::run(options, additional), 0)
         }
         Command::Agent(options) => {
-            let cli::AgentOptions { options, kubelet_port } = *options;
+            let cli::AgentOptions { options, kubelet_port, kubelet } = *options;
             if let Err(error) = options.validate() {
                 return report_config_error(&error);
             }
             start_logging(options.log_format, options.verbose);
-            run(agent::run(options, kubelet_port), 0)
+            run(agent::run(options, kubelet_port, kubelet), 0)
         }
+        Command::Install(options) => run(install::run(*options), 2),
+        Command::Certificate(options) => run(certificate::run(*options), 2),
+        Command::SupportBundle(options) => run(support_bundle::run(*options), 2),
         Command::Token(options) => run(token::run(*options), 2),
         Command::Member(options) => run(member::run(*options), 2),
         Command::Snapshot(options) => run(snapshot::run(*options), 2),

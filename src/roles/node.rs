@@ -32,6 +32,7 @@ pub struct Options {
     pub taints: Vec<Taint>,
     /// The listener of the kubelet port, if it is enabled.
     pub kubelet: Option<runtime::server::listener::Listener>,
+    pub kubelet_options: runtime::options::KubeletOptions,
     pub cluster: ClusterSettings,
     /// A client with the node's identity.
     pub client: SharedClient,
@@ -84,6 +85,7 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let pods = network.pods();
     let (client, informers, clock) = (options.client, &options.informers, options.clock);
     let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
+    node.set_options(options.kubelet_options);
     let streams = node.streams();
     if let Some(listener) = options.kubelet {
         node.listen(listener);

@@ -139,6 +139,8 @@ impl Node {
         });
         node::start(&self.host, health);
         let tasks = self.host.tasks.clone();
+        super::cgroups::start(&self.host);
+        super::images::start(&self.host);
         volumes::manager::start(&self.host);
         let kubelet = SyncLoop {
             host: self.host,

@@ -15,11 +15,14 @@
 //! No essential state lives only in memory. Container [`labels`] record the pod and attempt, so a
 //! restarted process adopts running containers.
 
+pub(crate) mod cgroups;
 pub(crate) mod csi;
 pub mod engine;
 pub mod images;
 pub mod kubelet;
+mod managers;
 pub mod node;
+pub(crate) mod options;
 pub mod pod;
 pub mod server;
 pub mod stats;

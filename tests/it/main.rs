@@ -2,6 +2,7 @@
 
 mod api;
 mod api_layers;
+mod certificate;
 mod chaos;
 mod cluster;
 mod controllers;
@@ -11,9 +12,15 @@ mod etcd;
 mod extensions;
 mod host;
 mod hosts;
+mod images;
+mod input;
+mod install;
 mod join;
 mod masters;
 mod net;
+mod node;
+mod operations;
+mod pod_resources;
 mod policies;
 mod protobuf;
 mod quota;

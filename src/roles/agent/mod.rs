@@ -23,16 +23,21 @@ use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directo
 use crate::membership::{discovery, tunnel};
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::Informers;
+use crate::runtime::options::KubeletOptions;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
 /// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
+pub async fn run(
+    options: Agent,
+    kubelet_port: u16,
+    kubelet: KubeletOptions,
+) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
     let mut signals = ShutdownSignals::new()?;
     let stop = tasks.stop_token();
     let end = tokio::select! {
-        started = start(&options, kubelet_port, &tasks) => match started {
+        started = start(&options, kubelet_port, kubelet, &tasks) => match started {
             Ok(()) => tokio::select! {
                 () = signals.next() => Ok(()),
                 () = stop.cancelled() => Ok(()),
@@ -54,7 +59,12 @@ pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
     }
 }
 
-async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start(
+    options: &Agent,
+    port: u16,
+    kubelet_options: KubeletOptions,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
     let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
@@ -98,6 +108,7 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
         docker_host: options.docker_host.clone(),
         kubelet_port: if kubelet.is_some() { port } else { 0 },
         kubelet,
+        kubelet_options,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,

@@ -1,11 +1,14 @@
 //! The administrative subcommands. `server`, `agent` and `ctl` have modules of their own.
 
+pub mod certificate;
 pub mod check;
 pub mod encryption;
 mod host;
+pub mod install;
 mod inventory;
 pub mod member;
 mod output;
 pub mod snapshot;
+pub mod support_bundle;
 pub mod token;
 pub mod uninstall;

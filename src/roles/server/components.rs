@@ -42,7 +42,7 @@ pub enum Feature {
 #[derive(Clone)]
 pub struct Dependencies {
     pub options: Server,
-    pub disabled: Vec<Feature>,
+    pub additional: super::options::AdditionalOptions,
     pub clients: Clients,
     /// The Raft term that fences the writes of leader components.
     pub term: Option<u64>,
@@ -170,7 +170,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     };
     controllers::run_with_storage_option(
         &context,
-        !deps.disabled.contains(&Feature::LocalStorage),
+        !deps.additional.disable.contains(&Feature::LocalStorage),
         tasks,
     );
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
@@ -241,6 +241,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         annotations: BTreeMap::new(),
         taints: Vec::new(),
         kubelet: deps.kubelet.clone(),
+        kubelet_options: deps.additional.kubelet.clone(),
         cluster: settings::ClusterSettings::of(options),
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),

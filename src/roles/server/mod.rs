@@ -8,6 +8,7 @@ pub(super) mod components;
 mod etcd;
 mod listeners;
 mod open;
+pub mod options;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -79,11 +80,11 @@ impl TaskGroups {
 }
 
 /// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
+pub async fn run(options: Server, additional: options::AdditionalOptions) -> anyhow::Result<i32> {
     let groups = TaskGroups::default();
     let mut signals = ShutdownSignals::new()?;
     let master = tokio::select! {
-        started = start(options, disabled, &groups) => started.map(Some),
+        started = start(options, additional, &groups) => started.map(Some),
         () = signals.next() => Ok(None),
         () = groups.wait_for_failure() => Ok(None),
     };
@@ -130,7 +131,7 @@ struct RunningServer {
 
 async fn start(
     options: Server,
-    disabled: Vec<components::Feature>,
+    additional: options::AdditionalOptions,
     groups: &TaskGroups,
 ) -> anyhow::Result<RunningServer> {
     let started_at = std::time::Instant::now();
@@ -161,7 +162,7 @@ async fn start(
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
-    let deps = component_dependencies(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
+    let deps = component_dependencies(&master, &api, (kubelet, plan), additional, &slice, tasks)?;
     let leader_deps = deps.clone();
     let start_leader: leader::Start = Arc::new(move |term, group| {
         let deps = leader_deps.in_term(term);
@@ -205,7 +206,7 @@ fn component_dependencies(
     master: &Master,
     api: &Arc<Api>,
     (kubelet, plan): (Option<runtime::server::listener::Listener>, Option<backup::ScheduleConfig>),
-    disabled: Vec<components::Feature>,
+    additional: options::AdditionalOptions,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
@@ -216,7 +217,7 @@ fn component_dependencies(
         options: options.clone(),
         clients,
         term: None,
-        disabled,
+        additional,
         informers: Informers::new(admin, tasks),
         objects: master.objects.clone(),
         store: master.store.clone(),

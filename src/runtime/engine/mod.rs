@@ -192,6 +192,34 @@ pub struct ContainerSpec {
     pub stop_signal: String,
 }
 
+/// The settings of a new container beyond its [`ContainerSpec`]. Empty values select the engine's defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ContainerOptions {
+    /// Host devices that the container may use.
+    pub devices: Vec<Device>,
+    /// The parent cgroup: a path with the cgroupfs driver, a slice name with the systemd driver.
+    pub cgroup_parent: String,
+    /// How long the engine waits before SIGKILL when it stops the container itself.
+    pub stop_timeout: Option<Duration>,
+    /// The name of the OCI runtime.
+    pub runtime: String,
+    /// The soft and hard limit of open files.
+    pub open_files_limit: Option<i64>,
+}
+
+/// The engine's configuration beyond [`EngineInfo`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EngineFeatures {
+    /// The cgroup driver: "cgroupfs" or "systemd"; empty if the engine uses no cgroups.
+    pub cgroup_driver: String,
+    /// The names of the configured OCI runtimes.
+    pub runtimes: Vec<String>,
+    /// Whether containers keep running while the engine restarts.
+    pub live_restore: bool,
+}
+
 /// A container's lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
@@ -376,6 +404,22 @@ pub trait Engine: Send + Sync + 'static {
             [] => self.create(spec).await,
             _ => Err(EngineError::Failed("this engine does not support volumeDevices".to_owned())),
         }
+    }
+    /// Like [`Engine::create`], with further settings.
+    async fn create_with_options(
+        &self,
+        spec: &ContainerSpec,
+        options: &ContainerOptions,
+    ) -> Result<String> {
+        self.create_with_devices(spec, &options.devices).await
+    }
+    /// Returns the engine's cgroup driver, runtimes and other configuration.
+    async fn features(&self) -> Result<EngineFeatures> {
+        Ok(EngineFeatures::default())
+    }
+    /// Returns the bytes that a container uses in its writable layer and its log files.
+    async fn disk_usage(&self, _id: &str) -> Result<u64> {
+        Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
     }
     /// Starts a created container.
     async fn start(&self, id: &str) -> Result<()>;

@@ -4,6 +4,7 @@
 //! backoff.
 
 pub mod embedded;
+pub(crate) mod options;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -385,6 +386,8 @@ fn parse_auth_entry(key: &str, entry: &Value) -> Option<Credentials> {
 #[doc(hidden)]
 pub use self::ImageError as Refused;
 
+/// Starts the image manager's tasks.
+pub(super) fn start(_host: &super::SharedHost) {}
 #[cfg(test)]
 mod tests {
     use super::*;

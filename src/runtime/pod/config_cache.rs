@@ -53,12 +53,21 @@ pub struct ConfigCache {
     watches: Mutex<BTreeMap<Key, Watch>>,
     /// The volume manager.
     pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
+    /// The other node-wide managers.
+    pub(in crate::runtime) managers: crate::runtime::managers::Managers,
 }
 
 impl ConfigCache {
     /// Creates an empty cache.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self { client, tasks, on_change, watches: Mutex::default(), volumes: Default::default() }
+        Self {
+            client,
+            tasks,
+            on_change,
+            watches: Mutex::default(),
+            volumes: Default::default(),
+            managers: Default::default(),
+        }
     }
 
     /// Sets the objects that the pod `uid` refers to, starting and stopping watches as needed.

@@ -1,0 +1,9 @@
+//! `clusterd install`.
+
+/// The flags of `clusterd install`.
+#[derive(clap::Args, Debug)]
+pub struct InstallOptions {}
+
+pub async fn run(_options: InstallOptions) -> anyhow::Result<i32> {
+    anyhow::bail!("not implemented yet")
+}

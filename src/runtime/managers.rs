@@ -1,0 +1,31 @@
+//! The kubelet's node-wide managers and flags.
+
+use std::sync::OnceLock;
+
+use super::cgroups::CgroupManager;
+use super::options::KubeletOptions;
+use super::{Host, Node};
+
+/// The node-wide state that is not part of the public [`Host`].
+#[derive(Default)]
+pub(crate) struct Managers {
+    options: OnceLock<KubeletOptions>,
+    cgroups: CgroupManager,
+}
+
+impl Host {
+    pub(crate) fn options(&self) -> &KubeletOptions {
+        self.sources.managers.options.get_or_init(KubeletOptions::default)
+    }
+
+    pub(crate) fn cgroups(&self) -> &CgroupManager {
+        &self.sources.managers.cgroups
+    }
+}
+
+impl Node {
+    /// Sets the kubelet's flags. Call it before [`Node::start`].
+    pub(crate) fn set_options(&self, options: KubeletOptions) {
+        self.host.sources.managers.options.get_or_init(|| options);
+    }
+}

@@ -1,0 +1,1 @@
+//! Image pulls, image volumes and image garbage collection.

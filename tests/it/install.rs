@@ -1,0 +1,1 @@
+//! `clusterd install` and `clusterd support-bundle`.

@@ -1,0 +1,1 @@
+//! Eviction, static pods and device plugins.

@@ -1,0 +1,1 @@
+//! Auto-applied manifests, the audit log and OIDC.

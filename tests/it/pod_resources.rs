@@ -1,0 +1,1 @@
+//! Pod cgroups and in-place resize.
