@@ -121,11 +121,7 @@ pub struct Entry {
 
 /// Pairs a controller with its service account and its event source `component`. An empty `component`
 /// defaults to the service account name.
-fn controller_entry(
-    account: &'static str,
-    component: &'static str,
-    controller: impl Controller,
-) -> Entry {
+fn entry(account: &'static str, component: &'static str, controller: impl Controller) -> Entry {
     let user = format!("{ACCOUNTS}{account}");
     let component = if component.is_empty() { account } else { component };
     Entry { user, component, controller: Arc::new(controller) }
@@ -156,106 +152,74 @@ fn controller_entries(
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
     let mut all = vec![
         Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
-        controller_entry(
-            "namespace-controller",
-            "",
-            NamespaceController::new(informers, kinds(), clock()),
-        ),
-        controller_entry(
+        entry("namespace-controller", "", NamespaceController::new(informers, kinds(), clock())),
+        entry(
             "service-account-controller",
             "",
             service_account::default_account_controller(informers),
         ),
-        controller_entry(
-            "root-ca-cert-publisher",
-            "",
-            service_account::root_ca(informers, root_ca),
-        ),
-        controller_entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
-        controller_entry(
+        entry("root-ca-cert-publisher", "", service_account::root_ca(informers, root_ca)),
+        entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
+        entry(
             "resourcequota-controller",
             "",
             ResourceQuotaController::new(informers, kinds(), clock()),
         ),
-        controller_entry("endpoint-controller", "", EndpointsController::new(informers)),
-        controller_entry(
+        entry("endpoint-controller", "", EndpointsController::new(informers)),
+        entry(
             "endpointslice-controller",
             "endpoint-slice-controller",
             EndpointSliceController::new(informers),
         ),
-        controller_entry(
+        entry(
             MIRRORING,
             "endpoint-slice-mirroring-controller",
             EndpointSliceMirroring::new(informers),
         ),
-        controller_entry(
+        entry(
             "replication-controller",
             "",
             ReplicasController::<ReplicationController>::new(informers, clock()),
         ),
-        controller_entry(
+        entry(
             "replicaset-controller",
             "",
             ReplicasController::<ReplicaSet>::new(informers, clock()),
         ),
-        controller_entry(
-            "deployment-controller",
-            "",
-            DeploymentController::new(informers, clock()),
-        ),
-        controller_entry(
+        entry("deployment-controller", "", DeploymentController::new(informers, clock())),
+        entry(
             "daemon-set-controller",
             "daemonset-controller",
             DaemonSetController::new(informers, clock()),
         ),
-        controller_entry(
-            "statefulset-controller",
-            "",
-            StatefulSetController::new(informers, clock()),
-        ),
-        controller_entry("job-controller", "", JobController::new(informers, clock())),
-        controller_entry("cronjob-controller", "", CronJobController::new(informers, clock())),
-        controller_entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
-        controller_entry(
+        entry("statefulset-controller", "", StatefulSetController::new(informers, clock())),
+        entry("job-controller", "", JobController::new(informers, clock())),
+        entry("cronjob-controller", "", CronJobController::new(informers, clock())),
+        entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
+        entry(
             "disruption-controller",
             "controllermanager",
             DisruptionController::new(informers, kinds(), clock()),
         ),
-        controller_entry(
-            "disruption-controller",
-            "",
-            StaleDisruptionController::new(informers, clock()),
-        ),
-        controller_entry(
-            "node-controller",
-            "cidrAllocator",
-            NodeIpam::new(informers, context.cluster_cidr),
-        ),
-        controller_entry(
+        entry("disruption-controller", "", StaleDisruptionController::new(informers, clock())),
+        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
+        entry(
             "service-controller",
             "",
             LoadBalancerController::new(informers, context.servers.port),
         ),
-        controller_entry("node-controller", "", NodeTaintController::new(informers, clock())),
-        controller_entry("node-controller", "", NodeLifecycle::new(informers, clock())),
-        controller_entry(
+        entry("node-controller", "", NodeTaintController::new(informers, clock())),
+        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
+        entry(
             "node-controller",
             "taint-eviction-controller",
             TaintEviction::new(informers, clock()),
         ),
-        controller_entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
-        controller_entry("certificate-controller", "", certificates::Approver::new(informers)),
-        controller_entry(
-            "certificate-controller",
-            "",
-            certificates::Signer::new(informers, sign, clock()),
-        ),
-        controller_entry(
-            "certificate-controller",
-            "",
-            certificates::Cleaner::new(informers, clock()),
-        ),
-        controller_entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
+        entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
+        entry("certificate-controller", "", certificates::Approver::new(informers)),
+        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
+        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
+        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
     ];
     all.extend(volumes::all_volume_controllers(context, local_storage));
     all

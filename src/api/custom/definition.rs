@@ -116,7 +116,8 @@ pub(crate) struct Definition {
 impl Definition {
     /// Parses an entry. Reuses the compiled state of `before` if only metadata or conditions changed.
     pub(crate) fn from_entry(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
-        let summary: DefinitionSummary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
+        let decoded = serde_json::from_slice(&entry.value);
+        let summary = decoded.unwrap_or_else(|error| {
             tracing::error!(key = ?entry.key, %error, "failed to decode a CustomResourceDefinition");
             DefinitionSummary::default()
         });

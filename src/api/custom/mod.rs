@@ -73,8 +73,8 @@ pub(crate) fn refresh_registry(api: &Api) -> Arc<Registry> {
     new
 }
 
-/// Like [`refresh_registry`], but first catches up with the leader, to include CRDs just written through another
-/// master.
+/// Like [`refresh_registry`], but first catches up with the leader, to include CRDs just written through
+/// another master.
 pub(crate) async fn sync_registry_with_leader(api: &Api) -> Arc<Registry> {
     api.data.catch_up_past(0).await;
     refresh_registry(api)

@@ -60,8 +60,8 @@ pub(super) async fn to_storage_version(
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.storage_version) }
 }
 
-/// Returns a written object in the call's version, given the result of [`to_storage_version`] and the committed
-/// entry.
+/// Returns a written object in the call's version, given the result of [`to_storage_version`] and the
+/// committed entry.
 pub(super) async fn to_write_response(
     call: &Call,
     mut stored: Value,

@@ -111,15 +111,7 @@ async fn try_create_once(
     let mut object = admission.mutate(object).await?;
     let name = meta::name(&object).to_owned();
     dedup_owner_references(call, &mut object, "after mutating admission");
-    prepare::apply_defaults(call, &mut object);
-    prepare::set_system_fields(call, &mut object);
-    kind.strategy.prepare_create(&call.write(), &mut object);
-    if kind.strategy.counts_generation() {
-        meta::set(&mut object, &["metadata", "generation"], 1);
-    }
-    for text in kind.strategy.warnings(&object, None) {
-        call.warn(text);
-    }
+    prepare_new_object(call, &mut object);
     let key = call.key(&name);
     for _ in 0..ALLOCATIONS_MAX {
         let mut attempt = object.clone();
@@ -169,6 +161,20 @@ async fn try_create_once(
     }
     let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
     Err(Status::conflict(&kind.gvr(), &name, reason))
+}
+
+/// Sets the defaults and system fields of a new object, and reports its warnings.
+fn prepare_new_object(call: &Call, object: &mut Value) {
+    let kind = &call.kind;
+    prepare::apply_defaults(call, object);
+    prepare::set_system_fields(call, object);
+    kind.strategy.prepare_create(&call.write(), object);
+    if kind.strategy.counts_generation() {
+        meta::set(object, &["metadata", "generation"], 1);
+    }
+    for text in kind.strategy.warnings(object, None) {
+        call.warn(text);
+    }
 }
 
 /// Returns a transaction precondition that the new object's Namespace is unchanged since `snapshot`. The

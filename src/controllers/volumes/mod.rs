@@ -1,8 +1,8 @@
 //! The PersistentVolume controllers.
 //!
-//! Each is defined by a [`ControllerDefinition`], whose `plan` function computes the API writes from the informer caches.
-//! One reconcile writes an object at most once; the resulting watch event requeues the key, and the next
-//! reconcile takes the next step.
+//! Each is defined by a [`ControllerDefinition`], whose `plan` function computes the API writes from the
+//! informer caches. One reconcile writes an object at most once; the resulting watch event requeues the
+//! key, and the next reconcile takes the next step.
 
 mod attach;
 mod bind;

@@ -49,7 +49,10 @@ macro_rules! commands {
             Config(config::Config),
         }
 
-        pub(super) async fn dispatch(command: Command, global: &GlobalFlags) -> anyhow::Result<i32> {
+        pub(super) async fn dispatch(
+            command: Command,
+            global: &GlobalFlags,
+        ) -> anyhow::Result<i32> {
             match command {
                 $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
                 Command::Config(options) => options.run(global).await,

@@ -34,7 +34,8 @@ pub(super) fn kinds_defined_by_crd(object: &Value) -> Vec<Kind> {
     versions.filter(|version| version["served"] == true).map(kind).collect()
 }
 
-/// Returns whether `kind` comes from a CRD in the manifests (see [`kinds_defined_by_crd`]) instead of API discovery.
+/// Returns whether `kind` comes from a CRD in the manifests (see [`kinds_defined_by_crd`]) instead of API
+/// discovery.
 pub(super) fn is_pending(kind: &Kind) -> bool {
     kind.verbs.is_empty()
 }

@@ -90,13 +90,8 @@ impl NodeStreams for LocalNode {
 
 /// Routes a kubelet API request to its handler.
 pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-    let path: Vec<String> = request
-        .uri()
-        .path()
-        .split('/')
-        .skip(1)
-        .map(|part| percent::decode_query(&part.replace('+', "%2B")))
-        .collect();
+    let decode = |part: &str| percent::decode_query(&part.replace('+', "%2B"));
+    let path: Vec<String> = request.uri().path().split('/').skip(1).map(decode).collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let query = Query::parse(request.uri().query().unwrap_or(""));
     match path.as_slice() {

@@ -1,7 +1,8 @@
 //! The node's volume manager: claims, generic ephemeral volumes, inline NFS and inline CSI volumes.
 //!
-//! Each pod with such volumes has one task ([`super::mounter`]) from [`wait_for_pod_mounts`] to [`unmount_pod_volumes`].
-//! Operations on the same storage are serialized; a slow volume delays only the pods that use it.
+//! Each pod with such volumes has one task ([`super::mounter`]) from [`wait_for_pod_mounts`] to
+//! [`unmount_pod_volumes`]. Operations on the same storage are serialized; a slow volume delays only the
+//! pods that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -55,6 +55,13 @@ impl AdaptiveTimeout {
     }
 }
 
+/// Returns a timeout in ticks from `min` to twice `min`, chosen deterministically from `seed`.
+pub(super) fn randomize(min: u64, seed: &[u64]) -> usize {
+    let mut writer = crate::store::encoding::codec::Writer::default();
+    writer.write_varints(seed);
+    (min + u64::from(crc32fast::hash(&writer.0)) % min) as usize
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,7 +28,6 @@ use super::{HelperThreads, Proposal, RaftThreadInput, logger};
 use crate::store::config::Config;
 use crate::store::disk::space::SpaceMonitor;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::codec::Writer;
 use crate::store::encoding::command;
 use crate::store::error::Error;
 use crate::store::members::{ChangeStatus, Members};
@@ -579,11 +578,8 @@ impl Node {
         let base = self.config.election_ticks as u64;
         let key = (self.raw.raft.term, self.timeout.timeout_multiplier(self.ticks, base));
         if key != self.election.0 {
-            let mut seed = Writer::default();
-            seed.write_varints(&[self.config.node_id, self.shared.salt, key.0]);
-            let min = base * key.1;
-            let spread = u64::from(crc32fast::hash(&seed.0)) % min;
-            self.election = (key, (min + spread) as usize);
+            let seed = [self.config.node_id, self.shared.salt, key.0];
+            self.election = (key, election_timeout::randomize(base * key.1, &seed));
         }
         self.raw.raft.set_randomized_election_timeout(self.election.1);
     }

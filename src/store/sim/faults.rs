@@ -87,9 +87,9 @@ impl Fault {
         let fault = match kind {
             FaultKind::Crash => {
                 let power = world.random_bool_per_mille(500);
-                world.running_member_ids().into_iter().filter(|one| *one == id).for_each(|id| {
+                if world.running_member_ids().contains(&id) {
                     world.kill(id, power);
-                });
+                }
                 Fault::Once
             }
             FaultKind::Blackout => {
@@ -97,11 +97,8 @@ impl Fault {
                 Fault::Once
             }
             FaultKind::FailedSync => {
-                let fault = if world.random_bool_per_mille(500) {
-                    DiskFault::Persisted
-                } else {
-                    DiskFault::Lost
-                };
+                let persisted = world.random_bool_per_mille(500);
+                let fault = if persisted { DiskFault::Persisted } else { DiskFault::Lost };
                 world.member(id).sim_disk.inject_sync_failure(0, fault);
                 Fault::Once
             }
@@ -116,10 +113,7 @@ impl Fault {
             }
             FaultKind::PartialPartition => disconnect_links(world, vec![(id, other), (other, id)]),
             FaultKind::BadNetwork => {
-                let [lost, twice, late] = [200, 200, 300].map(|max| world.random_in((0, max)));
-                let network = &mut world.network;
-                (network.lost, network.twice) = (lost as u32, twice as u32);
-                (network.late, network.late_ms) = (late as u32, 3_000);
+                degrade_network(world);
                 Fault::BadNetwork
             }
             FaultKind::Freeze => {
@@ -170,6 +164,14 @@ impl Fault {
             }
         }
     }
+}
+
+/// Makes the network drop, duplicate and delay a random share of messages.
+fn degrade_network(world: &mut SimCluster) {
+    let [lost, twice, late] = [200, 200, 300].map(|max| world.random_in((0, max)));
+    let network = &mut world.network;
+    (network.lost, network.twice) = (lost as u32, twice as u32);
+    (network.late, network.late_ms) = (late as u32, 3_000);
 }
 
 fn disconnect_links(world: &mut SimCluster, links: Vec<(u64, u64)>) -> Fault {

@@ -3,11 +3,14 @@
 //! Reasons and details copy upstream (`pod-security-admission/policy`), because users see them in errors
 //! and warnings.
 
+mod messages;
+
 use std::collections::BTreeSet;
 
 use super::super::list_at_path;
 use super::policy::Level;
 use crate::object::{Value, meta};
+use messages::{container_list, describe_violators, join_quoted, pluralize};
 
 /// The input of a check: the annotations and spec of a pod or pod template.
 pub(super) struct Pod<'a> {
@@ -106,27 +109,6 @@ fn violating_containers<'a>(
         .filter(|container| fails(container))
         .map(|container| meta::text(container, &["name"]))
         .collect()
-}
-
-fn join_quoted<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<String> = texts.into_iter().map(|text| format!("{:?}", text.as_ref())).collect();
-    texts.join(", ")
-}
-
-fn pluralize<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
-    if count == 1 { one } else { many }
-}
-
-fn container_list(names: &[&str]) -> String {
-    format!("{} {}", pluralize("container", "containers", names.len()), join_quoted(names))
-}
-
-/// Describes where a forbidden value is set: on the pod, on containers, or both.
-fn describe_violators(pod_violates: bool, names: &[&str]) -> Option<String> {
-    let containers = (!names.is_empty()).then(|| container_list(names));
-    let parts: Vec<String> =
-        pod_violates.then(|| "pod".to_owned()).into_iter().chain(containers).collect();
-    (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
 fn is_true_at_path(value: &Value, path: &[&str]) -> bool {

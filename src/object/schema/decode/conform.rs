@@ -182,6 +182,18 @@ impl<'s> TypedDecoder<'s> {
                 Err(text) => self.record_error(text),
             },
             (Type::SchemaOr(or, id), node) => self.decode_schema_union(*or, *id, node),
+            (ty, node) => self.decode_formatted_scalar(node, ty, at),
+        }
+    }
+
+    /// Decodes bytes, timestamps, quantities and int-or-string values. Anything else is a type mismatch.
+    fn decode_formatted_scalar(
+        &mut self,
+        node: Node,
+        ty: &Type,
+        at: Option<&FieldPath>,
+    ) -> Option<Value> {
+        match (ty, node) {
             (Type::Bytes, Node::String(text)) => match normalize_base64(&text) {
                 Ok(text) => Some(Value::String(text)),
                 Err(error) => self.record_error(error),
