@@ -35,7 +35,8 @@ impl Metrics for AlarmMetrics {
                             from the others' (CORRUPT).";
         let mut family = ScrapeTimeFamily::new(NAME, HELP);
         let (own, raised) = (self.0.member_id(), self.0.alarms());
-        // Always export this master's series, also with value 0, so that alert rules can be tested.
+        // Always export this master's alarm time series, even with value 0, so that alert rules can be
+        // tested.
         let mut presented = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
         presented.extend(raised.iter().copied());
         for (member, alarm) in presented {
@@ -89,7 +90,7 @@ mod tests {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
         let full = Config { disk_free_bytes_min: u64::MAX / 2, ..Config::new(dir.path()) };
         let store = Store::open(full, &tasks).await.unwrap();
-        // Free space is checked before a write.
+        // The store checks free disk space before a write, so a write is needed to raise the alarm.
         let rejected = store.txn(Txn::new(Keyspace::Internal).then(Op::put("a", "1"))).await;
         assert!(rejected.is_err());
         let mut text = String::new();

@@ -13,7 +13,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The control-plane role label. Its value is empty, as with kubeadm.
 const LABEL: &str = "node-role.kubernetes.io/control-plane";
 
-/// Adds the label whenever the Node `name` lacks it. A value set by an administrator is preserved.
+/// Adds the control-plane role label whenever the Node `name` lacks it. A value set by an administrator
+/// is preserved.
 pub fn spawn(name: String, nodes: Informer<Node>, client: SharedClient, tasks: &Tasks) {
     tasks.spawn_loop("control-plane label", RESTART, move || {
         run(name.clone(), nodes.clone(), client.clone())

@@ -14,7 +14,7 @@ use crate::client::SharedClient;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The slice's namespace and name.
+/// The namespace and name of the EndpointSlice that lists the masters.
 pub const SLICE: (&str, &str) = ("default", "kubernetes");
 
 /// The masters' URLs, sorted; empty until they are known.
@@ -40,7 +40,7 @@ pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) 
                     return;
                 }
                 let mut urls = master_urls_from_slice(slice);
-                // Ignore an empty slice: the previous list is more useful than none.
+                // Ignore an empty EndpointSlice: the previous list of masters is more useful than none.
                 if !urls.is_empty() {
                     urls.retain(|url| *url != own);
                     sender.send_if_modified(|known| {

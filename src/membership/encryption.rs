@@ -31,12 +31,12 @@ const REPORT_PREFIX: &str = "encryption/masters/";
 pub struct MasterEncryptionStatus {
     /// The master's node name.
     pub name: String,
-    /// The ID of the last rotation request that it has executed.
+    /// The ID of the last key rotation request that the master has executed.
     #[serde(rename = "order")]
     pub request_id: String,
     /// The ID of the encryption key used for new writes.
     pub key: String,
-    /// When that key was created (RFC 3339).
+    /// When the current encryption key was created (RFC 3339).
     pub since: String,
     /// Whether all stored data has been re-encrypted with the current key.
     pub settled: bool,
@@ -55,7 +55,8 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
     tasks.spawn_loop("encryption", RESTART, move || {
         let (store, report_key, name) = (store.clone(), report_key.clone(), name.clone());
         async move {
-            // Watch before reading, so that a concurrent request is seen twice rather than missed.
+            // Watch before reading, so that a concurrent rotation request is seen twice rather than
+            // missed.
             let mut requests = store.watch(Keyspace::Internal, KeyRange::key(REQUEST_KEY), 0)?;
             let mut state = store.encryption();
             loop {

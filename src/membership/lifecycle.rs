@@ -66,7 +66,7 @@ pub async fn transfer_leadership(store: &Store) {
     if !is_leader || store.members().voters.len() < 2 {
         return;
     }
-    // A failure is expected when all masters shut down together.
+    // The leadership transfer is expected to fail when all masters shut down together.
     match tokio::time::timeout(TRANSFER_TIMEOUT, store.transfer_leadership(None)).await {
         Ok(Ok(())) => tracing::info!("transferred leadership before shutdown"),
         Ok(Err(error)) => tracing::info!(%error, "failed to transfer leadership before shutdown"),

@@ -33,14 +33,15 @@ pub struct MemberState {
     pub cluster: String,
     /// The IDs of earlier clusters that this one replaced through a restore or quorum-loss recovery.
     pub former_clusters: BTreeSet<String>,
-    /// The join was accepted, but the store has not been created yet.
+    /// Whether the cluster has accepted this master's join request but its local store does not exist
+    /// yet.
     pub joining: bool,
-    /// The settings of a cluster that was joined or restored.
+    /// The cluster settings from the join response or the restored snapshot, if any.
     pub settings: Option<Value>,
     dir: PathBuf,
 }
 
-/// The server flags that determine how a master enters a cluster.
+/// The server flags that determine whether a master creates a cluster or joins one.
 #[derive(Clone, Default)]
 pub struct Options {
     pub data_dir: PathBuf,
@@ -78,8 +79,9 @@ impl MemberState {
         Ok(Self { member, cluster, former_clusters, joining, settings, dir })
     }
 
-    /// Deletes the saved join response once the store exists; the store itself records that it awaits a
-    /// Raft snapshot. If the store is lost after this, the master has to join as a new member.
+    /// Deletes the saved join response once the local store exists. From then on, the store records that
+    /// it is waiting for a Raft snapshot from the leader. If the store is lost later, the master has to
+    /// join as a new member.
     pub fn finish_join(&self) -> anyhow::Result<()> {
         Ok(ignore_not_found(std::fs::remove_file(self.dir.join(JOINING)))?)
     }
@@ -143,7 +145,7 @@ fn write_join_response_files(dir: &Path, response: &JoinResponse) -> anyhow::Res
     Ok(())
 }
 
-/// Checks that a directory with a CA belongs to the same cluster as the token.
+/// Checks that the CA in the data directory, if there is one, matches the join token's CA hash.
 fn check_token_matches_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
     let Some(pem) = read_secret(&dir.join("pki/ca.crt"))? else { return Ok(()) };
     use rustls::pki_types::{CertificateDer, pem::PemObject};

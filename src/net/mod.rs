@@ -163,7 +163,7 @@ impl Network {
     pub async fn ready(&self) {
         let mut ready = self.ready.clone();
         if ready.wait_for(|ready| *ready).await.is_err() {
-            // The network has shut down, so the caller is about to be cancelled too.
+            // The network has shut down and will never be ready. Block until the caller is cancelled too.
             std::future::pending::<()>().await;
         }
     }
@@ -219,7 +219,8 @@ async fn restore_rules_on_change(
     dirty: Arc<DirtyServices>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    // Only this task takes the lock. The socket survives task restarts so that no notification is lost.
+    // The socket's mutex is uncontended. It lets the socket outlive restarts of this task, so that no
+    // nftables notification is lost.
     let mut notifications = notifications.lock().await;
     loop {
         let (mut proxy_changed, mut docker_changed) = (false, false);

@@ -146,8 +146,8 @@ impl ServiceSync {
         self.ready.subscribe()
     }
 
-    /// Runs until `stop`. The first sync waits for the informer caches, so that it does not delete valid
-    /// rules left by the previous process.
+    /// Runs the Service sync loop until it is cancelled. The first sync waits for the informer caches, so
+    /// that it does not delete valid rules left by the previous process.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = async {
@@ -194,8 +194,8 @@ impl ServiceSync {
         Ok(())
     }
 
-    /// Recomputes the reserved node addresses and ports. If they changed, adds all Services with external
-    /// addresses to `keys`.
+    /// Recomputes the node addresses and ports that Services may not claim. If they changed, adds all
+    /// Services with external addresses to the current sync.
     fn update_reserved_ports(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
         let servers = self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE);
         let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);

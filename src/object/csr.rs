@@ -85,7 +85,8 @@ impl SigningRequest {
 
     /// Returns the requested IPv4 address if it is the only subject alternative name.
     pub(crate) fn sole_ipv4_alt_name(&self) -> Option<std::net::Ipv4Addr> {
-        // Match the raw DER that would be signed: a SEQUENCE of exactly one iPAddress.
+        // Match the raw DER of the subjectAltName extension, which is what gets signed: a SEQUENCE of
+        // exactly one iPAddress.
         let address = self.alternative_names.as_ref()?.strip_prefix(&[0x30, 6, 0x87, 4])?;
         <[u8; 4]>::try_from(address).ok().map(Into::into)
     }

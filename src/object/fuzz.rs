@@ -63,7 +63,7 @@ fn jsonpath_agrees_with_json_pointer() {
     });
 }
 
-/// One operation of RFC 6902, without the extensions of Kubernetes.
+/// A reference implementation of one JSON patch operation (RFC 6902), without Kubernetes' extensions.
 fn apply_rfc6902_operation(document: &mut Value, op: &Value) -> Option<()> {
     let (kind, path) = (op["op"].as_str()?, op["path"].as_str()?);
     let mut value = op.get("value").cloned();
@@ -113,7 +113,7 @@ fn json_patches_follow_rfc_6902() {
     });
 }
 
-/// The algorithm of RFC 7386.
+/// A reference implementation of JSON merge patch (RFC 7386).
 fn apply_rfc7386_merge(target: &Value, patch: &Value) -> Value {
     let Value::Object(changes) = patch else { return patch.clone() };
     let mut result = target.as_object().cloned().unwrap_or_default();

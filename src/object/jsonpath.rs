@@ -18,7 +18,7 @@ const VISITS_PER_VALUE: usize = 32;
 struct VisitBudget<'v> {
     root: &'v Value,
     spent: Cell<usize>,
-    /// Computed only for the few evaluations that exceed [`VISITS_MIN`].
+    /// The visit limit for this document, computed only if an evaluation exceeds [`VISITS_MIN`].
     limit: OnceCell<usize>,
 }
 
@@ -52,7 +52,7 @@ pub struct Template {
 enum TemplatePart {
     Text(String),
     Path(Vec<PathStep>),
-    /// Renders the parts once for each value that the path selects.
+    /// A `{range}` block, whose body is rendered once for each value that its path selects.
     Range(Vec<PathStep>, Vec<TemplatePart>),
 }
 
@@ -326,7 +326,7 @@ impl<'t> Parser<'t> {
         Ok(&rest[..at])
     }
 
-    /// Parses text and actions until the end of input or the `{end}` of a range.
+    /// Parses text and `{...}` expressions until the end of input or the `{end}` of a range.
     fn parse_template_parts(&mut self, depth: usize) -> Result<Vec<TemplatePart>, String> {
         if depth > RANGE_DEPTH_MAX {
             return Err(format!("ranges nest deeper than {RANGE_DEPTH_MAX} levels"));
@@ -364,7 +364,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// Parses the steps of an action up to its closing brace.
+    /// Parses the path steps of a `{...}` expression up to its closing brace.
     fn parse_path_steps(&mut self) -> Result<Vec<PathStep>, String> {
         let mut steps = Vec::new();
         loop {

@@ -1,6 +1,7 @@
 //! Names shared by a node that requests certificates and the controllers that approve them.
 
-/// The Node annotation that holds the hash of the key that the node's certificates are issued for.
+/// The Node annotation that holds the hash of the node's public key, for which its certificates are
+/// issued.
 pub const IDENTITY_KEY: &str = "clusterd.io/identity-key";
 
 /// The signer of kubelet serving certificates.

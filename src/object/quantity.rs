@@ -10,9 +10,9 @@ const NANOS: i128 = 1_000_000_000;
 /// The family of suffixes that a quantity was written in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Format {
-    /// 1000-based: n u m k M G T P E.
+    /// Decimal SI suffixes (powers of 1000): n u m k M G T P E.
     DecimalSi,
-    /// 1024-based: Ki Mi Gi Ti Pi Ei.
+    /// Binary suffixes (powers of 1024): Ki Mi Gi Ti Pi Ei.
     BinarySi,
     /// Powers of ten: e3, E-2.
     DecimalExponent,
@@ -153,7 +153,8 @@ fn parse_suffix(suffix: &str) -> Option<(i128, i32, Format)> {
     }
 }
 
-/// `whole.fraction * multiplier * 10^exponent` in nanos, rounded up, capped at upstream's 2^63-1.
+/// Computes `whole.fraction * multiplier * 10^exponent` in nano-units, rounded up and capped at
+/// upstream's maximum quantity, 2^63-1.
 fn to_nanos(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i128 {
     const CAP: i128 = i64::MAX as i128 * NANOS;
     let mut mantissa: i128 = 0;

@@ -17,7 +17,7 @@ use crate::client::servers::Server;
 use crate::membership::discovery::MasterUrls;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The file with the discovered URLs, one per line.
+/// The name of the file that stores the discovered master URLs, one per line.
 const FILE: &str = "masters";
 
 #[derive(Clone)]
@@ -34,8 +34,8 @@ impl MasterList {
         Ok(Self { file: directory.join(FILE), join: join? })
     }
 
-    /// Returns all candidate URLs. The discovered ones are shuffled, so that agents that start together
-    /// do not all choose the same master.
+    /// Returns the URLs of all known masters. The discovered ones are shuffled, so that agents that start
+    /// together do not all choose the same master.
     pub fn all(&self) -> anyhow::Result<Vec<String>> {
         let stored = pki::read_secret(&self.file)?.unwrap_or_default();
         let stored = stored.lines().filter(|url| Server::parse(url, None).is_ok());
@@ -48,7 +48,7 @@ impl MasterList {
         masters
     }
 
-    /// Deletes the persisted list, after joining another cluster.
+    /// Deletes the persisted list of masters. Called after the agent has joined another cluster.
     pub fn clear(&self) -> std::io::Result<()> {
         super::remove(&self.file)
     }

@@ -28,7 +28,7 @@ pub const CACHE: &str = "kept";
 /// The file that caches the cluster settings.
 pub const CLUSTER: &str = "cluster.json";
 
-/// Loads the stored identity, or obtains a new one with the join token.
+/// Loads the agent's stored credentials, or obtains new ones by TLS bootstrapping with the join token.
 pub async fn load_or_bootstrap(
     servers: &[String],
     token_file: Option<&Path>,

@@ -120,7 +120,7 @@ impl ServingCertificate {
         let created =
             http.create(&Target::all(&requests, ""), body, &WriteOptions::default()).await;
         let revision = match created {
-            // Without a resource version, the watch starts with the current state of the request.
+            // An empty resource version makes the watch start with the CSR's current state.
             Err(status) if status.is_already_exists() => String::new(),
             created => meta::resource_version(&created?).to_owned(),
         };

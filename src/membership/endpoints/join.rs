@@ -77,7 +77,8 @@ impl Endpoint for JoinEndpoint {
             .check_member_version(supports.unwrap_or(format::INITIAL))
             .map_err(forbidden)?;
         masters.store.add_learner(id).await.map_err(failure)?;
-        // Add the learner before writing its record: the leader marks records of non-members as removed.
+        // Add the Raft learner before storing its member record (name and URL), because the leader marks
+        // the records of non-members as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
         tracing::info!(master = %record.name, url = %record.url, from = ?request.source, "master joined as a learner");
         let members = records::list(&masters.store).into_iter();
@@ -112,7 +113,7 @@ impl EndpointState {
         }
         let members = self.store.members();
         if members.contains(id) && !members.learners.contains(&id) {
-            // A master that retries an interrupted join is still a learner and does not get here.
+            // Only voters reach this point: a master that retries an interrupted join is still a learner.
             let id = id_text(id);
             return Err(forbidden(format!(
                 "master {id} is already a voter, but has lost its Raft state: remove it first \

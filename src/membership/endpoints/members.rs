@@ -93,7 +93,8 @@ impl EndpointState {
         if request.method == Method::DELETE {
             let id = member("member")?;
             if id == self.store.member_id() && self.store.members().voters.len() > 1 {
-                // A removed leader could not return the remaining members, so transfer leadership first.
+                // A leader that removed itself could not respond with the new member list, so transfer
+                // leadership first.
                 let leader = self.transfer_leadership().await?;
                 return self.forward_to_leader(leader, request).await;
             }
@@ -176,7 +177,7 @@ impl Endpoint for MembersEndpoint {
             None if is_read => Ok(masters.list_members()),
             None => masters.promote_or_remove_member(&request).await,
             Some(leader) => match masters.forward_to_leader(leader, &request).await {
-                // Fall back to the local view if the leader is unreachable.
+                // If the leader is unreachable, return this master's own member list.
                 Err(status) if is_read && status.code >= 500 => Ok(masters.list_members()),
                 other => other,
             },

@@ -16,7 +16,7 @@ use crate::store::Store;
 pub struct EndpointState {
     pub store: Store,
     pub pki: Arc<Pki>,
-    /// Used to look up Nodes.
+    /// Read access to API objects, used to look up Nodes.
     pub objects: SharedObjects,
     /// The cluster settings to send to a joining master.
     pub settings: Value,

@@ -19,8 +19,8 @@ pub(crate) const PATH: &str = "/clusterd/v1/version";
 /// How long to wait for each master to report the newest cluster version that it supports.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A POST asks every master for the newest cluster version that it supports. With `{"raise": true}` it
-/// also raises the cluster version.
+/// The cluster version endpoint. A POST asks every master for the newest cluster version that it
+/// supports. With `{"raise": true}` it also raises the cluster version.
 pub(crate) struct VersionEndpoint(pub(crate) Store);
 
 #[async_trait]

@@ -49,7 +49,7 @@ pub(super) struct Hello {
 pub(super) enum HelloResponse {
     #[serde(rename = "greeting")]
     Hello(Hello),
-    /// The caller was removed from the cluster.
+    /// The connecting master has been removed from the cluster.
     Removed,
     /// The responder belongs to another cluster, which may have replaced the caller's through a restore
     /// or recovery.
@@ -59,7 +59,7 @@ pub(super) enum HelloResponse {
         #[serde(rename = "went_on")]
         supersedes_caller: bool,
     },
-    /// The handshake was rejected for this reason.
+    /// The handshake was rejected. Holds the reason.
     #[serde(rename = "refused")]
     Rejected(String),
 }
@@ -83,7 +83,7 @@ impl Peers {
         Hello { cluster, is_serving, supports: Some(format::SUPPORTED), record }
     }
 
-    /// Rejects a peer whose release could not read the cluster's data.
+    /// Rejects a peer whose clusterd release is too old to read the cluster's data.
     fn check_version(&self, peer: &Hello) -> Result<(), String> {
         let supports = peer.supports.unwrap_or(format::INITIAL);
         self.started.get().map_or(Ok(()), |(store, _)| store.check_member_version(supports))

@@ -33,7 +33,7 @@ impl HandshakeError {
     fn log(&self, master: &str, from: SocketAddr) {
         match self {
             Self::Io(error) => tracing::debug!(%from, master, %error, "peer handshake failed"),
-            // This is how a removed master learns of its removal.
+            // A removed master learns of its removal from this rejected handshake.
             Self::Removed => tracing::info!(%from, master, "rejected a removed master"),
             error => tracing::warn!(%from, master, %error, "rejected peer connection"),
         }
@@ -47,7 +47,7 @@ impl Peers {
     async fn store_peer_url(&self, store: &Store, id: u64, url: &str) {
         let mut leadership = store.leadership();
         let mut failures = 0;
-        // The write needs a leader.
+        // Writing the peer's URL to the store needs a Raft leader, so wait for one.
         while leadership.wait_for(|now| now.leader_id.is_some()).await.is_ok() {
             match addresses::store_peer_url(store, id, url).await {
                 Ok(()) => return,

@@ -72,9 +72,9 @@ pub struct Peers {
     links: RwLock<HashMap<u64, Arc<PeerConnection>>>,
     connected_peers: watch::Sender<BTreeSet<u64>>,
     started: OnceLock<(Store, Arc<Pki>)>,
-    /// This master has finished startup and is a voter.
+    /// Whether this master has finished startup and is a Raft voter.
     serving: AtomicBool,
-    /// Another master of this cluster is known to be serving.
+    /// Whether another master of this cluster is known to have finished startup.
     cluster_is_live: AtomicBool,
     tasks: Tasks,
 }

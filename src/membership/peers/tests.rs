@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A store and a loopback port that serves only the peer protocol.
+/// A test master: a store and a loopback port that serves only the peer protocol.
 struct Master {
     store: Store,
     pki: Arc<Pki>,

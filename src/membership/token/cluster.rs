@@ -19,7 +19,7 @@ use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The file name in the data directory.
+/// The name of the join token file in the data directory.
 pub const FILE: &str = "token";
 /// The label on the Secret of the default token.
 const LABEL: &str = "clusterd.io/join-token";
@@ -29,7 +29,7 @@ pub fn default_token_list_options() -> ListOptions {
     ListOptions { label_selector: format!("{LABEL}=cluster"), ..ListOptions::default() }
 }
 
-/// Returns the Secret for `token` as the default token.
+/// Builds the Secret that stores `token`, labelled as the cluster's default join token.
 pub fn secret(token: &JoinToken) -> Value {
     token.to_secret("the cluster's own join token", None, json!({LABEL: "cluster"}))
 }
@@ -65,7 +65,7 @@ impl DefaultToken {
         JoinToken::from_secret(&tokens.last()?.to_value(), &self.pin)
     }
 
-    /// Runs `sync` now and after each change, until `tasks` stop.
+    /// Runs a reconciler now and whenever the default join token changes, until `tasks` stop.
     fn spawn_reconciler(
         self,
         name: &'static str,

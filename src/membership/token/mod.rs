@@ -63,7 +63,7 @@ impl JoinToken {
         }
     }
 
-    /// Parses the text format. The error never contains the input.
+    /// Parses a join token string. The error never contains the input, which is secret.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID: &str = "invalid join token: expected K10<hash>::<id>.<secret>, as printed \
                                by `clusterd token create`";

@@ -24,7 +24,7 @@ use crate::client::node::{Connection, NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
 
-/// Maximum size of an error body.
+/// Maximum size of the body of a node's error response.
 const ERROR_BYTES_MAX: usize = 1024 * 1024;
 
 /// Accepts tunnel connections from nodes.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// The ALPN name of the tunnel protocol.
 pub const ALPN: &[u8] = b"clusterd-node/1";
-/// The CONNECT authority that selects the node's streaming server.
+/// The HTTP/2 CONNECT target (`:authority`) that selects the kubelet's streaming server.
 pub const KUBELET: &str = "kubelet:10250";
 /// The media type of an error Status from the node, as opposed to streamed content.
 pub const STATUS_MEDIA_TYPE: &str = "application/vnd.clusterd.status+json";

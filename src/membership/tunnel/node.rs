@@ -52,7 +52,8 @@ struct TunnelRequestHandler {
     tasks: Tasks,
 }
 
-/// Returns the CA and client certificate. It is called for each connection, to pick up renewals.
+/// A callback that returns the CA and the node's client certificate. It is called for each connection, to
+/// pick up renewed certificates.
 pub type Credentials = Arc<dyn Fn() -> anyhow::Result<ClientTlsOptions> + Send + Sync>;
 
 /// Maintains a tunnel to each of `masters` until `tasks` stop.

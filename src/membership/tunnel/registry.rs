@@ -32,7 +32,8 @@ pub struct NodeRegistry {
 }
 
 impl NodeRegistry {
-    /// Returns a registry whose requests wait for nodes during [`STARTUP_GRACE`].
+    /// Returns a registry in which requests wait for a node's tunnel instead of failing, for the first
+    /// [`STARTUP_GRACE`] after the master starts.
     pub fn with_startup_grace() -> Self {
         Self { grace_deadline: Some(Instant::now() + STARTUP_GRACE), ..Self::default() }
     }
@@ -84,7 +85,8 @@ impl NodeRegistry {
     }
 }
 
-/// Returns a retryable error: another master may have a tunnel, or this one may have one soon.
+/// Returns the error for a node without a tunnel. It is retryable, because another master may have a
+/// tunnel to the node, or the node may reconnect soon.
 fn not_connected_error(node: &str) -> Status {
     let mut status = Status::unavailable(format!("node {node:?} is not connected"));
     status.details = Some(Box::new(Details { retry_after_seconds: 1, ..Details::default() }));

@@ -186,8 +186,8 @@ impl Response {
         self.bytes[2] &= !4;
     }
 
-    /// Appends the records of the queried type, with `owner` as their name. Clients use the first
-    /// address, so the order is rotated by the request ID.
+    /// Appends the records of the queried type, with `owner` as their owner name. Clients use the first
+    /// address, so the records are rotated by the query ID to spread the load.
     fn append_sets(&mut self, sets: &[RecordSet], query_type: u16, owner: [u8; 2]) {
         let id = usize::from(u16::from_be_bytes([self.bytes[0], self.bytes[1]]));
         for set in sets.iter().filter(|set| query_type == set.kind || query_type == kind::ANY) {
@@ -230,7 +230,8 @@ impl Response {
     }
 
     fn finish_bad_version(self) -> Vec<u8> {
-        // BADVERS is 16; its upper bits go in the OPT record.
+        // The extended response code BADVERS (16) does not fit in the header; its upper bits go in the
+        // OPT record.
         self.encode(0, 1)
     }
 

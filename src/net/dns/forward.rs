@@ -297,7 +297,7 @@ async fn query_tcp(server: SocketAddr, sent: &[u8], question: &Question) -> io::
         .ok_or_else(|| io::Error::other("DNS response does not match the query"))
 }
 
-/// Returns whether `message` is the response to `sent`.
+/// Returns whether a received DNS message is the response to the forwarded query `sent`.
 fn is_response_to(message: &[u8], sent: &[u8], question: &Question) -> bool {
     message.len() >= question.end
         && message[..2] == sent[..2]

@@ -19,13 +19,13 @@ pub enum Record {
     A(Ipv4Addr),
     /// An alias, for an ExternalName Service.
     Cname(Name),
-    /// The name that a reverse lookup returns.
+    /// A PTR record: the name that a reverse lookup returns.
     Ptr(Name),
     /// An SRV record, with the target's address for the additional section.
     Srv {
         /// The port number.
         port: u16,
-        /// The number of targets, which determines the SRV weight.
+        /// The number of SRV targets for this port, which determines each record's weight.
         among: u16,
         /// The target host name.
         target: Name,

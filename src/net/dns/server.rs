@@ -127,7 +127,7 @@ async fn serve_udp(
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     loop {
         let (length, client) = tokio::select! {
-            // A receive error is left over from an earlier response to a client that is gone. The socket
+            // A UDP receive error refers to an earlier response that could not be delivered. The socket
             // still works.
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,

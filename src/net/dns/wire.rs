@@ -95,7 +95,7 @@ pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
 /// The parsed question of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
-    /// The name in lower case.
+    /// The queried name (QNAME) in lower case.
     pub name: Name,
     /// The record type (QTYPE).
     pub kind: u16,
@@ -121,7 +121,7 @@ pub struct Edns {
 /// How to handle a request that is not a valid query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidQuery {
-    /// Drop it: it is shorter than a header, or is a response.
+    /// Drop the message: it is shorter than a DNS header, or is a response.
     Silently,
     /// Respond with this error code.
     With(Code),

@@ -59,12 +59,12 @@ pub struct Snapshot {
     nodes: imbl::HashMap<Name, Arc<Node>>,
     /// The cluster domain in wire format.
     pub zone: Name,
-    /// The name `pod.<zone>`.
+    /// The parent domain of pod A records, `pod.<zone>`.
     pods: Name,
     /// The RDATA of the SOA record.
     pub soa: Arc<[u8]>,
     ranges: Arc<[Cidr]>,
-    /// Whether the initial sync of Services has finished, so that a missing name does not exist.
+    /// Whether the initial sync of Services has finished. Only then may a missing name get NXDOMAIN.
     pub complete: bool,
 }
 

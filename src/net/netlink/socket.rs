@@ -79,7 +79,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub fn prepare(socket: &mut Inner) -> Result<()> {
     socket.set_cap_ack(true)?;
     socket.set_ext_ack(true)?;
-    // This needs CAP_NET_ADMIN. Failure is ignored: a smaller queue only risks ENOBUFS later.
+    // Enlarging the receive buffer needs CAP_NET_ADMIN. Failure is ignored: a smaller buffer only risks
+    // ENOBUFS later.
     let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(socket, RECEIVE_QUEUE_BYTES);
     Ok(())
 }

@@ -54,8 +54,8 @@ impl Message {
         self.attr(kind, &bytes)
     }
 
-    /// Appends a nested attribute written by `fill`. An attribute is limited to 64 KiB, so callers must
-    /// split long lists across messages.
+    /// Appends a nested attribute whose contents the `fill` callback writes. An attribute is limited to
+    /// 64 KiB, so callers must split long lists across messages.
     pub fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) -> &mut Self {
         let start = self.bytes.len();
         self.attr(kind | NESTED, &[]);
@@ -73,7 +73,7 @@ impl Message {
         self
     }
 
-    /// Returns the current length in bytes.
+    /// Returns the current length of the message in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }

@@ -45,7 +45,8 @@ impl<'a> Expr<'a> {
         self
     }
 
-    /// Loads an `NFT_META_` key: 6 is `iifname`, 7 `oifname`, 16 `l4proto`.
+    /// Loads packet metadata into a register. `key` is an `NFT_META_` value: 6 is `iifname`, 7 `oifname`,
+    /// 16 `l4proto`.
     fn load_meta(&mut self, key: u32, to: u32) -> &mut Self {
         self.push_expression("meta", |data| {
             data.be32(2, key).be32(1, to);
@@ -105,7 +106,7 @@ impl<'a> Expr<'a> {
         self.load_payload(2, 2, 2, to)
     }
 
-    /// Loads a constant.
+    /// Loads a constant into a register.
     pub fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
         self.push_expression("immediate", |data| {
             data.be32(1, to).nest(2, |value| {
@@ -114,7 +115,7 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Loads a random number in `first..first + count`.
+    /// Loads a random number in `first..first + count` into a register (`numgen random`).
     pub fn random(&mut self, first: u32, count: u32, to: u32) -> &mut Self {
         self.push_expression("numgen", |data| {
             data.be32(1, to).be32(2, count).be32(3, 1).be32(4, first);
@@ -189,7 +190,8 @@ impl<'a> Expr<'a> {
     /// Matches if the conntrack mark has this bit. Uses the xt `connmark` match, so that iptables can
     /// still list the rule.
     pub fn connection_is_marked(&mut self, bit: u32) -> &mut Self {
-        // `struct xt_connmark_mtinfo1`: mark, mask, invert.
+        // The xt `connmark` match takes a `struct xt_connmark_mtinfo1`, with the fields mark, mask and
+        // invert.
         let bit = bit.to_ne_bytes();
         let match_info = [&bit[..], &bit, &[0; 8]].concat();
         self.push_expression("match", |data| {

@@ -48,7 +48,7 @@ mod kind {
 pub struct Hook {
     /// The chain type: "filter" or "nat".
     pub kind: &'static str,
-    /// `NF_INET_PRE_ROUTING` 0, `LOCAL_IN` 1, `FORWARD` 2, `LOCAL_OUT` 3, `POST_ROUTING` 4.
+    /// The netfilter hook number: 0 is prerouting, 1 input, 2 forward, 3 output and 4 postrouting.
     pub number: u32,
     /// Chains with a lower priority run first.
     pub priority: i32,
@@ -63,7 +63,8 @@ pub struct SetSpec {
     pub key: &'static [DataType],
     /// The value type, which makes the set a map.
     pub value: SetValue,
-    /// The maximum size, if rules add elements dynamically. Dynamic elements have a timeout.
+    /// The maximum number of elements, if this is a dynamic set that rules update from the packet path.
+    /// Its elements then have a timeout.
     pub dynamic: Option<u32>,
 }
 
@@ -81,11 +82,11 @@ pub enum SetValue {
 /// nft data type IDs. Each component of a key is padded to a 32-bit register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataType {
-    /// `ipv4_addr`.
+    /// An IPv4 address (`ipv4_addr`).
     Address = 7,
-    /// `inet_proto`.
+    /// An IP protocol number (`inet_proto`).
     Protocol = 12,
-    /// `inet_service`.
+    /// A port number (`inet_service`).
     Port = 13,
     /// `mark`: any 32-bit number in host byte order.
     Number = 19,

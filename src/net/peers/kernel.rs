@@ -89,7 +89,8 @@ fn own_mac(local: &LocalNode) -> [u8; 6] {
     tunnel_mac(local.address.unwrap_or(local.gateway))
 }
 
-/// Interface indexes, or 0 if the link does not exist.
+/// The interface indexes of the links used for routes to other nodes. An index is 0 if its link does not
+/// exist.
 struct LinkIndexes {
     tunnel: u32,
     uplink: u32,

@@ -110,8 +110,8 @@ async fn watch_links(mut notifications: NotificationStream, wake: Arc<Notify>) {
 }
 
 impl RouteSync {
-    /// Runs until `stop`. The first sync waits for the Node cache, so that it does not delete valid
-    /// routes left by the previous process.
+    /// Runs the route sync loop until it is cancelled. The first sync waits for the Node informer cache,
+    /// so that it does not delete valid routes left by the previous process.
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = self.nodes.synced() => {}
@@ -135,7 +135,7 @@ impl RouteSync {
         }
     }
 
-    /// Waits for a change or, after a failure, for the retry backoff.
+    /// Waits for a Node or link change or, after a failed route sync, for the retry backoff.
     async fn wait_for_change(&self, failures: u32) {
         if failures > 0 {
             // A failed sync may have applied some changes, whose netlink notifications would trigger the

@@ -51,9 +51,9 @@ impl Peer {
 pub enum OutputLink {
     /// The VXLAN link.
     Tunnel,
-    /// The link that has the node IP.
+    /// The host interface that has the node IP.
     Uplink,
-    /// Any other link. Never part of the desired state.
+    /// Any other interface. Only routes read from the kernel have it; desired routes never do.
     Other,
 }
 
@@ -215,7 +215,7 @@ mod tests {
             test_peer([192, 168, 0, 2], "10.42.1.0/24"),
             test_peer([192, 168, 0, 1], "10.42.0.0/24"),
             test_peer([10, 0, 0, 3], "10.42.2.0/24"),
-            // Overlaps another node's pod CIDR.
+            // This node's pod CIDR overlaps that of another node.
             test_peer([192, 168, 0, 9], "10.42.1.128/25"),
         ];
         let (state, unreachable) = desired_state(&local_node(true), &peers);

@@ -42,7 +42,7 @@ impl Connection {
         let runtime = new_tokio_runtime()?;
         let entered = runtime.enter();
         let (mut driver, handle, _) = rtnetlink::new_connection()?;
-        // The DONE message may carry the flag that marks a dump as interrupted.
+        // Receive `NLMSG_DONE` too: it may carry `NLM_F_DUMP_INTR`, which marks a dump as interrupted.
         driver.set_forward_done(true);
         let ended = spawn_driver(driver)?;
         drop(entered);

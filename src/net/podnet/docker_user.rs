@@ -27,7 +27,8 @@ const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
 /// A rule's match, as iptables arguments and as nftables expressions.
 type Rule = (&'static [&'static str], fn(&mut Expr<'_>));
 
-/// Accept traffic from pods, traffic to pods, and Service traffic forwarded to another host.
+/// The rules that accept traffic from pods, traffic to pods, and Service traffic forwarded to another
+/// host.
 const RULES: [Rule; 3] = [
     (&["-i", "cld+"], |rule| {
         rule.from_link(POD_LINK_PREFIX);
@@ -68,7 +69,7 @@ pub fn backends() -> anyhow::Result<Vec<Backend>> {
     Ok(found)
 }
 
-/// Adds missing rules. Returns whether any were added.
+/// Adds clusterd's missing rules to DOCKER-USER. Returns whether any were added.
 pub fn ensure() -> anyhow::Result<bool> {
     let mut changed = false;
     for backend in backends()? {
@@ -93,7 +94,7 @@ pub fn ensure_before_pod() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes our rules.
+/// Removes clusterd's rules from DOCKER-USER.
 pub fn remove() -> anyhow::Result<()> {
     for backend in backends()? {
         match backend {

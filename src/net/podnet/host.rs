@@ -17,7 +17,8 @@ const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 /// The MTU used when the host has no uplink.
 pub const MTU_DEFAULT: u32 = 1500;
 
-/// Enables IP forwarding and creates the node link, the DNS address and the catch-all routes. Idempotent.
+/// Enables IP forwarding, creates the `clusterd0` interface with the cluster DNS address, and adds
+/// catch-all routes for the cluster and Service CIDRs. Idempotent.
 pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyhow::Result<()> {
     check_route_overlap(links, ranges)?;
     links.add_unreachable_route(ranges.cluster)?;
@@ -38,8 +39,8 @@ pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyho
     Ok(())
 }
 
-/// Assigns the pod gateway address to the node link, replacing any previous one, and makes it the source
-/// address of the host's connections to Services.
+/// Assigns the pod gateway address to the `clusterd0` interface, replacing any previous one, and makes it
+/// the source address of the host's connections to Services.
 pub fn set_gateway(
     links: &mut Links,
     service: Cidr,
@@ -73,8 +74,8 @@ pub fn uplink(
     Ok(links.uplink()?.map(|link| (link, None)))
 }
 
-/// Returns whether a route diverts traffic from `range`. A wider route, as VPNs often add, does not,
-/// because the kernel prefers our more specific routes.
+/// Returns whether an existing route would divert traffic for the cluster or Service CIDR `range`. A
+/// wider route, as VPNs often add, does not, because the kernel prefers clusterd's more specific routes.
 fn route_shadows_range(route: Cidr, range: Cidr) -> bool {
     route.length() >= range.length() && range.contains(route.base())
 }

@@ -68,7 +68,7 @@ impl Lease {
 /// An IPAM error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The directory cannot be read or written.
+    /// The directory of IP lease files cannot be read or written.
     #[error("{path}: {source}")]
     Io {
         /// The file or directory that was accessed.
@@ -103,7 +103,7 @@ impl Ipam {
             let entry = entry.map_err(io)?;
             let file_name = entry.file_name();
             let Some(address) = file_name.to_str().and_then(|name| name.parse().ok()) else {
-                // A temporary file from an interrupted write.
+                // Delete a temporary file left by an interrupted write of a lease file.
                 fs::remove_file(entry.path()).map_err(io)?;
                 continue;
             };
@@ -148,7 +148,7 @@ impl Ipam {
         Ok(address)
     }
 
-    /// Persists a lease if it changed, for example in its host ports.
+    /// Rewrites a pod's IP lease file if the lease changed, for example in its host ports.
     pub fn renew(&mut self, address: Ipv4Addr, lease: Lease) -> Result<(), Error> {
         if self.leases.get(&address) == Some(&lease) {
             Ok(())

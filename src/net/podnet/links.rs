@@ -108,7 +108,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns a route that matches our route to `to` on any link, for deletion.
+    /// Returns a route for use in a delete request. It matches clusterd's route to the CIDR `to` on any
+    /// interface.
     pub fn to(to: Cidr) -> Self {
         let (protocol, kind) = (ROUTE_PROTOCOL, RouteType::Unicast);
         Self { to, link: 0, protocol, metric: 0, gateway: None, source: None, kind }
@@ -179,7 +180,7 @@ impl Links {
         self.kernel.run(&format!("create link {name}"), request)
     }
 
-    /// Creates the node link if it is missing and brings it up. Returns its index.
+    /// Creates the `clusterd0` interface if it is missing and brings it up. Returns its index.
     pub fn ensure_node_link(&mut self) -> Result<u32> {
         if self.link(NODE_LINK)?.is_none() {
             self.add_link(NODE_LINK, LinkVeth::new(NODE_LINK, NODE_LINK_PEER).build())?;
@@ -214,7 +215,8 @@ impl Links {
         self.kernel.run(&format!("configure {}", link.name), request)
     }
 
-    /// Checks for veth support by creating and deleting the node link, unless it already exists.
+    /// Checks for veth support by creating and deleting the `clusterd0` interface, unless it already
+    /// exists.
     pub fn probe_veth(&mut self) -> Result<()> {
         if self.link(NODE_LINK)?.is_some() {
             return Ok(());

@@ -136,8 +136,8 @@ impl Network {
         Ok(address)
     }
 
-    /// Returns the pod's address if its network namespace is unchanged, and otherwise allocates a new
-    /// one.
+    /// Returns the pod's existing IP if its network namespace is unchanged, and otherwise allocates a new
+    /// IP.
     fn reuse_or_allocate_address(
         &self,
         links: &mut Links,

@@ -121,7 +121,7 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4
     for attribute in &entry.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(*ip),
-            // The crate does not decode IP addresses in AF_BRIDGE messages.
+            // The netlink crate leaves the IP address of an FDB (AF_BRIDGE) entry as raw bytes.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 address = <[u8; 4]>::try_from(bytes.as_slice()).ok().map(Ipv4Addr::from);
             }

@@ -31,7 +31,7 @@ pub struct Flow {
     tuple: Vec<u8>,
 }
 
-/// Returns the UDP frontends that `delta` adds, changes or removes.
+/// Returns the UDP Service frontends (address and port) that an nftables diff adds, changes or removes.
 pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
     let frontend = |(set, key): &(Set, Vec<u8>)| {
         let full_key = match set {
@@ -49,7 +49,8 @@ pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
     delta.keys().filter_map(frontend).collect()
 }
 
-/// Returns whether a flow goes to one of `frontends` but not to any of its current endpoints.
+/// Returns whether a conntrack entry is stale: it goes to one of the given Service frontends (address and
+/// port), but not to a current endpoint of that frontend.
 pub fn stale(
     flow: &Flow,
     frontends: &BTreeSet<Frontend>,

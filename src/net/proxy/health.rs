@@ -47,7 +47,7 @@ struct ServiceHealth {
 }
 
 impl HealthChecks {
-    /// Creates an empty set of servers that will run under `tasks`.
+    /// Creates an empty set of health check servers, which will run in the task group `tasks`.
     pub fn new(tasks: &Tasks, node: NodeInfo) -> Self {
         let healthy = Arc::new(AtomicBool::new(false));
         Self { tasks: tasks.clone(), node, checks: Mutex::default(), healthy }

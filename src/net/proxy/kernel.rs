@@ -52,7 +52,8 @@ impl Kernel {
             .is_ok()
     }
 
-    /// Applies `delta`. If this fails, the table was probably modified externally and needs a resync.
+    /// Applies a diff of set elements to nftables. If this fails, the table was probably modified
+    /// externally and needs a full resync.
     pub fn apply(&mut self, table: &Table, delta: &Delta) -> Result<()> {
         let wanted = table.picks();
         let mut transaction = Transaction::on(TABLE);
@@ -68,8 +69,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Compares the whole kernel table with `table` and repairs it. Returns the number of changed
-    /// elements.
+    /// Compares the whole nftables table with the desired state and repairs it. Returns the number of
+    /// changed set elements.
     pub fn resync(&mut self, table: &Table) -> Result<usize> {
         if !self.read_chains()? {
             tracing::info!("recreating missing or outdated nftables table `ip {TABLE}`");

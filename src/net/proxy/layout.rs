@@ -42,7 +42,7 @@ pub const SERVICE_MARK: u32 = 1 << 21;
 
 use DataType::{Address, Number, Port, Protocol};
 
-/// The sets, in the order of [`Set`].
+/// The definitions of the proxy's nftables sets and maps, in the order of the [`Set`] variants.
 pub const SETS: [SetSpec; 10] = [
     nft_set_spec("services", &[Address, Protocol, Port], SetValue::Verdict),
     nft_set_spec("nodeports", &[Protocol, Port], SetValue::Verdict),
@@ -126,18 +126,19 @@ impl ClusterCidrs {
     }
 }
 
-/// A chain that selects one of `slots` endpoints, or drops the packet if there are none.
+/// An nftables chain that load-balances over a fixed number of endpoints, or drops the packet if there
+/// are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EndpointSelectionChain {
     /// The number of endpoints.
     pub slots: u32,
-    /// The number of local endpoints, if external clients are restricted to them.
+    /// The number of node-local endpoints, set only with `externalTrafficPolicy: Local`.
     pub local: Option<u32>,
-    /// Whether the frontend is a node port. Its keys then use the address 0.0.0.0.
+    /// Whether the chain serves node ports, whose endpoints are looked up under the address 0.0.0.0.
     pub node_port: bool,
     /// The ClientIP session affinity timeout in seconds.
     pub sticky: Option<u32>,
-    /// Whether clients must be in the `allowed` set.
+    /// Whether the chain enforces `loadBalancerSourceRanges`.
     pub ranged: bool,
     /// Whether this is a DNS failover chain, which applies only while no local socket listens on the
     /// destination port.
@@ -219,8 +220,8 @@ fn loopback_range() -> Cidr {
 /// The chain that enforces `loadBalancerSourceRanges`.
 const SOURCE_RANGES: &str = "source-ranges";
 
-/// Matches any local destination address outside the Service CIDR, which excludes the cluster DNS
-/// address.
+/// Matches packets addressed to one of the node's own IPs. The cluster DNS address is also local, so the
+/// Service CIDR is excluded.
 fn match_node_address(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
     rule.destination_is_local(true);
     rule.destination_address(register(0)).in_range(register(0), ranges.service, false);
@@ -231,8 +232,8 @@ fn load_frontend_key(rule: &mut Expr<'_>) {
     rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
 }
 
-/// Adds the chain that drops clients not in `allowed`. It has one rule per prefix length, so a CIDR is
-/// one element of a plain set. Few connections reach this chain.
+/// Adds the chain that drops clients outside `loadBalancerSourceRanges`. It has one rule per prefix
+/// length, so a CIDR is one element of the plain set `allowed`. Few connections reach this chain.
 fn add_source_ranges_chain(transaction: &mut Transaction) {
     transaction.add_chain(SOURCE_RANGES, None);
     for length in (0..=32_u8).rev() {
@@ -345,7 +346,8 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     });
 }
 
-/// Adds an endpoint selection chain. Clients other than this host and pods count as external.
+/// Adds a chain that load-balances over a Service's endpoints. For `externalTrafficPolicy`, clients other
+/// than this host and pods count as external.
 pub fn add_pick_chain(
     transaction: &mut Transaction,
     ranges: &ClusterCidrs,

@@ -32,11 +32,12 @@ pub struct Proxy {
     reserved: ReservedPorts,
     table: Table,
     kernel: Kernel,
-    /// Whether the kernel is known to match `table`. If not, the next sync is a full resync.
+    /// Whether nftables is known to match the desired state. If not, the next sync is a full resync.
     in_sync: bool,
     /// Host port and DNS failover changes that have not been applied yet.
     pending: Delta,
-    /// Changed UDP frontends whose conntrack entries have not been cleaned up yet.
+    /// Changed UDP Service frontends (address and port) whose stale conntrack entries have not been
+    /// deleted yet.
     pending_conntrack: BTreeSet<Frontend>,
     /// Whether nftables supports the `socket` expression. `None` until probed.
     socket_match_supported: Option<bool>,
@@ -86,8 +87,8 @@ impl Proxy {
         self.table.set(ObjectKey::new("", "dns"), wanted, &mut self.pending);
     }
 
-    /// Sets the reserved addresses and ports. The caller must pass affected Services to the next
-    /// [`Proxy::sync`].
+    /// Sets the node addresses and ports that Services may not claim. The caller must pass affected
+    /// Services to the next [`Proxy::sync`].
     pub fn set_reserved(&mut self, reserved: ReservedPorts) {
         self.reserved = reserved;
     }

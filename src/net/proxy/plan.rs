@@ -153,12 +153,12 @@ impl Value {
     }
 }
 
-/// An element's set and key.
+/// Identifies an nftables element by its set and its encoded key.
 pub type ElementKey = (Set, Vec<u8>);
 /// Set elements with their values.
 pub type Elements = BTreeMap<ElementKey, Value>;
 
-/// Returns the elements of one Service, skipping frontends that are `reserved`.
+/// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
 pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
@@ -223,7 +223,7 @@ fn source_ranges(spec: &ServiceSpec) -> Vec<Cidr> {
     ranges.filter_map(|text| text.trim().parse().ok()).collect()
 }
 
-/// Returns the elements for host ports. Each is a frontend with one endpoint.
+/// Returns the nftables set elements for host ports, each like a Service port with one endpoint.
 pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
     let mut elements = Elements::new();
     for (pod, port) in ports {
@@ -349,7 +349,7 @@ impl Backends {
                 let local = endpoint.node_name.as_deref() == Some(&*node.name);
                 let address = endpoint.addresses.first().and_then(|text| text.parse().ok());
                 if let (Some(level), Some(address)) = (endpoint_readiness(endpoint), address) {
-                    // An address may appear in two slices while it moves from one to the other.
+                    // An endpoint may appear in two EndpointSlices while it moves from one to the other.
                     let entry = found.entry(SocketAddrV4::new(address, number));
                     let current = (level, local);
                     entry.and_modify(|old| *old = current.max(*old)).or_insert(current);
@@ -386,16 +386,16 @@ impl Backends {
     }
 }
 
-/// The endpoints of one frontend.
+/// The endpoints behind one Service address and port.
 struct FrontendEndpoints<'a> {
     /// Whether the Service has endpoints on any node. If not, connections are rejected. If it has some
     /// but the traffic policy excludes them all, packets are dropped, as upstream.
     has_endpoints: bool,
-    /// The endpoints for all clients that `local` does not apply to.
+    /// The default endpoints, for clients not restricted by `externalTrafficPolicy: Local`.
     all: &'a [SocketAddrV4],
     /// The endpoints for external clients, with `externalTrafficPolicy: Local`.
     local: Option<&'a [SocketAddrV4]>,
-    /// Whether the endpoints are used only while no local socket is listening.
+    /// Whether these are DNS failover endpoints, used only while the local DNS server is down.
     spare: bool,
 }
 
@@ -621,7 +621,7 @@ mod tests {
         let lines = planned_element_lines(local_policy(), json!([local, remote]));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-2-local-1".to_owned()));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-2".to_owned()));
-        // Local endpoint slots start at 2^24.
+        // In the `endpoints` map, the indexes of node-local endpoints start at 2^24.
         let local_slot = "endpoints 0.0.0.0.6.0.0.0.117.128.0.0.0.0.0.1 10.42.0.2:8080";
         assert!(lines.contains(&local_slot.to_owned()), "{lines:?}");
         // With only remote endpoints, packets are dropped instead of rejected.
@@ -674,7 +674,7 @@ mod tests {
             let start = format!("refused {address}.");
             lines.iter().filter(|line| line.starts_with(&start)).count()
         };
-        // On node addresses, only 80 and 8472/TCP are not reserved.
+        // Of this Service's ports, only 80 and 8472/TCP may be claimed on a node's address.
         let addresses = ["192.168.7.1", "192.168.7.9", "203.0.113.7", "10.43.1.1"];
         assert_eq!(addresses.map(count), [2, 2, 6, 6], "{lines:?}");
     }

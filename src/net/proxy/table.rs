@@ -81,7 +81,7 @@ impl Table {
         }
     }
 
-    /// Returns the changes needed to turn `kernel` into the desired state.
+    /// Returns the changes that turn the set elements read from nftables into the desired ones.
     pub fn difference(&self, kernel: &Elements) -> Delta {
         let mut delta = Delta::new();
         for (element, owners) in &self.owners {
@@ -109,7 +109,8 @@ impl Table {
     }
 }
 
-/// Adds `delta` to a transaction. Deletes removed and changed elements, then adds the new values.
+/// Adds a diff of set elements to an nftables transaction: it deletes removed and changed elements, then
+/// adds the new values.
 pub fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
         let changes = || delta.iter().filter(move |((other, _), _)| *other == set);

@@ -257,7 +257,7 @@ impl<'a> TypeChecker<'a> {
         }
     }
 
-    /// Reports literal arguments that would fail in every evaluation.
+    /// Reports a compile error for literal function arguments that would make every evaluation fail.
     fn check_literals(&mut self, function: &str, args: &mut [Node], ids: &[u64]) {
         if let [arg] = args
             && let Some(number) = arg.as_constant().and_then(Value::as_i64)

@@ -7,7 +7,7 @@ use super::meter::CostMeter;
 use super::value::{MapKey, StringValue};
 use super::{Result, Type, Val, evaluation_error, no_such_overload_error};
 
-/// The order of two scalars. Numbers compare across their types.
+/// Compares two CEL scalars. `int`, `uint` and `double` values are comparable with each other.
 fn partial_order(a: &Val, b: &Val) -> Option<Ordering> {
     Some(match (a, b) {
         (Val::Str(a), Val::Str(b)) => (**a).cmp(b),
@@ -173,7 +173,8 @@ impl<'a> ItemIndex<'a> {
     }
 }
 
-/// Flattens `value` into a sequence of collection sizes, keys and scalars that can serve as a lookup key.
+/// Flattens a CEL value into a sequence of collection sizes, map keys and scalars, so that list items can
+/// be looked up by value.
 fn flatten_to_scalars<'a>(
     value: Val<'a>,
     into: &mut Vec<MapKey<'a>>,

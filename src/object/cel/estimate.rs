@@ -12,8 +12,8 @@ use crate::object::Value;
 /// The schema node that a value was read from, which gives its maximum size.
 #[derive(Clone, Copy, Default)]
 enum ValueSchemaOrigin<'a> {
-    /// A value that the expression computed. Upstream estimates the size of its fields and items as if it
-    /// were `self`.
+    /// A value that the expression computed, which has no schema node. Upstream's cost estimator takes
+    /// the sizes of its fields and items from the schema of `self`.
     #[default]
     Computed,
     At(&'a Type),

@@ -58,7 +58,7 @@ impl<'a> Evaluator<'a> {
         left.map_or(Err(EvalError::Budget), |_| result)
     }
 
-    /// The bytes copied or compared so far.
+    /// Returns the number of bytes that the evaluation has copied or compared so far.
     pub(crate) fn bytes_processed(&self) -> usize {
         self.meter.work as usize
     }
@@ -109,7 +109,8 @@ impl<'a> Evaluator<'a> {
         Ok(self.stack[at].clone())
     }
 
-    /// Charges the meter for a `bytes` value, the only input type that is copied when it is read.
+    /// Counts the size of a CEL `bytes` value against the cost limit. It is the only input type that is
+    /// copied when it is read.
     fn charge_if_bytes(&mut self, value: Val<'a>) -> Result<Val<'a>> {
         if let Val::Bytes(bytes) = &value {
             self.meter.charge_bytes(bytes.len())?;
@@ -195,7 +196,7 @@ impl<'a> Evaluator<'a> {
         match self.eval(&args[0])? {
             Val::Optional(None) => self.eval(&args[1]),
             Val::Optional(Some(value)) if unwrap => Ok((*value).clone()),
-            // As in cel-go, a non-optional value passes through.
+            // As in cel-go, `or` and `orValue` return a non-optional receiver unchanged.
             first => Ok(first),
         }
     }
@@ -211,7 +212,7 @@ impl<'a> Evaluator<'a> {
             let value = self.eval(arg).inspect_err(|_| self.arguments.truncate(start))?;
             self.arguments.push(value);
         }
-        // cel-go turns `x in [constants]` into a set lookup.
+        // cel-go turns `x in [constants]` into a set lookup, so its cost ignores the list's size.
         let lookup = function.cost == FunctionCostModel::In && args[1].as_constant().is_some();
         let result = self.invoke_function(function, start, ambiguous || lookup);
         self.arguments.truncate(start);
@@ -371,7 +372,7 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// Builds a comprehension's result from the key and result of each iteration.
+/// Builds a comprehension's final value from the outputs of its iterations.
 fn build_loop_result<'a>(
     kind: ComprehensionKind,
     results: Vec<(Val<'a>, Val<'a>)>,

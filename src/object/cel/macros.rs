@@ -81,7 +81,7 @@ impl<'a> TypeChecker<'a> {
         Node { ty: self.result_type(&it, key, body_id), op: ExpressionKind::Loop(it) }
     }
 
-    /// Declares the loop's variables and returns the type of the first.
+    /// Declares a comprehension's iteration variables and returns the type of the first.
     fn declare_loop_variables(
         &mut self,
         kind: ComprehensionKind,

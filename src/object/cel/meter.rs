@@ -5,10 +5,10 @@ use super::{CALL_COST_LIMIT, EvalError, Result, Val};
 /// The number of bytes allocated or compared that counts as one unit of cost.
 pub(super) const WORK_PER_COST: u64 = 100;
 
-/// The cost and work that an evaluation has used so far.
+/// The CEL cost that an evaluation has used so far, and the bytes that it has allocated or compared.
 #[derive(Default)]
 pub(crate) struct CostMeter {
-    /// Upstream's cost of the current expression.
+    /// The runtime cost of the current expression, as cel-go counts it.
     pub(super) cost: u64,
     /// Bytes allocated or compared. Upstream charges little for some large operations (nested
     /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
@@ -28,7 +28,7 @@ impl CostMeter {
         if self.work > CALL_COST_LIMIT * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
-    /// Charges for the memory of `count` values before they are allocated.
+    /// Charges the evaluation for the memory of `count` CEL values before they are allocated.
     pub(super) fn charge_value_allocation(&mut self, count: usize) -> Result<()> {
         self.charge_bytes(count.saturating_mul(size_of::<Val>()))
     }
@@ -70,11 +70,12 @@ pub(super) enum FunctionCostModel {
     Fixed(u64),
     /// Linear in the size of the first argument.
     Scan,
-    /// Twice the cost of `Scan`: reads the first argument and writes a result of the same size.
+    /// Linear in the size of the first argument, doubled because the function also writes a result of
+    /// that size.
     Rewrite,
     /// Linear in the size of the second argument, such as a prefix or suffix.
     Affix,
-    /// Converts between string and bytes.
+    /// The cost of a conversion between string and bytes: linear in the input size.
     Convert,
     Add,
     Equal,
@@ -82,7 +83,7 @@ pub(super) enum FunctionCostModel {
     In,
     Contains,
     Regex,
-    /// One pass over a list or string.
+    /// The cost of one pass over a list or string.
     Search,
     Join,
     /// The base cost of creating a list.
@@ -110,7 +111,7 @@ impl FunctionCostModel {
             }
             Self::Regex => regex_cost(first, second),
             Self::Search => first,
-            // The list's items are charged later, once their number is known.
+            // This is only the base cost. The new list's items are charged once their number is known.
             Self::Build => 11,
             Self::Sort => first.saturating_mul(first).saturating_mul(2).saturating_add(11),
             Self::Sets(times) => {
@@ -123,7 +124,7 @@ impl FunctionCostModel {
     }
 }
 
-/// The cost of reading a string.
+/// Returns the CEL cost of traversing a string of this size.
 pub(super) fn string_traversal_cost(size: u64) -> u64 {
     size.div_ceil(10)
 }

@@ -40,7 +40,7 @@ use super::Value;
 pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
 /// The cost budget for all rules of an object, or all expressions of a policy binding.
 pub(crate) const COST_BUDGET: u64 = 10_000_000;
-/// The deepest nesting of an expression.
+/// The maximum nesting depth of an expression.
 const DEPTH_MAX: usize = 250;
 /// The stack size of the compiler thread. In unoptimized builds, the generated parser needs about 200 KB
 /// of stack per nesting level, so it runs on its own thread. Only the stack pages that it touches use
@@ -114,7 +114,7 @@ impl Expression {
         })
     }
 
-    /// The type of the result.
+    /// Returns the expression's result type.
     pub(crate) fn result_type(&self) -> &Type {
         &self.root.ty
     }
@@ -128,9 +128,9 @@ impl Expression {
 /// Which field of a CRD validation rule is compiled. This determines the required result type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ValidationRuleField {
-    /// `rule`.
+    /// The `rule` field, which must evaluate to a bool.
     Bool,
-    /// `messageExpression`.
+    /// The `messageExpression` field, which must evaluate to a string.
     String,
 }
 

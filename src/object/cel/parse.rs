@@ -6,9 +6,9 @@ use ::cel::parser::pratt_parser::{Lexer, TokenKind};
 use super::DEPTH_MAX;
 
 const CODE_POINTS_MAX: usize = 100_000;
-/// Longer source lines are not quoted in errors.
+/// Maximum length of a source line that is quoted in a compile error.
 const SNIPPET_MAX: usize = 16_384;
-/// The most problems reported for one expression.
+/// Maximum number of compile errors reported for one expression.
 pub(super) const ISSUES_MAX: usize = 20;
 
 /// Parses `source` into a syntax tree, leaving macros unexpanded.
@@ -39,12 +39,13 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
 /// Tracks the syntax tree depth of the expression inside one pair of brackets.
 #[derive(Default)]
 struct BracketDepth {
-    /// Operators in the current term: each is one level of the tree.
+    /// The number of operators in the subexpression being scanned. Each adds one level to the syntax
+    /// tree.
     operators: usize,
-    /// Field selections in the current operand.
+    /// The number of field selections (`.name`) in the operand being scanned.
     selections: usize,
     conditionals: usize,
-    /// The depth of the deepest operand in the current term.
+    /// The syntax tree depth of the deepest operand in the subexpression being scanned.
     operand: usize,
     /// The depth of the deepest bracketed subexpression in the current operand.
     inner: usize,

@@ -21,9 +21,9 @@ pub(super) enum ExpressionKind {
     Pattern(Box<RegexLiteral>),
     TypeName(Box<str>),
     Global(usize),
-    /// A loop variable, counted from the innermost.
+    /// A comprehension variable, identified by its index counted from the innermost one in scope.
     Local(usize),
-    /// The identifier `variables`.
+    /// The identifier `variables` of an admission policy.
     Variables,
     Select(Box<Node>, Box<str>, FieldSelectionKind),
     /// A function call, with any receiver as the first argument. `ambiguous` is set if several overloads
@@ -48,11 +48,11 @@ pub(crate) struct RegexLiteral {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum FieldSelectionKind {
-    /// `a.b`
+    /// A plain field selection, `a.b`.
     Value,
-    /// `a.?b`
+    /// An optional field selection, `a.?b`.
     Optional,
-    /// `has(a.b)`
+    /// A field presence test, `has(a.b)`.
     Presence,
 }
 
@@ -79,7 +79,7 @@ pub(super) enum ComprehensionKind {
     All,
     Exists,
     ExistsOne,
-    /// `map`, `filter` and `transformList`.
+    /// A comprehension that builds a list: `map`, `filter` or `transformList`.
     List,
     Map,
     MapEntry,

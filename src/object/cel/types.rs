@@ -14,11 +14,11 @@ const UNBOUNDED: u64 = REQUEST_BYTES - 2;
 pub(crate) enum Type {
     /// `dyn`: the type is known only at run time.
     Dyn(u64),
-    /// Not inferred yet, like the item type of `[]`. It unifies with any type.
+    /// A type that is not inferred yet, like the item type of `[]`. It unifies with any type.
     Free,
     /// The type of an expression whose error is already reported.
     Error,
-    /// `A` or `B` in a function's signature.
+    /// A type parameter, written `A` or `B` in a function's signature.
     Parameter(usize),
     Null,
     Bool,
@@ -43,7 +43,8 @@ pub(crate) enum Type {
 pub(crate) struct ListType {
     pub item: Type,
     max: u64,
-    /// `x-kubernetes-list-type`: no keys for a set, the key fields for a map.
+    /// The list's key fields: empty for `x-kubernetes-list-type: set`, and the
+    /// `x-kubernetes-list-map-keys` for `map`.
     pub keys: Option<Vec<String>>,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct MapType {
 pub(crate) struct ObjectType {
     /// The type name. Empty for an object type derived from a schema, which equals no other type.
     pub name: Box<str>,
-    /// Sorted by JSON name.
+    /// The object's field names and types, sorted by JSON field name.
     fields: Box<[(Box<str>, Type)]>,
     min_bytes: u64,
 }
@@ -79,7 +80,7 @@ impl ObjectType {
 
 const RESERVED: &str = "true false null in as break const continue else for function if import let loop package namespace return var void while";
 
-/// Whether `name` can name a variable.
+/// Returns whether `name` is a valid CEL identifier.
 pub(crate) fn is_identifier(name: &str) -> bool {
     name.starts_with(|first: char| !first.is_ascii_digit())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -141,7 +142,8 @@ impl Type {
         Self::Object(Arc::new(ObjectType { name: name.into(), fields, min_bytes }))
     }
 
-    /// Replaces an oversized type with `Free`, because each `.map(x, {x: x})` doubles the size of a type.
+    /// Replaces an overly complex type with an uninferred type. Without this limit, each `.map(x, {x:
+    /// x})` would double the size of the type.
     fn limit_type_complexity(self) -> Self {
         fn count_type_nodes(ty: &Type) -> usize {
             1 + match ty {
@@ -191,7 +193,7 @@ impl Type {
                 let value = Self::from_schema(&node["additionalProperties"], false)?;
                 let max =
                     limit("maxProperties").unwrap_or(UNBOUNDED / (value.min_json_bytes() + 6));
-                // Upstream estimates keys as empty strings.
+                // Upstream's CEL cost estimator assumes that map keys have length 0.
                 Self::Map(Arc::new(MapType { key: Self::String(0), value, max }))
             }
             ("object", _) => Self::from_properties(node, resource),
@@ -253,7 +255,7 @@ impl Type {
         REQUEST_BYTES / (self.min_json_bytes() + 1)
     }
 
-    /// The length of the shortest JSON text of this type.
+    /// Returns the minimum size in bytes of a JSON value of this type.
     fn min_json_bytes(&self) -> u64 {
         match self {
             Self::Bool => 4,
@@ -281,7 +283,7 @@ impl Type {
         matches!(self, Self::Dyn(_) | Self::Free | Self::Error)
     }
 
-    /// Whether both are the same type. `dyn` is only the same as `dyn`.
+    /// Returns whether two CEL types are identical. Here `dyn` matches only `dyn`.
     pub(crate) fn is_same_type(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Free | Self::Error, _) | (_, Self::Free | Self::Error) => true,

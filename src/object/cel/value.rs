@@ -1,4 +1,4 @@
-//! Values during evaluation. Input is borrowed, and converted one scalar at a time as it is read.
+//! CEL runtime values. The input JSON is borrowed, and converted one scalar at a time as it is read.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -53,7 +53,8 @@ pub(crate) enum Val<'a> {
     Cidr(ipnet::IpNet),
     Url(Rc<library::url::Url>),
     Format(&'static str),
-    /// The authorizer, or a check that is being built from it.
+    /// The CEL `authorizer` variable, or a partly built authorization check such as
+    /// `authorizer.group('')`.
     Access(Rc<AuthorizationAttributes>),
     Verdict(Rc<AuthorizationDecision>),
 }
@@ -62,7 +63,7 @@ pub(crate) enum Val<'a> {
 #[derive(Debug)]
 pub(crate) struct ComputedCollection<'a, T> {
     pub content: T,
-    /// Distinguishes a set from a list, and an object from a map.
+    /// The collection's CEL type, which distinguishes a set from a list, and an object from a map.
     pub ty: &'a Type,
     depth: u8,
 }
@@ -191,7 +192,7 @@ impl<'a> Val<'a> {
         Ok(*value)
     }
 
-    /// The content of an optional.
+    /// Returns the value inside a CEL optional, or `None` if it is empty.
     pub(super) fn try_as_optional(&self) -> Result<Option<Self>> {
         let Self::Optional(inner) = self else { return Err(no_such_overload_error()) };
         Ok(inner.as_deref().cloned())
@@ -253,7 +254,7 @@ impl<'a> Val<'a> {
         })
     }
 
-    /// The value of a map or object for `key`. An object's null field is absent.
+    /// Looks up a map entry or an object field. An object field that is null counts as absent.
     pub(super) fn get(&self, key: &Self) -> Result<Option<Self>> {
         let found = match (self, key) {
             (Self::Map(map), _) => return Ok(map.content.get(&MapKey(key.clone())).cloned()),
@@ -268,7 +269,7 @@ impl<'a> Val<'a> {
         found.map(|(value, ty)| Self::from_typed_json(value, ty)).transpose()
     }
 
-    /// The result of `type(value)`.
+    /// Returns the name of the value's type, as CEL's `type()` reports it.
     pub(crate) fn type_name(&self) -> &'a str {
         match self {
             Self::Null => "null_type",

@@ -40,10 +40,10 @@ pub struct Manager {
     pub api_version: String,
     /// The subresource, or "".
     pub subresource: String,
-    /// The timestamp to record in the entry.
+    /// The timestamp to record in the `managedFields` entry.
     pub time: jiff::Timestamp,
-    /// Paths that this endpoint resets, so no manager can own them through it: `[["status"]]` for most
-    /// kinds, and at least `[["spec"]]` for the status subresource.
+    /// Field paths that writes to this endpoint cannot change, and so cannot own (upstream's reset
+    /// fields): `[["status"]]` for most kinds, and at least `[["spec"]]` for the status subresource.
     pub reset: Vec<Vec<&'static str>>,
 }
 
@@ -217,8 +217,8 @@ fn record_update(
     writer: &Manager,
 ) -> Vec<Entry> {
     let changes = writer.changed_fields(walker, live, new);
-    // Upstream first treats the current operation as a separate manager, so this manager's previous entry
-    // also loses the changed fields and regains them below.
+    // Upstream first treats the update as coming from a separate field manager. So the changed fields are
+    // removed from this manager's existing entry too, and added back below.
     let _ = transfer_ownership(&mut entries, &changes, true);
     let set = strip_unownable_fields(changes.set);
     if set.is_empty() {
@@ -269,7 +269,8 @@ fn prune_unapplied(walker: SchemaWalker, merged: Value, last: &Set, owned: &Set)
     // Add back fields that are still owned, and their parents.
     let retained = walker.with_named(&walker.fields(&pruned)).union(&walker.with_named(owned));
     let restored = walker.remove(&merged, &all.difference(&retained));
-    // Add back dangling fields that the manager never owned, such as a container's defaults.
+    // Prune only fields that this manager applied last time. This keeps fields that it never owned, such
+    // as a container's defaulted fields.
     let retained = walker.with_named(&walker.fields(&restored));
     walker.remove(&merged, &all.difference(&retained).intersection(&last))
 }

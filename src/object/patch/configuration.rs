@@ -38,7 +38,8 @@ pub(crate) fn merge_apply_configuration(
     Ok(walker.merge(object, configuration))
 }
 
-/// Collects the paths of atomic values. `atomic` is the field's override of its type's atomicity.
+/// Collects the paths of the atomic lists, maps and structs in an apply configuration. `atomic`, if set,
+/// overrides whether the schema type is atomic.
 fn collect_atomic_paths(
     schemas: &Schemas,
     ty: &Type,

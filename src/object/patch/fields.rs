@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::object::{Map, Value};
 
-/// A set of field paths, stored as a tree. A node may be a member, have child members, or both.
+/// A set of field paths, stored as a tree. A path can be in the set independently of the paths below it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Set(BTreeMap<String, FieldSetNode>);
 
@@ -53,7 +53,7 @@ pub fn show_step(step: &str) -> String {
 }
 
 impl Set {
-    /// Adds `path` as a member. The empty path (the whole object) is ignored.
+    /// Adds a field path to the set. The empty path (the whole object) is ignored.
     pub fn insert(&mut self, path: &[String]) {
         let Some((last, parents)) = path.split_last() else { return };
         let mut set = self;
@@ -63,15 +63,15 @@ impl Set {
         set.0.entry(last.clone()).or_default().member = true;
     }
 
-    /// Sets the child node for the path element `step`. Does nothing if `member` is false and `children`
-    /// is empty.
+    /// Sets the subtree under one path element; `member` is whether that element itself is in the set.
+    /// Does nothing if the subtree would be empty.
     pub fn put(&mut self, step: impl FnOnce() -> String, member: bool, children: Set) {
         if member || !children.0.is_empty() {
             self.0.insert(step(), FieldSetNode { member, children });
         }
     }
 
-    /// Returns whether `path` is a member.
+    /// Returns whether a field path is in the set.
     pub fn has(&self, path: &[String]) -> bool {
         let Some((last, parents)) = path.split_last() else { return false };
         let mut set = self;
@@ -84,12 +84,12 @@ impl Set {
         set.has_step(last)
     }
 
-    /// Returns whether the direct child `step` is a member.
+    /// Returns whether the set contains the path that consists of the single element `step`.
     pub fn has_step(&self, step: &str) -> bool {
         self.0.get(step).is_some_and(|node| node.member)
     }
 
-    /// Returns the children of `step`, or `None` if there are none.
+    /// Returns the subset of fields nested under the path element `step`, or `None` if there are none.
     pub fn below(&self, step: &str) -> Option<&Set> {
         self.0.get(step).map(|node| &node.children).filter(|set| !set.is_empty())
     }
@@ -115,7 +115,8 @@ impl Set {
         self.combine_sets(other, |ours, theirs| ours && theirs, |_| Set::default())
     }
 
-    /// Returns the paths that are not in `other`. Removing a member keeps its children.
+    /// Returns the field paths that are not in `other`. Subtracting a path does not subtract the paths
+    /// below it.
     pub fn difference(&self, other: &Set) -> Set {
         self.combine_sets(other, |ours, theirs| ours && !theirs, Set::clone)
     }
@@ -177,9 +178,9 @@ impl Set {
         self
     }
 
-    /// Makes every named field that has child members a member itself (upstream's
-    /// `EnsureNamedFieldsAreMembers`). `named` returns whether a path element is a named field, and the
-    /// context for its children.
+    /// Adds to the set every struct field that has a descendant in the set (upstream's
+    /// `EnsureNamedFieldsAreMembers`). The `named` callback returns whether a path element is a struct
+    /// field, and the context for its children.
     pub fn with_named<C: Copy>(&self, at: C, named: &dyn Fn(C, &str) -> (bool, C)) -> Set {
         let nodes = self.0.iter().map(|(step, node)| {
             let (is_named, below) = named(at, step);

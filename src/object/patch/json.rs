@@ -8,10 +8,11 @@ use crate::object::schema::decode::{depth, json_type_name};
 use crate::object::{Map, Status, Value};
 use crate::stdx::limits::{BODY_DEPTH_MAX, JSON_PATCH_COPY_BYTES_MAX, JSON_PATCH_OPERATIONS_MAX};
 
-/// Maximum number of values that the `copy` operations of one patch may add. The byte limit alone does
-/// not bound memory: a map of ten bytes of JSON takes over 600.
+/// Maximum number of JSON values that the `copy` operations of one patch may add. The limit on copied
+/// bytes alone does not bound memory: a map that is ten bytes as JSON takes over 600 bytes in memory.
 const COPIED_VALUES_MAX: usize = 50_000;
-/// Maximum number of values that one patch may move. Every move rechecks their depth.
+/// Maximum number of JSON values that the `move` operations of one patch may move. This bounds CPU time,
+/// because each move rechecks the nesting depth of the moved value.
 const MOVED_VALUES_MAX: usize = 5_000_000;
 
 /// The reason that a JSON patch was not applied.
@@ -23,7 +24,7 @@ pub(crate) enum Error {
     /// A `test` operation found a different value at this path.
     #[error("testing value {0} failed: test failed")]
     TestFailed(String),
-    /// Any other operation failed.
+    /// An operation other than `test` failed.
     #[error("{0}")]
     Operation(String),
 }
@@ -50,7 +51,8 @@ fn count_values(value: &Value) -> usize {
     }
 }
 
-/// Adds the values in `value` to `total`, which may not exceed `limit`.
+/// Adds the number of JSON values nested in `value` to a running total. Fails if the total exceeds
+/// `limit`.
 fn count_against_limit(
     total: &mut usize,
     value: &Value,
@@ -263,7 +265,7 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
     };
     let (target, step) = resolve_parent(document, path).ok_or_else(|| missing("path"))?;
     match target {
-        // A missing field is added, as in the library that upstream uses.
+        // `replace` adds a missing field, as in the JSON patch library that upstream uses.
         Value::Object(map) => {
             map.insert(step, value);
         }

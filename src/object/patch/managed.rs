@@ -9,7 +9,7 @@ use crate::object::{Map, Value, meta};
 /// Maximum number of `Update` entries (upstream's limit). Beyond it, the oldest are merged.
 pub const UPDATE_MANAGERS_MAX: usize = 10;
 
-/// The manager name of merged old updates.
+/// The field manager name of the entry into which the oldest `Update` entries are merged.
 const OLD_UPDATES_MANAGER: &str = "ancient-changes";
 
 /// The type of write that produced an entry.
@@ -121,7 +121,7 @@ pub fn is_reset(object: &Value) -> bool {
     }
 }
 
-/// Stores the non-empty entries in `object`, sorted as upstream does.
+/// Writes the non-empty entries to the object's `managedFields`, in upstream's sort order.
 pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     meta::remove(object, &["metadata", "managedFields"]);
     entries.retain(|entry| !entry.set.is_empty());

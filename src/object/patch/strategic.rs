@@ -19,7 +19,7 @@ const BAD_DELETE: &str = "invalid patch format of primitive list";
 const BAD_RETAIN: &str = "invalid patch format of retainKeys";
 const BAD_ORDER: &str = "invalid patch format of setElementOrder list";
 
-/// Applies a strategic merge patch to an object of the root's type.
+/// Applies a strategic merge patch to an object whose schema is `root`.
 pub fn apply(root: Root, current: &Value, patch: &Value) -> Result<Value, Status> {
     let Value::Object(patch) = patch else {
         return Err(Status::bad_request("invalid JSON document"));
@@ -124,7 +124,7 @@ impl<'s> StrategicMerger<'s> {
                 (Value::Array(before), Value::Array(change)) if strategy.merge || deletes => {
                     Value::Array(self.merge_list(before, change, inner, strategy, deletes)?)
                 }
-                // `$deleteFromPrimitiveList` has no effect on other types.
+                // `$deleteFromPrimitiveList` has no effect on a value that is not a list.
                 (before, _) if deletes => before,
                 (_, change @ Value::Array(_)) => change,
                 (_, change) => {

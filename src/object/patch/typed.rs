@@ -18,9 +18,9 @@ use crate::object::{Map, Value};
 pub enum Kind<'s> {
     /// A scalar or atomic value, replaced as a whole.
     Leaf,
-    /// Merged field by field.
+    /// A struct, merged field by field.
     Struct(&'s Struct),
-    /// Merged key by key.
+    /// A map, merged key by key.
     Map(&'s Type),
     /// A `set` or `map` list, merged item by item.
     List(&'s List),
@@ -29,7 +29,7 @@ pub enum Kind<'s> {
 }
 
 impl Kind<'_> {
-    /// Resolves `Deduced` from the actual values.
+    /// Determines the merge semantics of a schemaless field from its actual values.
     fn resolve(self, values: &[Option<&Value>]) -> Self {
         static ANY: Type = Type::Any;
         match self {
@@ -58,7 +58,8 @@ pub struct Changes {
     pub removed: Set,
 }
 
-/// The changes at one node. Each pair is whether the node itself changed, and its changed children.
+/// The diff at one field. Each pair holds whether the field itself changed, and the set of its changed
+/// descendants.
 #[derive(Debug, Default)]
 struct NodeChanges {
     set: (bool, Set),
@@ -111,7 +112,8 @@ impl<'s> SchemaWalker<'s> {
         }
     }
 
-    /// Returns the path element of a list item. Missing key fields use their defaults.
+    /// Returns the `FieldsV1` path element that identifies a list item. Missing key fields use their
+    /// defaults.
     fn list_item_path_element(&self, list: &List, value: &Value) -> Result<String, String> {
         let ListKind::Map(keys) = &list.kind else {
             return match value {
@@ -165,7 +167,7 @@ impl<'s> SchemaWalker<'s> {
             .collect()
     }
 
-    /// Groups the list's items by path element. Duplicate keys share a group.
+    /// Groups a list's items by `FieldsV1` path element, so that items with duplicate keys share a group.
     fn group_by_step<'v>(
         &self,
         list: &List,
@@ -447,7 +449,7 @@ impl<'s> SchemaWalker<'s> {
         }
     }
 
-    /// Returns `set` with every declared struct field that has child members added as a member.
+    /// Returns the field set plus every schema-declared struct field that has a descendant in the set.
     pub fn with_named(&self, set: &Set) -> Set {
         set.with_named(self.root, &|kind: Kind<'s>, step: &str| match (
             step.strip_prefix("f:"),
@@ -480,7 +482,8 @@ fn implicit_go_zero_value<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     }
 }
 
-/// Returns whether the value is absent, `null` or empty. Two such values are compared as leaves.
+/// Returns whether a value is absent, `null` or empty. The diff treats two such values as scalars instead
+/// of descending into them.
 fn is_empty_value(value: Option<&Value>) -> bool {
     match value {
         None | Some(Value::Null) => true,

@@ -31,7 +31,7 @@ pub(crate) struct AuthorizationAttributes {
     pub label_selector: String,
 }
 
-/// The result of a check.
+/// The result of a CEL authorization check.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AuthorizationDecision {
     pub allowed: bool,
@@ -84,7 +84,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     define_strict_function("reason", ".Decision > string", UNIT, |a, _| {
         Ok(Val::string(&*as_authorization_decision(&a[0])?.reason))
     }),
-    // Authorizers work from in-memory state and cannot fail.
+    // `error()` is always empty, because authorizers work from in-memory state and cannot fail.
     define_strict_function("error", ".Decision > string", UNIT, |a, _| {
         as_authorization_decision(&a[0]).map(|_| Val::string(""))
     }),

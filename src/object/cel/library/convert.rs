@@ -70,7 +70,7 @@ pub(super) fn value_or_conversion_error<'a>(value: Option<Val<'a>>, to: &str) ->
     value.ok_or_else(|| evaluation_error(format!("type conversion error from 'string' to '{to}'")))
 }
 
-/// The result of `string(value)`.
+/// Implements CEL's `string(value)` conversion.
 pub(in super::super) fn convert_to_string(value: &Val) -> Result<String> {
     Ok(match value {
         Val::Str(text) => (**text).to_owned(),
@@ -99,7 +99,7 @@ fn format_double(number: f64) -> String {
     to_go_exponent_notation(format!("{number:e}"))
 }
 
-/// Rewrites `1e6` as `1e+06`.
+/// Rewrites a float's exponent in Go's notation: `1e6` becomes `1e+06`.
 pub(super) fn to_go_exponent_notation(text: String) -> String {
     match text.split_once('e').map(|(digits, power)| (digits, power.parse::<i32>())) {
         Some((digits, Ok(power))) => format!("{digits}e{power:+03}"),

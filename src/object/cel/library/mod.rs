@@ -1,4 +1,5 @@
-//! CEL's operators and functions, and Kubernetes' additions. Each has one entry in a table.
+//! The CEL standard library and the Kubernetes extension libraries. Each operator or function is one
+//! entry in a table.
 
 pub(super) mod authorizer;
 pub(super) mod convert;
@@ -47,8 +48,8 @@ pub(super) struct Function {
     pub body: FunctionImplementation,
 }
 
-/// A function whose arguments are evaluated before the call. Their number matches one of its signatures,
-/// but it must check their types.
+/// The implementation of a CEL function whose arguments are evaluated before the call. The argument count
+/// is already checked, but the function must check the argument types.
 type Strict = for<'a> fn(&[Val<'a>], &mut CostMeter) -> Result<Val<'a>>;
 
 /// How a function is evaluated. All variants except `Strict` are implemented in the interpreter itself.
@@ -58,7 +59,7 @@ pub(super) enum FunctionImplementation {
     /// `&&` or `||`, with its short-circuit value.
     Logic(bool),
     Conditional,
-    /// `or` and `orValue`.
+    /// The `or` and `orValue` methods of CEL optionals.
     Or {
         unwrap: bool,
     },

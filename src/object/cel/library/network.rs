@@ -112,7 +112,7 @@ fn value_to_cidr(value: &Val) -> Result<IpNet> {
     })
 }
 
-/// Unlike `IpNet`'s parser, this rejects leading zeros.
+/// Parses a CIDR. Unlike `IpNet`'s parser, this rejects leading zeros.
 fn parse_cidr(text: &str) -> Option<IpNet> {
     let (address, prefix) = text.split_once('/')?;
     let length = prefix.parse::<u8>().ok().filter(|length| length.to_string() == prefix)?;

@@ -1,4 +1,4 @@
-//! Logic, comparison, arithmetic and indexing.
+//! CEL's logical, comparison, arithmetic and index operators.
 
 use super::compare::{compare_values, concatenate_lists, equal, list_contains};
 use super::{CostMeter, Function, FunctionCostModel, FunctionImplementation, Result, UNIT, Val};

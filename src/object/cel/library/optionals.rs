@@ -1,4 +1,4 @@
-//! Optional values.
+//! CEL functions for optional values.
 
 use super::{
     CostMeter, Function, FunctionImplementation, Result, UNIT, Val, define_function_with_body,

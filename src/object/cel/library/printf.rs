@@ -1,4 +1,4 @@
-//! `'...'.format([...])` and `strings.quote`.
+//! The CEL string formatting functions `format` and `strings.quote`.
 
 use super::{CostMeter, Result, Val, compare, convert, evaluation_error};
 

@@ -54,8 +54,8 @@ fn get_or_compile_regex<'m>(pattern: &'m Val, meter: &'m mut CostMeter) -> Resul
     Ok(&meter.regex.insert(entry).1)
 }
 
-/// Compiles a pattern, retrying with larger size limits so that the meter is charged roughly for the size
-/// of the compiled regex.
+/// Compiles a regex, retrying with larger size limits so that the CEL cost charged roughly reflects the
+/// size of the compiled regex.
 fn compile_metered(source: &str, meter: &mut CostMeter) -> Result<Regex> {
     meter.charge_bytes(100 * source.len())?;
     for size in [8 << 10, 256 << 10] {

@@ -107,7 +107,7 @@ fn substring<'a>(args: &[Val<'a>], _: &mut CostMeter) -> Result<Val<'a>> {
     Ok(Val::string(&text[char_index_to_byte_offset(text, start)?..end?]))
 }
 
-/// `indexOf` and `lastIndexOf` on a string.
+/// Implements CEL's `indexOf` and `lastIndexOf` for strings.
 pub(super) fn string_index_of(args: &[Val], last: bool) -> Result<Option<usize>> {
     let (text, wanted) = (args[0].try_as_str()?, args[1].try_as_str()?);
     let from = match args.get(2).map(Val::try_as_int).transpose()? {
@@ -132,7 +132,7 @@ fn split<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
         (args[0].try_as_str()?, args[1].try_as_str()?, parse_limit_argument(args.get(2))?);
     meter.charge_bytes(separator.len())?;
     if separator.is_empty() {
-        // Rust also matches the empty pattern at both ends; Go does not.
+        // Unlike Go, Rust yields an empty first and last part when the separator is empty, so drop them.
         let parts = text.splitn(limit.saturating_add(1), "").skip(1);
         return collect_string_list(&mut parts.filter(|part| !part.is_empty()), meter);
     }

@@ -52,7 +52,7 @@ pub(crate) struct Url {
     host: String,
     path: String,
     query: String,
-    /// Everything after the scheme, for equality.
+    /// The URL's text after the scheme, kept for comparing URLs for equality.
     rest: String,
 }
 

@@ -1,4 +1,4 @@
-//! Semantic versions.
+//! CEL functions for semantic versions.
 
 use semver::Version;
 
@@ -40,8 +40,8 @@ fn semver_component<'a>(value: &Val, read: fn(&Version) -> u64) -> Result<Val<'a
     Ok(Val::Int(read(version) as i64))
 }
 
-/// Returns the version string to parse. If the second argument is `true`, normalizes it first: `v01.2`
-/// becomes `1.2.0`.
+/// Returns the version string passed to a CEL semver function. If the function's `normalize` argument is
+/// true, `v01.2` becomes `1.2.0`.
 fn version_text(args: &[Val]) -> Result<String> {
     let text = args[0].try_as_str()?;
     if !args.get(1).map_or(Ok(false), Val::try_as_bool)? {

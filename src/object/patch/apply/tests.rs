@@ -351,7 +351,8 @@ fn kubectl_migrates_from_client_side_to_server_side_apply() {
     assert_eq!(taken["spec"]["replicas"], 5);
     let record: Value = serde_json::from_str(last_applied_annotation(&taken)).unwrap();
     assert_eq!(record["spec"]["replicas"], 5);
-    // Fields that client-side apply did not set still conflict, and only "kubectl" may take over.
+    // Fields that client-side apply did not set still conflict, and only the field manager "kubectl" may
+    // take over those that it did set.
     let paused = json!({"replicas": 5, "paused": false});
     let status = apply_deployment(Some(&live), paused, &test_field_manager("kubectl", 1), false)
         .unwrap_err();
