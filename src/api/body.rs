@@ -30,7 +30,7 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body that ends when `stream` does.
+/// Creates a streaming HTTP body from a stream of chunks.
 pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
     StreamBody::new(stream.map(|part| part.map(Frame::data))).boxed_unsync()
 }
@@ -128,7 +128,7 @@ pub fn failure(status: &Status) -> Reply {
 #[derive(Clone)]
 struct FailureStatusExtension(Status);
 
-/// Encodes a response of [`failure`] as protobuf. Other responses stay as they are.
+/// Re-encodes an error response built by [`failure`] as protobuf. Other responses are unchanged.
 pub(crate) fn failure_to_protobuf(reply: &mut Reply) {
     if let Some(FailureStatusExtension(status)) =
         reply.extensions_mut().remove::<FailureStatusExtension>()

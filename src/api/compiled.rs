@@ -22,7 +22,7 @@ pub(crate) struct CompileCache<T> {
 }
 
 struct CachedItems<T> {
-    /// The key and revision of each item.
+    /// The store key and revision of the object behind each compiled item.
     sources: Vec<(Bytes, u64)>,
     items: Arc<[Arc<T>]>,
 }
@@ -35,7 +35,7 @@ impl<T> Default for CompileCache<T> {
 }
 
 impl<T> CompileCache<T> {
-    /// The compiled objects of `view`, sorted by name.
+    /// Returns the compiled objects as of a store snapshot, sorted by name.
     pub(crate) fn get(
         &self,
         view: &View,

@@ -16,10 +16,10 @@ use crate::object::Gvr;
 pub struct Attributes {
     /// The requesting user, after impersonation.
     pub user: Arc<User>,
-    /// get, list, watch, create, update, patch, delete or deletecollection. For non-resource paths, the
-    /// HTTP method in lower case.
+    /// The request verb: get, list, watch, create, update, patch, delete or deletecollection. For
+    /// non-resource paths, the HTTP method in lower case.
     pub verb: String,
-    /// The resource; `None` for other paths.
+    /// The requested resource, or `None` for a non-resource path.
     pub gvr: Option<Gvr>,
     /// The subresource, or "".
     pub subresource: String,
@@ -31,14 +31,14 @@ pub struct Attributes {
     pub path: String,
     /// The field selector of a list, watch or deletecollection, as given.
     pub field_selector: String,
-    /// The label selector, as given.
+    /// The request's label selector, unparsed.
     pub label_selector: String,
 }
 
 /// Request metadata other than the [`Attributes`].
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
-    /// A random id, also the audit id.
+    /// A random request ID, which is also the audit ID.
     pub id: String,
     /// The caller's address; `None` for components of this process.
     pub source: Option<IpAddr>,

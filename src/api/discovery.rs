@@ -28,7 +28,7 @@ pub struct Discovery {
     cached: Mutex<Option<(Arc<Registry>, DiscoverySnapshot, Arc<AggregatedDocuments>)>>,
 }
 
-/// A document and its ETag.
+/// A cached discovery document and its ETag.
 struct Document {
     value: Value,
     etag: String,

@@ -11,7 +11,7 @@ use super::storage::Lookup;
 use crate::object::Value;
 use crate::object::status::Result;
 
-/// The request data that is passed to a hook.
+/// The request data that is passed to the handler of a review or TokenRequest.
 pub struct HookRequest<'a> {
     /// The user, verb and resource that were authorized.
     pub attributes: &'a Attributes,
@@ -21,7 +21,7 @@ pub struct HookRequest<'a> {
     pub view: &'a dyn Lookup,
     /// The time of the request.
     pub now: Timestamp,
-    /// If set, the hook must have no side effects.
+    /// Whether the request is a dry run, in which the hook must have no side effects.
     pub dry_run: bool,
 }
 

@@ -22,7 +22,7 @@ use crate::object::{Gvk, Gvr, Value, meta};
 pub enum Subresource {
     /// `/status`, which writes only `status` and the metadata that the kind permits.
     Status,
-    /// An `autoscaling/v1` Scale over these three paths.
+    /// `/scale`, an `autoscaling/v1` Scale that maps to three fields of the object.
     Scale {
         /// The path of the desired replicas, such as `["spec", "replicas"]`.
         spec: &'static [&'static str],
@@ -34,11 +34,11 @@ pub enum Subresource {
     /// A subresource with a dedicated handler, such as binding, eviction, log, exec, token, finalize or
     /// approval.
     Special {
-        /// The name in the path.
+        /// The subresource's name in the URL path.
         name: &'static str,
         /// The verbs that discovery lists, such as `["create"]`.
         verbs: &'static [&'static str],
-        /// Group, version, kind of the body.
+        /// The group, version and kind of the subresource's request body.
         body: (&'static str, &'static str, &'static str),
     },
 }
@@ -46,13 +46,13 @@ pub enum Subresource {
 /// The definition of a Table column.
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
-    /// The heading.
+    /// The column heading.
     pub name: &'static str,
-    /// "string", "integer", "number", "boolean" or "date".
+    /// The column's OpenAPI type: "string", "integer", "number", "boolean" or "date".
     pub kind: &'static str,
     /// The OpenAPI format: "name" for the column with the object's name, otherwise "".
     pub format: &'static str,
-    /// 0: always shown; 1: only with `-o wide`.
+    /// The column priority: 0 is always shown, 1 only with `-o wide`.
     pub priority: i32,
 }
 
@@ -60,7 +60,7 @@ pub struct Column {
 pub struct Kind {
     /// Group, version and kind.
     pub gvk: Gvk,
-    /// The plural name.
+    /// The plural resource name, such as "pods".
     pub resource: String,
     /// The singular name, such as "pod".
     pub singular: String,
@@ -92,7 +92,7 @@ impl Kind {
         Gvr::new(self.gvk.group.clone(), self.gvk.version.clone(), self.resource.clone())
     }
 
-    /// Returns this version's part of the CustomResourceDefinition, or `None` for a built-in kind.
+    /// Returns the CRD version that defines this kind, or `None` for a built-in kind.
     pub(crate) fn crd_version(&self) -> Option<&custom::Version> {
         self.strategy.as_any()?.downcast_ref()
     }
@@ -134,7 +134,8 @@ pub trait Strategy: Send + Sync {
         None
     }
 
-    /// Defaults that the schema table cannot express. Called on writes; must be idempotent.
+    /// Applies the defaults that the built-in schema cannot express. Called on writes; must be
+    /// idempotent.
     fn default(&self, _object: &mut Value) {}
 
     /// Clears the fields that clients may not set on create. Called before validation.
@@ -142,10 +143,11 @@ pub trait Strategy: Send + Sync {
         meta::remove(object, &["status"]);
     }
 
-    /// Called before an update of the object is validated. `status` has been restored already.
+    /// Adjusts an updated object before validation. The stored `status` has already been restored.
     fn prepare_update(&self, _write: &Write<'_>, _new: &mut Value, _old: &Value) {}
 
-    /// Called before a status update is validated. All but status and metadata has been restored.
+    /// Adjusts a status update before validation. Fields outside status and metadata already have their
+    /// stored values.
     fn prepare_status(&self, _write: &Write<'_>, _new: &mut Value, _old: &Value) {}
 
     /// Whether the object has a `status` that only the subresource may write.
@@ -260,13 +262,13 @@ pub trait Strategy: Send + Sync {
         false
     }
 
-    /// Converts a stored object to `to` (and back): for kinds with several versions.
+    /// Converts an object to another API version, for kinds with several versions.
     fn convert(&self, object: Value, _to: &Gvk) -> Result<Value> {
         Ok(object)
     }
 }
 
-/// The strategy with all defaults.
+/// The strategy of kinds that need no kind-specific behavior.
 pub struct DefaultStrategy;
 
 impl Strategy for DefaultStrategy {}

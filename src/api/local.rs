@@ -39,7 +39,7 @@ struct PendingLocalRequest {
 }
 
 impl LocalClient {
-    /// Acts as `user`; `agent` names the component, also in managedFields.
+    /// Creates a client that acts as `user`. `agent` is its user agent and default field manager.
     pub fn new(api: Arc<Api>, mut user: User, agent: impl Into<String>) -> Self {
         authn::add_group(&mut user, authn::AUTHENTICATED);
         Self { api, user: Arc::new(user), agent: agent.into(), term: None }
@@ -68,7 +68,7 @@ impl LocalClient {
         }
     }
 
-    /// Starts a request, and returns it with the span that it must run in.
+    /// Creates an in-process request and the tracing span that it must run in.
     fn begin_request(&self, target: &Target, verb: &str) -> (PendingLocalRequest, Span) {
         let attributes = self.request_attributes(target, verb);
         let context = RequestContext {
@@ -83,7 +83,7 @@ impl LocalClient {
         (PendingLocalRequest { attributes, context }, span)
     }
 
-    /// Authorizes a request to a stored kind.
+    /// Authorizes an in-process request for a persisted resource.
     async fn authorize_call(
         &self,
         target: &Target,
@@ -185,7 +185,7 @@ impl Client for LocalClient {
             if !target.subresource.is_empty() {
                 return subresources::post(&call, body, options.dry_run).await;
             }
-            // The name is in the body; the URL of a create has none.
+            // As over HTTP, the attributes of a create have no object name, which is only in the body.
             call.attributes.name.clear();
             let body = check_against_schema(&call, body, options)?;
             Ok(create::create(&call, body, options).await?.value)

@@ -216,7 +216,7 @@ fn validate_owner_references(object: &Value, errors: &mut Vec<FieldError>) {
                         all.cloned().unwrap_or_default(),
                         reason,
                     ));
-                    // The error quotes the whole list, so it is reported once.
+                    // Report this error once, because it quotes all owner references.
                     reported = true;
                 }
             }

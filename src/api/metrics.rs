@@ -31,7 +31,7 @@ use crate::object::{Gvk, Gvr, Value, meta, time};
 
 /// The number of nodes that are queried concurrently.
 const CONCURRENT_NODES_MAX: usize = 32;
-/// The timeout for one node. The metrics of a node that times out are omitted.
+/// The timeout for fetching one node's metrics. A node that times out is omitted.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a node's response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -180,8 +180,8 @@ pub async fn find(
     fetch_metrics(api, &one, objects.collect::<Result<_>>()?).await
 }
 
-/// Builds a call for the underlying nodes or pods. It is not authorized again, because the response
-/// reveals only their names and labels.
+/// Builds an internal request for the Nodes or Pods whose metrics are read. It is not authorized again,
+/// because the response reveals only their names and labels.
 fn node_or_pod_call(
     api: &Arc<Api>,
     attributes: &Attributes,
@@ -294,7 +294,7 @@ fn cpu_and_memory_usage(of: &Value) -> Option<Value> {
     let number = |path: &[&str]| meta::at(of, path).and_then(Value::as_u64);
     let cpu = number(&["cpu", "usageNanoCores"])?;
     let memory = number(&["memory", "workingSetBytes"])?;
-    // Rounded down to KiB, like the values of metrics-server.
+    // Round memory usage down to KiB, as metrics-server does.
     let memory = Quantity::canonical(&format!("{}Ki", memory >> 10))?;
     Some(json!({"cpu": Quantity::canonical(&format!("{cpu}n"))?, "memory": memory}))
 }

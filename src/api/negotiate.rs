@@ -35,9 +35,9 @@ impl Format {
 pub enum Shape {
     /// The full object.
     Whole,
-    /// Rows of a `meta.k8s.io` Table in this version.
+    /// A Table, in the given version of `meta.k8s.io`.
     Table(String),
-    /// A PartialObjectMetadata in this version of `meta.k8s.io`.
+    /// A PartialObjectMetadata, in the given version of `meta.k8s.io`.
     Metadata(String),
 }
 
@@ -105,7 +105,8 @@ pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<
     accepted_in(headers, pretty, served, |_| true)
 }
 
-/// Like [`accepted`], but limited to the representations for which `has_shape` returns true.
+/// Like [`accepted`], but the caller restricts which representations (full object, Table, metadata) are
+/// offered.
 pub fn accepted_in(
     headers: &HeaderMap,
     pretty: bool,
@@ -160,7 +161,7 @@ fn clause_accepts_format(clause: &Clause<'_>, format: Format) -> bool {
     }
 }
 
-/// Returns `None` for an unknown `as` parameter, so that the clause is skipped.
+/// Returns the representation that a media range's `as` parameter requests, or `None` if it is unknown.
 fn requested_shape(clause: &Clause<'_>) -> Option<Shape> {
     let version = clause.param("v").to_owned();
     let known = clause.param("g") == "meta.k8s.io" && ["v1", "v1beta1"].contains(&&*version);

@@ -17,14 +17,16 @@ use crate::store::{
     Compare, Entry, Error, Event, KeyRange, Keyspace, Op, OpResult, Store, Txn, View, Watcher,
 };
 
-/// Objects live in this keyspace.
+/// The store keyspace that holds Kubernetes objects.
 const KEYSPACE: Keyspace = Keyspace::Kubernetes;
 /// The maximum nesting depth of a stored object. A field's entry in `managedFields` is up to five levels
 /// deeper than the field itself.
 const OBJECT_DEPTH_MAX: usize = BODY_DEPTH_MAX + 5;
-/// How long a read waits for a future revision before it fails with 504.
+/// How long a read waits for a resourceVersion that this master has not reached, before it fails with
+/// 504.
 const FUTURE_WAIT: Duration = Duration::from_secs(3);
-/// How long a rejected request may wait for this master to catch up before it is checked again.
+/// How long to wait for this master to catch up with the leader before rechecking a request that local
+/// state rejects.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// A cheaply clonable handle to the stored Kubernetes objects.
@@ -59,9 +61,9 @@ pub struct Change<'a> {
     pub expected: u64,
     /// The new object, or `None` to delete the key.
     pub value: Option<&'a Value>,
-    /// The expiry, in Unix milliseconds.
+    /// When the object expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// If set, the write is rejected in any other Raft term.
+    /// If set, the Raft term in which the write must commit. It is rejected in any other term.
     pub term: Option<u64>,
     /// Whether the write may be delayed briefly to share another write's fsync.
     pub patient: bool,
@@ -77,7 +79,7 @@ pub enum Outcome {
     Removed(u64),
     /// The object was modified concurrently. Holds its current entry.
     Conflict(Option<Arc<Entry>>),
-    /// One of the keys in `companions` was modified concurrently.
+    /// A related key in the transaction, such as an IP allocation or a quota, was modified concurrently.
     Taken,
 }
 
@@ -109,7 +111,7 @@ impl ObjectStore {
         fresh.is_ok_and(|view| view.is_ok_and(|view| view.revision() > revision))
     }
 
-    /// Returns a view at `revision` or newer.
+    /// Returns a store snapshot at `revision` or newer.
     pub async fn not_older_than(&self, revision: u64) -> Result<View> {
         let view = self.cached();
         if view.revision() >= revision {
@@ -119,7 +121,7 @@ impl ObjectStore {
         Ok(self.cached())
     }
 
-    /// Returns a view at exactly `revision`.
+    /// Returns a store snapshot at exactly `revision`.
     pub async fn at(&self, revision: u64) -> Result<View> {
         self.not_older_than(revision).await?;
         self.store.view_at(KEYSPACE, revision).map_err(failure)
@@ -247,7 +249,7 @@ pub fn is_unreadable(object: &Value) -> bool {
     depth(object) > OBJECT_DEPTH_MAX
 }
 
-/// The value of an entry, its `resourceVersion` included.
+/// Decodes a store entry into an object, including its `resourceVersion`.
 pub fn value_of(entry: &Entry) -> Result<Value> {
     let mut value = decode(&entry.value)?;
     if entry.slot.is_some() {

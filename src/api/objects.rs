@@ -35,7 +35,7 @@ pub enum Change {
 
 /// Non-blocking reads of the locally applied state.
 pub trait Objects: Send + Sync + 'static {
-    /// One object; `namespace` is "" for cluster-scoped kinds.
+    /// Returns one object by name. `namespace` is "" for cluster-scoped kinds.
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
 
     /// The objects of a resource in one namespace, or in all ("").
@@ -62,7 +62,7 @@ pub struct StoreObjects {
 }
 
 impl StoreObjects {
-    /// Reads from `store`, with an empty cache.
+    /// Creates a reader of the store's objects, with an empty decode cache.
     pub fn new(store: Store) -> Self {
         Self { store, decoded: RwLock::default() }
     }
@@ -134,7 +134,7 @@ struct ResourceWatch {
 }
 
 impl ResourceWatch {
-    /// The next changes; `None` once the store has stopped.
+    /// Returns the next watch events, or `None` once the store has stopped.
     async fn next(&mut self) -> Option<Vec<Change>> {
         loop {
             let Some(watcher) = &mut self.watcher else {

@@ -12,7 +12,7 @@ use std::task::Poll;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-/// Bodies up to this size are handled on the worker threads.
+/// Request bodies up to this size are handled on the async worker threads.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
 /// Limits how many handlers of large requests run at once, which bounds threads and memory. A handler
@@ -75,7 +75,7 @@ mod tests {
             body::read(body::full(vec![0; INLINE_BYTES_MAX + 1]), usize::MAX).await.unwrap();
             let (ran, wait) = std::sync::mpsc::channel();
             others.spawn_once("other", async move { ran.send(()).unwrap() });
-            // Blocks the thread that was the runtime's only worker.
+            // Block the thread that was the runtime's only worker, to check that other tasks still run.
             done.send(wait.recv_timeout(Duration::from_secs(60))).unwrap();
         };
         tasks.spawn_once("request", async move { run(std::pin::pin!(handler)).await });

@@ -34,7 +34,7 @@ use crate::object::{GroupVersion, Gvk, Value};
 pub struct OpenApi {
     /// The hash and the gzipped bytes of each document, by name.
     documents: Mutex<HashMap<String, (String, Bytes)>>,
-    /// Serializes requests, because building a document takes tens of megabytes.
+    /// Allows one OpenAPI request at a time, because building a document takes tens of megabytes.
     build_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -152,7 +152,7 @@ fn document_hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>)
     hasher.finalize().iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// Redirects a request with an outdated hash to the current one.
+/// Redirects a request whose `hash` parameter is outdated to the current OpenAPI document's URL.
 fn redirect_outdated(incoming: &Incoming, name: &str, hash: &str) -> Option<Reply> {
     let requested = incoming.query.get("hash");
     if requested.is_empty() || requested == hash {

@@ -7,7 +7,7 @@ use crate::client::{DeleteOptions, ListOptions, Propagation, WriteOptions};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
 
-/// A decoded query.
+/// The decoded parameters of a URL query.
 #[derive(Clone, Debug, Default)]
 pub struct Query(Vec<(String, String)>);
 
@@ -31,7 +31,7 @@ impl Query {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns a boolean parameter. One without a value is true, as upstream.
+    /// Returns a boolean query parameter. As upstream, a parameter without a value is true.
     pub fn flag(&self, name: &str) -> bool {
         let mut values = self.all(name);
         values.next().is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE"))

@@ -26,7 +26,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// A registry of these kinds.
+    /// Creates a registry that serves the given kinds.
     pub fn new(kinds: impl IntoIterator<Item = Kind>) -> Self {
         Self::from_kinds(kinds.into_iter().map(Arc::new).collect())
     }
@@ -38,7 +38,7 @@ impl Registry {
         Self { definitions, swap_lock: self.swap_lock.clone(), ..kinds }
     }
 
-    /// Every kind that is not custom.
+    /// Iterates over the built-in kinds.
     pub(super) fn built_in_kinds(&self) -> impl Iterator<Item = &Arc<Kind>> {
         self.all().filter(|kind| kind.crd_version().is_none())
     }
@@ -57,7 +57,7 @@ impl Registry {
         this
     }
 
-    /// The kind of a resource.
+    /// Looks up a kind by group, version and resource.
     pub fn resource(&self, gvr: &Gvr) -> Option<&Arc<Kind>> {
         self.by_resource.get(gvr)
     }
@@ -73,7 +73,7 @@ impl Registry {
         self.groups.get(&at).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The groups in the order in which clients prefer them, each with its versions, best first.
+    /// Returns the API groups in discovery order, each with its versions, the preferred one first.
     pub fn groups(&self) -> Vec<(String, Vec<String>)> {
         let mut found: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (group, version) in self.groups.keys() {
@@ -88,7 +88,7 @@ impl Registry {
         all
     }
 
-    /// The versions that are served.
+    /// Iterates over the served API group versions.
     pub fn versions(&self) -> impl Iterator<Item = GroupVersion> {
         self.groups.keys().map(|(group, version)| GroupVersion::new(group, version))
     }
@@ -149,7 +149,7 @@ pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
 }
 
 impl Kind {
-    /// The subresource of that name.
+    /// Looks up a subresource of this kind by name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|one| one.name() == name)
     }
@@ -179,7 +179,7 @@ impl Kind {
         }
     }
 
-    /// Returns whether this is the storage version.
+    /// Returns whether this kind is the storage version of its resource.
     pub fn is_stored(&self) -> bool {
         self.gvk == self.storage_version
     }

@@ -20,7 +20,7 @@ pub(crate) struct AdmissionContext<'a> {
     pub(crate) options: RequestOptions<'a>,
 }
 
-/// The options of the request under admission.
+/// The create, update or delete options of the request under admission.
 #[derive(Clone, Copy)]
 pub(crate) enum RequestOptions<'a> {
     /// No options other than the dry-run flag.
@@ -41,7 +41,7 @@ pub(crate) struct Reinvocation {
 }
 
 impl Reinvocation {
-    /// Whether the policy or webhook `id` runs in this pass.
+    /// Whether the policy or webhook `id` runs in this pass of mutating admission.
     pub(crate) fn should_call(&self, id: &str) -> bool {
         !self.second_pass || self.outdated.contains(id)
     }

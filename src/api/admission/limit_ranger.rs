@@ -52,7 +52,7 @@ fn applies_to(request: &Request) -> bool {
 fn quantities_at(object: &Value, path: &[&str]) -> Amounts {
     let map = meta::at(object, path).and_then(Value::as_object).into_iter().flatten();
     map.filter_map(|(name, value)| {
-        // Accept numbers too, although canonical objects store quantities as strings.
+        // Accept a quantity given as a JSON number too, although canonical objects store strings.
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         Some((name.clone(), Quantity::parse(&text).ok()?))
     })

@@ -17,9 +17,9 @@ pub(crate) struct MatchedResource {
     pub(crate) gvk: Gvk,
 }
 
-/// Compiled match criteria.
+/// The compiled match criteria of a webhook, policy or binding.
 pub(crate) struct Matcher {
-    /// `None` matches every resource.
+    /// The resource rules. `None` matches every resource.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
     equivalent: bool,
@@ -62,7 +62,8 @@ impl Rule {
         }
     }
 
-    /// Checks everything but group and version, which differ between equivalent resources.
+    /// Matches a request against a rule, ignoring group and version, which differ between equivalent
+    /// resources.
     fn matches_resource(&self, request: &Request, gvr: &Gvr) -> bool {
         let is_cluster_scoped =
             request.attributes.namespace.is_empty() || is_namespace_resource(gvr);

@@ -71,12 +71,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether the request is for this resource itself, not for a subresource.
+    /// Whether the request is for the given resource and not for one of its subresources.
     pub fn is(&self, group: &str, resource: &str) -> bool {
         self.is_sub(group, resource, "")
     }
 
-    /// Whether the request is for this subresource.
+    /// Whether the request is for the given subresource of the given resource.
     pub fn is_sub(&self, group: &str, resource: &str, subresource: &str) -> bool {
         let gvr = self.attributes.gvr.as_ref();
         gvr.is_some_and(|gvr| gvr.group == group && gvr.resource == resource)

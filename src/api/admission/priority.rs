@@ -20,7 +20,7 @@ impl Priority {
         Self { objects }
     }
 
-    /// Returns the global default class. If there are several, the lowest value wins.
+    /// Returns the PriorityClass with `globalDefault`. If there are several, the lowest value wins.
     fn default_class(&self) -> Option<Arc<Value>> {
         let classes = self.objects.list("priorityclasses", GROUP, "").into_iter();
         classes

@@ -18,7 +18,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Gvr, Value, meta};
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
-/// The new and the old object in the matched version; null where there is none.
+/// The new and the old object in the API version that the admission rule matched; null if absent.
 pub(crate) struct VersionedObjects<'a> {
     pub(crate) object: Cow<'a, Value>,
     pub(crate) old: Cow<'a, Value>,
@@ -33,7 +33,7 @@ pub(super) fn operation_name(operation: Operation) -> &'static str {
     }
 }
 
-/// Converts the request's objects to the matched version.
+/// Converts the request's objects to the API version that the admission rule matched.
 pub(crate) async fn convert_request_objects<'a>(
     cx: &AdmissionContext<'_>,
     request: &'a Request,
@@ -77,8 +77,8 @@ async fn convert_object_version(
     Ok(object)
 }
 
-/// Replaces the request's object by `patched`, which is in the matched version, after pruning and
-/// defaulting it. Returns whether the object changed.
+/// Replaces the request's object by the result of a mutation, given in the API version that the rule
+/// matched, after pruning and defaulting it. Returns whether the object changed.
 pub(crate) async fn replace_object(
     cx: &AdmissionContext<'_>,
     request: &mut Request,

@@ -71,7 +71,7 @@ fn is_empty(value: &Value) -> bool {
     value.as_object().is_none_or(|map| map.is_empty())
 }
 
-/// The class's overhead, if it defines any.
+/// Returns the pod overhead of a RuntimeClass, if it defines any.
 fn overhead(class: &Value) -> Option<&Value> {
     class.get("overhead").filter(|value| value.is_object())?;
     Some(meta::at(class, &["overhead", "podFixed"]).unwrap_or(&Value::Null))

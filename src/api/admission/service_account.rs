@@ -131,7 +131,7 @@ impl ServiceAccount {
             .find(|name| !name.is_empty())
             .unwrap_or_default();
         meta::set(pod, &["spec", "serviceAccountName"], name.as_str());
-        // Keep the deprecated alias in sync.
+        // Keep the deprecated `spec.serviceAccount` equal to `spec.serviceAccountName`.
         meta::set(pod, &["spec", "serviceAccount"], name.as_str());
         let account = self.get_service_account(request, &name).await?;
         let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])

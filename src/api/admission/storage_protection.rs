@@ -9,7 +9,7 @@ use crate::object::quantity::Quantity;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 
-/// Group, resource, and the finalizer that keeps its objects while they are in use.
+/// The group, resource and protection finalizer of each kind that must not be removed while in use.
 const FINALIZERS: [(&str, &str, &str); 3] = [
     ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
     ("", "persistentvolumes", "kubernetes.io/pv-protection"),

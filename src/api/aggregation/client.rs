@@ -53,7 +53,7 @@ struct AggregatedRequest<'a> {
 type Content = Option<(&'static str, Value)>;
 
 impl RoutingClient {
-    /// Acts as the user of `local`.
+    /// Creates a routing client that acts as the same user as the given in-process client.
     pub(crate) fn new(api: Arc<Api>, local: LocalClient) -> Self {
         Self { api, local }
     }
@@ -218,7 +218,7 @@ impl Client for RoutingClient {
         };
         let path = list_path(target, which, false);
         match remote.send_for_json(Method::DELETE, path, Some((JSON, delete_body(options)))).await {
-            // The resource has no deletecollection verb.
+            // The aggregated resource does not support deletecollection.
             Err(status) if matches!(status.code, 404 | 405) => {}
             other => return other.map(drop),
         }

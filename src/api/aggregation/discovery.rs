@@ -22,7 +22,7 @@ use crate::object::{GroupVersion, Gvr, Value};
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FetchedDiscovery {
     pub(super) resources: Vec<Resource>,
-    /// The query (`?hash=…` or "") of its OpenAPI v3 document, if it has one.
+    /// The URL query (`?hash=…` or "") of the server's OpenAPI v3 document, if it has one.
     pub(super) openapi_query: Option<String>,
     /// Whether the latest availability check succeeded.
     pub(super) current: bool,
@@ -66,7 +66,7 @@ impl DiscoverySnapshot {
         }
     }
 
-    /// Returns whether both snapshots show the same state.
+    /// Returns whether two snapshots have the same APIServices and discovery data.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.services, &other.services)
             && Arc::ptr_eq(&self.discovered, &other.discovered)
@@ -80,7 +80,8 @@ impl DiscoverySnapshot {
         self.discovered.get(&service.version).filter(|it| it.current && service.available)
     }
 
-    /// Adds the aggregated groups and versions to `groups`, and sorts both by priority.
+    /// Adds the aggregated API groups and versions to a discovery list, and sorts groups and versions by
+    /// priority.
     pub(crate) fn merge_groups(&self, groups: &mut Vec<(String, Vec<String>)>) {
         for GroupVersion { group, version } in
             self.remote_services().map(|service| &service.version)
@@ -106,7 +107,8 @@ impl DiscoverySnapshot {
         });
     }
 
-    /// The entry of an aggregated version in an APIGroupDiscoveryList; `None` for a local one.
+    /// Returns the APIGroupDiscoveryList entry of an aggregated API version, or `None` if it is served
+    /// locally.
     pub(crate) fn version_entry(&self, group: &str, version: &str) -> Option<Value> {
         let wanted = GroupVersion::new(group, version);
         let service = self.remote_services().find(|service| service.version == wanted)?;
@@ -138,7 +140,7 @@ impl DiscoverySnapshot {
         all
     }
 
-    /// Adds the backends' documents to this server's response to `/openapi/v3`.
+    /// Adds the OpenAPI documents of extension API servers to the index at `/openapi/v3`.
     pub(crate) async fn merge_openapi_index(&self, reply: Reply) -> Result<Reply> {
         if reply.status() != StatusCode::OK || self.remote_services().count() == 0 {
             return Ok(reply);

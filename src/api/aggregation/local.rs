@@ -19,14 +19,14 @@ use crate::client::{Client, DeleteOptions, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{GroupVersion, Gvr, Value, meta, time};
 
-/// The label of registered APIServices: "onstart" for built-in APIs, "true" for custom ones.
+/// The label of automatically registered APIServices: "onstart" for built-in APIs, "true" for CRDs.
 pub(super) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The group and version priority of custom resources.
 pub(super) const CUSTOM_PRIORITY: (i64, i64) = (1000, 100);
 /// The maximum number of APIServices created concurrently. Concurrent writes are committed in batches.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
-/// A client for the current term, if this master is the leader.
+/// Returns an in-process client tied to the current Raft term, if this master is the leader.
 fn leader_client(api: &Arc<Api>) -> Option<LocalClient> {
     let leadership = api.data.store().leadership();
     let now = leadership.borrow();
@@ -101,7 +101,7 @@ fn local_api_service(GroupVersion { group, version }: &GroupVersion) -> Value {
     service
 }
 
-/// On the leader, writes the Available condition if it differs. Other conditions are kept.
+/// On the leader, updates an APIService's Available condition if it changed. Other conditions are kept.
 pub(super) async fn set_available_condition(
     api: &Arc<Api>,
     service: &ApiService,

@@ -42,7 +42,7 @@ pub(crate) struct Aggregator {
 pub(crate) struct ApiService {
     version: GroupVersion,
     uid: String,
-    /// `None` if this server serves the API itself.
+    /// The extension API server, or `None` if this server serves the API itself.
     backend: Option<ClientConfig>,
     group_priority: i64,
     version_priority: i64,
@@ -91,12 +91,12 @@ fn list_api_services(api: &Api) -> Arc<[Arc<ApiService>]> {
     )
 }
 
-/// The APIService that sends this group and version to a backend, if there is one.
+/// Returns the APIService that routes this group and version to an extension API server, if any.
 fn find_remote_api_service(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
     if built_in_priority(group, version).is_some() {
         return None;
     }
-    // Every request for a custom resource comes here, and should cost no more than one lookup.
+    // Every custom resource request runs this check, so it must cost only one store lookup.
     let entry = api.data.cached().get(&storage::key(
         RESOURCE,
         GROUP,

@@ -28,7 +28,7 @@ use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::RESTART;
 use crate::store::{self, KeyRange};
 
-/// How often an available backend is checked.
+/// The interval between checks of an available extension API server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The backoff between checks of an unavailable extension API server.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
@@ -51,7 +51,7 @@ pub(crate) fn start(api: &Arc<Api>, pki: Arc<Pki>) {
     });
 }
 
-/// Yields when the leader or a key with one of these prefixes has changed.
+/// Returns a stream that yields when the Raft leader or a store key with one of these prefixes changes.
 fn watch_prefixes_and_leader(
     api: &Api,
     prefixes: Vec<String>,
@@ -114,7 +114,7 @@ async fn supervise_monitors(api: Arc<Api>) -> anyhow::Result<()> {
     }
 }
 
-/// Checks one backend periodically, and whenever its endpoints change.
+/// Checks one extension API server periodically, and whenever its endpoints change.
 async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> {
     let Some(backend) = &service.backend else { return Ok(()) };
     let Some(reference) = backend.service() else { return Ok(()) };
@@ -203,7 +203,8 @@ fn unresolved_condition(reference: &ServicePortRef, reason: &ResolveError) -> Va
     available_condition(false, reason, &message)
 }
 
-/// Fetches the backend's resources. The error is the Available condition to report.
+/// Fetches an extension API server's resource list. On failure, returns the Available condition to
+/// report.
 async fn fetch_discovery(
     api: &Api,
     backend: &ClientConfig,
@@ -218,7 +219,7 @@ async fn fetch_discovery(
     let resources = meta::remove(&mut list, &["resources"]).unwrap_or_default();
     let resources: Option<Vec<_>> = serde_json::from_value(resources)
         .map_err(|error| failed(format!("invalid APIResourceList: {error}")))?;
-    // Serving OpenAPI is optional.
+    // An extension API server need not serve OpenAPI, so errors are ignored.
     let index = get(api, backend, OPENAPI).await.unwrap_or_default();
     let url = index["paths"][&path[1..]]["serverRelativeURL"].as_str();
     let openapi_query = url.map(|url| url.find('?').map_or("", |at| &url[at..]).to_owned());

@@ -15,7 +15,7 @@ use crate::client::User;
 use crate::client::http::escape;
 use crate::object::status::{Result, Status};
 
-/// Proxies a request from the network, including watches and upgrades.
+/// Proxies a client's HTTP request to the extension API server, including watches and upgrades.
 pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming) -> Result<Reply> {
     let Incoming { mut parts, body, route, attributes, context, .. } = incoming;
     check_path(parts.uri.path(), &route.rest)?;

@@ -17,8 +17,8 @@ use crate::stdx::ids;
 const GROUP: &str = "networking.k8s.io";
 /// The name of the ServiceCIDR that the cluster was created with.
 const DEFAULT_RANGE: &str = "kubernetes";
-/// The static band at the start of a CIDR is preferred for explicitly requested IPs. It is a sixteenth of
-/// the CIDR, clamped to these bounds.
+/// The size bounds of the static band: the first sixteenth of a service CIDR, which is preferred for
+/// explicitly requested ClusterIPs.
 const STATIC_BAND_MIN: u128 = 16;
 const STATIC_BAND_MAX: u128 = 256;
 const STATIC_BAND_FRACTION: u128 = 16;
@@ -29,7 +29,7 @@ struct Range {
     family: &'static str,
     first: u128,
     last: u128,
-    /// The first address of the dynamic band.
+    /// The first address of the dynamic band, from which ClusterIPs are assigned automatically.
     dynamic: u128,
     /// The first and last address of the CIDR, including the reserved ones.
     network: (u128, u128),
@@ -44,7 +44,7 @@ fn ip_to_integer(address: IpAddr) -> u128 {
 
 fn integer_to_ip(family: &str, number: u128) -> IpAddr {
     if family == "IPv4" {
-        // The number came from an IPv4 CIDR, so it fits.
+        // The integer is an address in an IPv4 CIDR, so it fits in 32 bits.
         IpAddr::V4(Ipv4Addr::from(number as u32))
     } else {
         IpAddr::V6(Ipv6Addr::from(number))
@@ -166,7 +166,7 @@ pub(super) struct IpAllocator<'a> {
 }
 
 impl IpAllocator<'_> {
-    /// Fills in the ClusterIPs of `new`, and appends the keys to create and delete to `changes`.
+    /// Assigns the Service's ClusterIPs, and adds the IPAddress creates and deletes to the transaction.
     pub(super) fn allocate(
         &self,
         new: &mut ServiceSpec,
@@ -283,7 +283,7 @@ impl IpAllocator<'_> {
     }
 }
 
-/// Releases those of `addresses` whose IPAddress object still refers to the Service.
+/// Deletes the IPAddress objects of the given IPs, if they still refer to the Service.
 pub(super) fn release(
     owner: &OwningService,
     addresses: &[String],

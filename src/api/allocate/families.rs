@@ -93,8 +93,8 @@ fn is_unchanged_prefer_dual_stack(new: &ServiceSpec, old: &ServiceSpec) -> bool 
         && new.families == old.families
 }
 
-/// Handles a downgrade from dual-stack: drops the secondary IP and family if the policy is SingleStack,
-/// and otherwise reports that it must be.
+/// Handles a downgrade from dual-stack: drops the secondary IP and family if `ipFamilyPolicy` is
+/// SingleStack, and otherwise returns an error that requires SingleStack.
 fn downgrade_to_single_stack(new: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let policy = |detail: &str, policy: &str| FieldError::invalid(POLICY, policy, detail);

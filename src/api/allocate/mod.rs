@@ -90,12 +90,12 @@ impl OwningService {
     }
 }
 
-/// Creates `key`, on the condition that it does not exist.
+/// Returns a transaction operation that creates an allocation key if it does not exist.
 fn create_key(key: bytes::Bytes, value: Value) -> Companion {
     Companion { key, expected: 0, change: CompanionChange::Put(value) }
 }
 
-/// Deletes `key`, on the condition that it is still at `revision`.
+/// Returns a transaction operation that deletes an allocation key if its revision is unchanged.
 fn delete_key(key: bytes::Bytes, revision: u64) -> Companion {
     Companion { key, expected: revision, change: CompanionChange::Delete }
 }

@@ -1,4 +1,4 @@
-//! Allocates node ports, with one key per port.
+//! Allocates node ports, with one store key per allocated port.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +13,8 @@ use crate::object::{Status, Value};
 
 /// The node port range, inclusive.
 const RANGE: (i64, i64) = (30_000, 32_767);
-/// The first port of the dynamic band. Upstream's static band is 1/32 of the range.
+/// The first port for automatic assignment. Lower ports are upstream's static band (1/32 of the range),
+/// which is preferred for explicit requests.
 const DYNAMIC: i64 = RANGE.0 + 86;
 
 fn node_port_key(port: i64) -> Bytes {
@@ -68,7 +69,7 @@ impl PortAllocator<'_> {
     }
 }
 
-/// Fills in the node ports of `new`, and appends the keys to create and delete to `changes`.
+/// Assigns the Service's node ports, and adds the creates and deletes of their keys to the transaction.
 pub(super) fn allocate(
     owner: &OwningService,
     new: &mut ServiceSpec,
@@ -131,7 +132,7 @@ fn range_full_error(reason: String) -> Status {
     Status::internal(format!("failed to allocate a nodePort: {reason}"))
 }
 
-/// Allocates for a new Service. Entries with the same `port` share a node port across protocols.
+/// Allocates the node ports of a new Service. Entries with the same `port` share one across protocols.
 fn allocate_on_create(
     owner: &OwningService,
     ports: &mut [Port],
@@ -173,7 +174,7 @@ fn allocate_on_create(
     Ok(())
 }
 
-/// Allocates for an updated Service, which keeps the node ports that it already holds.
+/// Allocates the node ports of an updated Service, which keeps those that it already holds.
 fn allocate_on_update(
     owner: &OwningService,
     ports: &mut [Port],
@@ -203,7 +204,7 @@ fn allocate_on_update(
     Ok(())
 }
 
-/// Releases those of `ports` that the Service still holds.
+/// Releases the given node ports, if the Service still holds them.
 pub(super) fn release(
     owner: &OwningService,
     ports: &[i64],

@@ -78,7 +78,7 @@ impl ServiceSpec {
         }
     }
 
-    /// Writes the fields back into `object`, omitting empty ones.
+    /// Writes the allocation-related fields back into the Service, omitting empty ones.
     pub(super) fn write_to_service(&self, object: &mut Value) {
         let Some(spec) = meta::at_mut(object, &["spec"]) else { return };
         if spec.is_null() {
@@ -169,7 +169,8 @@ impl ServiceSpec {
         self.cluster_ips == other.cluster_ips
     }
 
-    /// Copies allocated values from `old` into the fields that the update left empty.
+    /// Copies the allocated ClusterIPs and node ports of the old Service into fields that the update left
+    /// empty.
     pub(super) fn keep_allocated_values(&mut self, old: &Self) {
         if !old.is_external_name() && !self.is_external_name() {
             if self.cluster_ip.is_empty() {

@@ -16,7 +16,7 @@ pub struct BootstrapTokens {
 }
 
 impl BootstrapTokens {
-    /// Reads Secrets through `objects`.
+    /// Creates an authenticator that looks up bootstrap token Secrets in `objects`.
     pub fn new(objects: SharedObjects, clock: SharedClock) -> Self {
         Self { objects, clock }
     }
@@ -55,7 +55,7 @@ impl BootstrapTokens {
     }
 }
 
-/// Compares in constant time.
+/// Compares two token secrets in constant time, to prevent timing attacks.
 fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left.iter().zip(right).fold(0, |seen, (left, right)| seen | (left ^ right)) == 0

@@ -49,7 +49,7 @@ pub struct Bindings {
 /// The claims of a service account token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// The audiences.
+    /// The audiences that the token is valid for.
     #[serde(default, deserialize_with = "one_or_many")]
     pub aud: Vec<String>,
     /// The expiry, in Unix seconds.
@@ -132,7 +132,7 @@ impl Signer {
         Some(payload.get("iss")?.as_str()?.to_owned())
     }
 
-    /// Verifies the signature and returns the claims. The caller must validate them.
+    /// Verifies a token's signature and returns its claims. The caller must validate the claims.
     pub fn verify(&self, token: &str) -> Result<Claims, String> {
         let malformed = || "malformed token".to_owned();
         let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;

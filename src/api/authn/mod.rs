@@ -50,7 +50,8 @@ pub struct Credentials {
 /// Maps credentials to a user.
 #[async_trait]
 pub trait Authenticator: Send + Sync {
-    /// Returns `Ok(None)` if no credential is of a supported type, and `Err` if one is invalid.
+    /// Returns the authenticated user, `Ok(None)` if no credential is of a supported type, or `Err` if a
+    /// credential is invalid.
     async fn authenticate(&self, credentials: &Credentials) -> Result<Option<User>>;
 }
 
@@ -67,7 +68,7 @@ impl From<String> for AuthnError {
 /// The result of authenticating a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The user, without `system:authenticated`.
+    /// The token's user, before the group `system:authenticated` is added.
     pub user: User,
     /// The requested audiences that the token is valid for. Empty for token types without audiences.
     pub audiences: Vec<String>,
@@ -75,7 +76,8 @@ pub struct Accepted {
 
 /// Authenticates one type of bearer token.
 pub trait TokenAuthenticator: Send + Sync {
-    /// Returns `Ok(None)` for a token of another type. Empty `audiences` mean the API server itself.
+    /// Authenticates a token, or returns `Ok(None)` if it is of another type. An empty audience list
+    /// means the API server's own audience.
     fn authenticate_token(
         &self,
         token: &str,

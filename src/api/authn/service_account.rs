@@ -57,7 +57,8 @@ pub struct ServiceAccounts {
 }
 
 impl ServiceAccounts {
-    /// Signs with the key in `pki`. The issuer URL is derived from the cluster `domain`.
+    /// Creates a token issuer with the cluster's signing key. The issuer URL is derived from the cluster
+    /// domain.
     pub fn new(
         pki: &Pki,
         domain: &str,
@@ -169,7 +170,7 @@ impl ServiceAccounts {
         }
     }
 
-    /// Fills in the object that the token will be bound to.
+    /// Resolves a TokenRequest's `boundObjectRef` and adds that object to the token's claims.
     fn set_bound_object(&self, bindings: &mut Bindings, reference: &Value) -> Result<()> {
         let text = |field: &str| meta::text(reference, &[field]);
         let group = match text("apiVersion") {

@@ -36,12 +36,12 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Trusts the certificates that `authority` signs.
+    /// Creates an authenticator for client certificates signed by the given CA.
     pub fn new(authority: &Authority, clock: SharedClock) -> Result<Self, String> {
         Self::with_roots(authority.roots().map_err(|error| error.to_string())?, clock)
     }
 
-    /// Trusts these CA certificates.
+    /// Creates an authenticator for client certificates signed by any of the given CAs.
     pub(crate) fn with_roots(
         roots: rustls::RootCertStore,
         clock: SharedClock,
@@ -146,7 +146,7 @@ mod tests {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "kubernetes-admin");
-        // rcgen can only repeat an attribute through its OID.
+        // rcgen can only add a second common name to a subject by its numeric OID.
         let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
         params.distinguished_name.push(again, "system:node:a");
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();

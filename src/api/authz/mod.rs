@@ -35,7 +35,7 @@ pub enum Decision {
 /// Decides whether a user may perform a request.
 #[async_trait]
 pub trait Authorizer: Send + Sync {
-    /// Decides on one request.
+    /// Returns the authorization decision for one request.
     async fn authorize(&self, attrs: &Attributes) -> Decision;
 }
 
@@ -125,7 +125,7 @@ pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
     match &attrs.gvr {
         Some(gvr) => Status::forbidden(gvr, &attrs.name, &text),
         None => {
-            // Upstream names no resource here: `forbidden: User … cannot get path …`.
+            // Upstream names no resource for a non-resource URL: `User … cannot get path …`.
             let mut status = Status::forbidden(&Gvr::new("", "", ""), "", &text);
             status.message = format!("forbidden: {text}");
             status

@@ -48,12 +48,13 @@ enum Address {
 }
 
 impl ClientConfig {
-    /// Reads a webhook's `clientConfig`. An invalid one fails each request.
+    /// Parses a webhook's `clientConfig`. If it is invalid, every call to the webhook fails.
     pub(crate) fn parse(config: &Value) -> Self {
         Self::from_json(config, false)
     }
 
-    /// Reads an APIService's `spec`. Its connections present the front-proxy certificate.
+    /// Parses an APIService's `spec`. Connections to its server present the front-proxy client
+    /// certificate.
     pub(crate) fn of_api_service(spec: &Value) -> Self {
         Self::from_json(spec, true)
     }
@@ -94,7 +95,7 @@ impl ClientConfig {
         Self { address, authority, path, tls: Arc::new(tls) }
     }
 
-    /// The Service, unless the backend is named by URL.
+    /// Returns the backend's Service reference, or `None` if the backend is configured by URL.
     pub(crate) fn service(&self) -> Option<&ServicePortRef> {
         match &self.address {
             Address::Service(service) => Some(service),
@@ -118,7 +119,8 @@ impl ClientConfig {
     }
 }
 
-/// Sends a request whose URI is a path and query. The caller sets the deadline and reads the body.
+/// Sends a request to the backend. The URI holds only path and query. The caller sets the deadline and
+/// reads the body.
 pub(crate) async fn send(
     api: &Api,
     config: &ClientConfig,

@@ -46,7 +46,7 @@ pub(super) struct RequestFailure {
     pub(super) unsent: Option<Request<Body>>,
 }
 
-/// The connections of one API server.
+/// The API server's pool of connections to webhooks and extension API servers.
 #[derive(Default)]
 pub(crate) struct Pool {
     state: Arc<Mutex<PoolState>>,

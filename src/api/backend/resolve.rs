@@ -36,7 +36,7 @@ pub(crate) enum ResolveError {
     Port,
     /// The Service has no EndpointSlice.
     Slices,
-    /// No endpoint is ready for the port of this name.
+    /// The Service has no ready endpoint for the named port.
     Endpoints(String),
 }
 

@@ -27,9 +27,9 @@ static SYSTEM_ROOTS: LazyLock<Arc<[CertificateDer<'static>]>> =
 pub(super) struct Settings {
     /// The name that the server's certificate must be valid for.
     pub(super) server_name: String,
-    /// PEM in base64; empty for the host's CAs.
+    /// The trusted CAs as base64-encoded PEM. If empty, the host's CAs are trusted.
     pub(super) ca_bundle: String,
-    /// `insecureSkipTLSVerify`.
+    /// Whether to skip verification of the server certificate (`insecureSkipTLSVerify`).
     pub(super) insecure: bool,
     /// Whether to present the front-proxy client certificate.
     pub(super) front_proxy: bool,

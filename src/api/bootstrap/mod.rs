@@ -69,7 +69,7 @@ const KINDS: [(&str, &str); 11] = [
     ("Service", "services"),
 ];
 
-/// All objects, namespaces first.
+/// Returns all bootstrap objects, namespaces first.
 pub fn objects(options: &Options) -> Result<Vec<Value>> {
     let mut objects = yaml_documents(OBJECTS.as_bytes()).map_err(Status::internal)?;
     objects.extend(rbac_objects().map_err(Status::internal)?);
@@ -104,8 +104,8 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// Builds the `kube-dns` Service, with kubeadm's labels, which charts use to find the cluster DNS. It has
-/// no selector, because each node serves DNS on that address itself.
+/// Builds the `kube-dns` Service, with kubeadm's labels, which Helm charts use to find the cluster DNS.
+/// It has no selector, because each node serves DNS on the ClusterIP itself.
 fn dns_service(address: &str) -> Value {
     let port = |name: &str, protocol: &str| json!({"name": name, "port": 53, "protocol": protocol});
     json!({
@@ -235,7 +235,7 @@ async fn create_or_reconcile(
             }
             Err(status) if status.is_not_found() && old.is_some() => old = None,
             // Another Service has the ClusterIP, or a quota is exhausted. The cluster must still start,
-            // or the operator could not fix that.
+            // so that the operator can fix it.
             Err(status) if gvr.resource == "services" && REJECTED_CODES.contains(&status.code) => {
                 tracing::warn!(
                     namespace, name, error = %status, "failed to create the cluster DNS Service; fix the cause and restart the server"
@@ -325,7 +325,8 @@ fn is_opted_out(old: &Value) -> bool {
 
 fn reconcile_role(wanted: &Value, new: &mut Value) {
     if wanted.get("aggregationRule").is_some() {
-        // The aggregation controller owns the rules.
+        // The rules of an aggregated ClusterRole belong to the aggregation controller, so reconcile only
+        // its selectors.
         append_missing_items(wanted, new, &["aggregationRule", "clusterRoleSelectors"]);
         return;
     }

@@ -18,14 +18,15 @@ use crate::object::Gvr;
 use crate::object::status::{Result, Status};
 
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
-/// The impersonation headers. `EXTRA` is a prefix.
+/// The impersonation header names. `EXTRA` is the prefix of the `Impersonate-Extra-*` headers.
 const USER: &str = "impersonate-user";
 const UID: &str = "impersonate-uid";
 const GROUPS: &str = "impersonate-group";
 const EXTRA: &str = "impersonate-extra-";
 const GROUP: &str = "authentication.k8s.io";
 
-/// Returns the impersonated user after authorizing that, or `user` if the headers request none.
+/// Authorizes the requested impersonation and returns the impersonated user. Without impersonation
+/// headers, returns the authenticated user.
 pub async fn impersonate(api: &Api, user: User, headers: &HeaderMap) -> Result<User> {
     let Some(mut wanted) = requested_user(headers)? else { return Ok(user) };
     let requester = Arc::new(user);

@@ -29,7 +29,8 @@ pub(super) fn needs_finalizing(definition: &Definition) -> bool {
     definition.is_terminating() && finalizers.iter().any(|name| name == FINALIZER)
 }
 
-/// Runs the cleanup of the CRD at `key` until its finalizer is removed. Returns `key`.
+/// Deletes the custom resources of a terminating CRD until its finalizer is removed. Returns the CRD's
+/// store key.
 pub(super) async fn finalize(leader: &LeaderWriter, key: Bytes) -> Bytes {
     let due = || {
         custom::applied_definition(&leader.api, &key)
@@ -72,7 +73,7 @@ async fn attempt_cleanup(
         }
     };
     let mut status = definition.summary.status.clone();
-    // Only the reason is compared, because the error message may differ on each attempt.
+    // Compare only the condition's reason, because its message may differ on each attempt.
     if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.0) {
         return Ok(());
     }

@@ -27,7 +27,7 @@ use crate::object::{Gvr, Value, meta};
 use crate::stdx::ids;
 use crate::stdx::tasks::RESTART;
 
-/// The delay after a status could not be written.
+/// The retry delay after a failed CRD status write.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Starts the controller on this master.
@@ -48,7 +48,7 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
     }
 }
 
-/// Returns when the watch has fallen behind and must start again.
+/// Watches CRDs. Returns when the watch has fallen behind and must be restarted.
 async fn watch_definitions(api: &Api, leader: Option<&LeaderWriter>) -> Result<()> {
     let mut watcher = api.data.watch(custom::definition_key_range(), 0)?;
     let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
@@ -88,7 +88,7 @@ fn log_failure(name: &str, action: &str, error: &Status) {
     }
 }
 
-/// Writes as the API server's user, within one Raft term.
+/// The leader's writer of CRD changes. It acts as the API server's user, within one Raft term.
 struct LeaderWriter {
     pub api: Arc<Api>,
     term: u64,

@@ -23,7 +23,8 @@ const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// An object's stored bytes and the revision that wrote them.
 pub(crate) type Stored = (Bytes, u64);
 
-/// Whether the bytes are in `api_version` and need no pruning or defaults.
+/// Returns whether a stored object is already in the requested version and needs no pruning or
+/// defaulting.
 fn needs_no_conversion(
     spec: &EstablishedSpec,
     bytes: &[u8],
@@ -42,7 +43,7 @@ fn decode_prune_and_default(spec: &EstablishedSpec, bytes: &[u8]) -> Result<Valu
     Ok(object)
 }
 
-/// Converts the objects that are in another version, with at most one call of the webhook.
+/// Converts custom objects to the target version, with at most one conversion webhook call.
 async fn convert(api: &Api, spec: &EstablishedSpec, objects: &mut [Value], to: &str) -> Result<()> {
     let mut others: Vec<&mut Value> =
         objects.iter_mut().filter(|object| object["apiVersion"] != to).collect();
@@ -86,15 +87,15 @@ impl Version {
         Ok(out)
     }
 
-    /// Converts an object of any version to this one.
+    /// Converts a custom object from any version of its CRD to this version.
     pub(crate) async fn convert_from(&self, api: &Api, mut object: Value) -> Result<Value> {
         let objects = std::slice::from_mut(&mut object);
         Box::pin(convert(api, &self.spec, objects, &self.api_version)).await?;
         Ok(object)
     }
 
-    /// Whether an update that changes nothing must still be stored: that is how clients migrate
-    /// objects to a new storage version.
+    /// Returns whether a no-op update must still be stored, which is how clients migrate objects to a new
+    /// storage version.
     pub(crate) fn needs_migration(&self, entry: &Entry) -> Result<bool> {
         let spec = &self.spec;
         if needs_no_conversion(spec, &entry.value, entry.mod_revision, &spec.storage) {

@@ -9,7 +9,7 @@ use crate::object::{Value, meta, schema};
 /// The maximum number of unknown and duplicate fields reported for one object.
 const FINDINGS_MAX: usize = 100;
 
-/// Downgrades `Strict` to `Warn`, so that all violations can be collected and reported together.
+/// Downgrades `fieldValidation=Strict` to `Warn`, so that all violations can be reported together.
 fn downgrade_strict_to_warn(how: Validation) -> Validation {
     if how == Validation::Strict { Validation::Warn } else { how }
 }

@@ -114,7 +114,8 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
-    /// Parses an entry. Reuses the compiled state of `before` if only metadata or conditions changed.
+    /// Parses a stored CRD. Reuses the previous revision's compiled state if only metadata or conditions
+    /// changed.
     pub(crate) fn from_entry(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
         let decoded = serde_json::from_slice(&entry.value);
         let summary = decoded.unwrap_or_else(|error| {
@@ -148,7 +149,7 @@ impl Definition {
         format!("{} {generation} {}", metadata.uid, json!(status.accepted_names))
     }
 
-    /// The kinds of its served versions.
+    /// Returns the kind of each version that the CRD serves.
     pub(crate) fn served_kinds(&self) -> impl Iterator<Item = &Arc<Kind>> {
         let versions = self.kinds.iter().zip(&self.summary.spec.versions);
         versions.filter(|(_, version)| version.served).map(|(kind, _)| kind)
@@ -169,19 +170,20 @@ fn conflicts_with_built_in(api: &Api, spec: &DeclaredSpec) -> bool {
 
 /// One generation of an Established CRD, shared by all its versions.
 pub(crate) struct EstablishedSpec {
-    /// The definition's key in the store.
+    /// The CRD's key in the store.
     pub key: Bytes,
     pub uid: String,
     /// The CRD's UID, generation and accepted names: everything that affects how its objects are served.
     pub identity: String,
-    /// Objects written after this revision were pruned and defaulted with these schemas.
+    /// Custom objects written after this store revision were pruned and defaulted with this generation's
+    /// schemas.
     pub since: u64,
     /// The `apiVersion` in which objects are stored.
     pub storage: String,
     pub(super) webhook: Option<Webhook>,
-    /// Cancelled when the definition changes or is removed.
+    /// Cancelled when the CRD changes or is removed.
     pub replaced: CancellationToken,
-    /// `spec.preserveUnknownFields`, which only definitions from older releases have.
+    /// `spec.preserveUnknownFields`, which only CRDs stored by older releases have.
     pub preserves_unknown_fields: bool,
     /// The CRD's stored JSON. The buffer is shared with the store.
     source: Mutex<Bytes>,
@@ -231,7 +233,7 @@ impl EstablishedSpec {
         schema.map(|schema| schema.prune(object)).unwrap_or_default()
     }
 
-    /// Fills in the defaults of the object's own version.
+    /// Applies the schema defaults of the object's `apiVersion`.
     pub(crate) fn apply_defaults(&self, object: &mut Value) {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
         if let Some(schema) = schema.filter(|schema| schema.has_defaults()) {

@@ -31,7 +31,7 @@ use crate::store::KeyRange;
 pub(crate) const GROUP: &str = "apiextensions.k8s.io";
 pub(crate) const RESOURCE: &str = "customresourcedefinitions";
 
-/// The stored definitions by key.
+/// The stored CRDs by store key.
 pub(crate) type Definitions = BTreeMap<Bytes, Arc<Definition>>;
 
 pub(crate) fn definition_key_range() -> KeyRange {
@@ -43,7 +43,7 @@ pub(crate) fn is_definition(kind: &Kind) -> bool {
     kind.resource == RESOURCE && kind.gvk.group == GROUP
 }
 
-/// Brings the registry up to date with the definitions that this master has applied.
+/// Updates the registry from the CRDs in this master's local copy of the store.
 pub(crate) fn refresh_registry(api: &Api) -> Arc<Registry> {
     let lock = api.registry.load().swap_lock.clone();
     let _swapping = lock.lock();
@@ -58,7 +58,7 @@ pub(crate) fn refresh_registry(api: &Api) -> Arc<Registry> {
             Some(known) if known.revision == entry.mod_revision => known.clone(),
             known => Arc::new(Definition::from_entry(api, &entry, known.map(Arc::as_ref))),
         };
-        // Copied, because the entry's key may share its buffer with the value.
+        // Copy the key, so that it does not keep alive a buffer that it may share with the CRD's JSON.
         definitions.insert(Bytes::copy_from_slice(&entry.key), definition);
     }
     let new = Arc::new(old.with_crds(definitions));
@@ -89,7 +89,7 @@ pub(crate) fn applied_definition(api: &Api, key: &[u8]) -> Option<Arc<Definition
         .or_else(|| refresh_registry(api).definitions.get(key).cloned())
 }
 
-/// The stored kind of a resource, built-in or custom.
+/// Looks up the kind of a built-in or custom resource whose objects are persisted.
 pub(crate) async fn find_stored_kind(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> {
     let known = api.registry.load().resource(gvr).cloned();
     let Some(known) = known else {
@@ -112,8 +112,8 @@ fn is_virtual_resource(api: &Api, group: &str, resource: &str) -> bool {
         || api.virtuals.iter().any(|one| one.gvk.0 == group && one.resource == resource)
 }
 
-/// All stored kinds for controllers. A custom resource appears once, in its storage version if that
-/// is served, because reading that version needs no conversion webhook.
+/// Returns all persisted kinds, for controllers. A custom resource appears once, in its storage version
+/// if that is served, because reading that version needs no conversion webhook.
 pub(crate) fn kinds_for_controllers(api: &Api) -> Vec<Arc<Kind>> {
     let registry = refresh_registry(api);
     let custom = registry.definitions.values().filter_map(|definition| {

@@ -15,7 +15,7 @@ const KINDS: &str = "x-kubernetes-group-version-kind";
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const CONVENTIONS: &str = "More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md";
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// Keywords that hold no schema and are the same in both versions of OpenAPI.
+/// The schema keywords that contain no nested schema and are the same in OpenAPI v2 and v3.
 const SCALAR_KEYWORDS: &str = "description title format pattern enum required maximum minimum multipleOf \
     exclusiveMaximum exclusiveMinimum maxLength minLength maxItems minItems uniqueItems \
     maxProperties minProperties";
@@ -27,7 +27,7 @@ pub(crate) enum OpenApiVersion {
     V3,
 }
 
-/// As in `com.example.stable.v1.CronTab`.
+/// Returns the OpenAPI definition name of a custom kind, such as `com.example.stable.v1.CronTab`.
 fn model_name(gvk: &Gvk, kind: &str) -> String {
     let parts: Vec<&str> = gvk.group.rsplit('.').chain([gvk.version.as_str(), kind]).collect();
     parts.join(".")
@@ -38,7 +38,8 @@ fn schema_ref(style: OpenApiVersion, name: &str) -> Value {
     json!({"$ref": format!("#/{section}/{name}")})
 }
 
-/// Adds bodies to the v3 operations on a custom kind, and removes the strategic merge patch.
+/// Adds body schemas to a custom kind's OpenAPI v3 operations, and removes the strategic merge patch
+/// media type.
 pub(crate) fn complete_v3_operations(paths: &mut Value, kind: &Kind) {
     let (Some(version), Some(paths)) = (kind.crd_version(), paths.as_object_mut()) else { return };
     let gvk = &kind.gvk;

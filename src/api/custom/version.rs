@@ -28,7 +28,7 @@ pub(crate) struct Version {
     /// The warning for each request to a deprecated version.
     pub(crate) deprecation: Option<String>,
     pub(crate) columns: Columns,
-    /// The names that field selectors may use, as in `spec.color`.
+    /// The CRD's `selectableFields` for field selectors, such as `spec.color`.
     pub(crate) selectable: Vec<String>,
     /// The JSON paths of desired replicas, observed replicas and the selector; "" where unset.
     scale: [String; 3],
@@ -36,7 +36,7 @@ pub(crate) struct Version {
     merge_types: OnceLock<Schemas>,
 }
 
-/// A kind for each version of a definition.
+/// Builds a kind for each version of a CRD.
 pub(super) fn kinds_for_versions(
     summary: &DefinitionSummary,
     spec: &Arc<EstablishedSpec>,
@@ -51,7 +51,8 @@ pub(super) fn kinds_for_versions(
             subresources.push(Subresource::Status);
         }
         if !version.scale[0].is_empty() {
-            // The handler takes the paths from `Version::scale_paths`.
+            // The replica paths stay empty here: the scale handler reads them from
+            // `Version::scale_paths`.
             subresources.push(Subresource::Scale { spec: &[], status: &[], selector: &[] });
         }
         Arc::new(Kind {
@@ -116,7 +117,7 @@ impl Version {
         }
     }
 
-    /// The types for server-side apply, compiled on first use.
+    /// Returns the schema that server-side apply merges by, compiled on first use.
     pub(crate) fn apply_schema_root(&self) -> Option<Root<'_>> {
         let compile = || {
             let open_api = self.spec.decode_openapi_schema(&self.api_version);
@@ -201,7 +202,7 @@ impl Strategy for Version {
     }
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
-        // Without the subresource, `status` counts like any other field.
+        // Without a status subresource, a change of `status` increments the generation too.
         if !self.has_status && new.get("status") != old.get("status") {
             meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);
         }

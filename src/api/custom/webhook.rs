@@ -14,7 +14,7 @@ use crate::stdx::ids;
 /// The timeout of one conversion webhook call, as upstream.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `spec.conversion.webhook`.
+/// A CRD's conversion webhook (`spec.conversion.webhook`).
 pub(super) struct Webhook {
     client: ClientConfig,
     /// The first of `conversionReviewVersions` that this server supports.
@@ -33,7 +33,7 @@ impl Webhook {
         })
     }
 
-    /// Replaces each object by its form in the version `to`.
+    /// Calls the conversion webhook to convert the objects in place to the target version.
     pub(super) async fn convert(
         &self,
         api: &Api,
@@ -90,7 +90,8 @@ impl Webhook {
     }
 }
 
-/// The converted object with the original's metadata, except for labels and annotations.
+/// Checks an object returned by the webhook and restores its original metadata, except labels and
+/// annotations.
 fn check_converted(original: &Value, mut converted: Value, to: &str) -> Result<Value, String> {
     let got = meta::text(&converted, &["apiVersion"]);
     if got != to {

@@ -56,13 +56,13 @@ impl<'a> Admission<'a> {
         self
     }
 
-    /// Shows the options of a create or update to webhooks and policies.
+    /// Passes the options of a create or update to webhooks and policies.
     pub(crate) fn with_options(mut self, options: &'a WriteOptions) -> Self {
         self.context.options = RequestOptions::Write(options);
         self
     }
 
-    /// Shows the options of a delete to webhooks and policies.
+    /// Passes the options of a delete to webhooks and policies.
     pub(crate) fn with_delete_options(mut self, options: &'a DeleteOptions) -> Self {
         self.context.options = RequestOptions::Delete(options);
         self
@@ -97,8 +97,8 @@ impl<'a> Admission<'a> {
         Ok(scaled.or(self.request.object.take()).unwrap_or_default())
     }
 
-    /// Puts `object` into the request. A write to `/scale` is admitted as a Scale instead, and the
-    /// scaled object is returned.
+    /// Sets the object of the admission request. For a write to `/scale`, admission sees a Scale, and the
+    /// parent object is returned.
     fn set_request_object(&mut self, object: Value) -> Result<Option<Value>> {
         let (call, request) = (self.call, &mut self.request);
         if call.attributes.subresource != "scale" {
@@ -116,7 +116,7 @@ impl<'a> Admission<'a> {
 
     /// Runs mutating and validating admission for a delete, which has no object.
     pub async fn without_object(&mut self) -> Result<()> {
-        // The delete that ends an eviction was admitted as the creation of an Eviction.
+        // An evicted pod is not admitted again: creating the Eviction already passed admission.
         if self.request.is_sub("", "pods", "eviction") {
             return Ok(());
         }

@@ -41,8 +41,8 @@ pub(super) fn decode_apply_configuration(
     Ok(typed.ok().filter(has_no_unknown_fields).map_or(value, |typed| typed.value))
 }
 
-/// Adds line numbers, which the parser does not report, to its duplicate key warnings. Returns the
-/// warnings unchanged unless a scan by indentation finds exactly the same duplicates.
+/// Adds line numbers to the YAML parser's duplicate key warnings. Returns the warnings unchanged unless a
+/// scan of the text by indentation finds exactly the same duplicates.
 fn add_line_numbers(text: &str, findings: Vec<String>) -> Vec<String> {
     let mut maps: Vec<(usize, HashSet<&str>)> = Vec::new();
     let mut found = Vec::new();

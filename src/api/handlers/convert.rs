@@ -14,7 +14,7 @@ use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::store::Entry;
 
-/// The stored bytes of a built-in kind in `kind`'s version.
+/// Converts the stored JSON of a built-in object to the requested API version.
 pub(super) fn built_in_bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
     if kind.is_stored() {
         return Ok(stored.clone());
@@ -45,7 +45,8 @@ pub(super) async fn entry_to_object(call: &Call, entry: &Entry) -> Result<Value>
     }
 }
 
-/// Converts `value` to the storage version, and adds the preconditions that the result depends on.
+/// Converts an object to the storage version. For a custom resource, adds a transaction precondition that
+/// its CRD is unchanged.
 pub(super) async fn to_storage_version(
     call: &Call,
     mut value: Value,
@@ -60,8 +61,7 @@ pub(super) async fn to_storage_version(
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.storage_version) }
 }
 
-/// Returns a written object in the call's version, given the result of [`to_storage_version`] and the
-/// committed entry.
+/// Builds the response to a committed write, with the object in the requested API version.
 pub(super) async fn to_write_response(
     call: &Call,
     mut stored: Value,
@@ -75,7 +75,7 @@ pub(super) async fn to_write_response(
     Ok((stored, bytes))
 }
 
-/// Returns the object that a write of `value` would return.
+/// Returns the object for a dry-run response, as a real write would return it.
 pub(super) async fn dry_run_result(call: &Call, value: Value) -> Result<Value> {
     let Some(version) = call.kind.crd_version() else { return Ok(value) };
     let stored = to_storage_version(call, value, &mut Vec::new()).await?;

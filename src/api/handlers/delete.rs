@@ -30,7 +30,7 @@ pub enum Deleted {
     Ending(Box<Written>),
 }
 
-/// Deletes the object that `call` names.
+/// Deletes the object named in the request.
 pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
     delete_with_retries(call, options, true).await
 }
@@ -190,7 +190,7 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> DeletionPlan {
             meta::set(&mut object, &["metadata", "finalizers"], finalizers.clone());
         }
     }
-    // A CRD gets its cleanup finalizer from `prepare_delete`.
+    // A CRD is not removed at once, because `prepare_delete` adds its cleanup finalizer.
     let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(old);
     let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(&object);
     if !graceful && !waits {

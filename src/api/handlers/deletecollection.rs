@@ -11,7 +11,7 @@ use crate::object::status::Result;
 
 /// The number of concurrent deletes (upstream's `--delete-collection-workers`).
 const CONCURRENT_DELETES_MAX: usize = 8;
-/// Warnings in one response; further ones are dropped.
+/// The maximum number of warnings in one response. Further warnings are dropped.
 const WARNINGS_MAX: usize = 16;
 
 /// Deletes the matching objects and returns them as they were listed.
@@ -26,7 +26,7 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
                 meta::namespace(&object).clone_into(&mut item_call.attributes.namespace);
             }
             let deleted = delete::delete(&item_call, options).await;
-            // Webhooks may warn about each object.
+            // Cap the warnings, because admission webhooks may add some for every deleted object.
             let remaining = WARNINGS_MAX.saturating_sub(call.warnings.lock().len());
             item_call
                 .warnings

@@ -22,7 +22,7 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 
-/// Encodes one object of the call's kind.
+/// Encodes a response with one object of the requested kind.
 pub fn object(
     call: &Call,
     query: &Query,
@@ -85,7 +85,7 @@ pub fn deleted(
     }
 }
 
-/// Encodes a value that is not of the call's kind, such as a Scale or a review.
+/// Encodes a response whose kind differs from the resource's, such as a Scale or a review.
 pub fn value(
     query: &Query,
     negotiated: &NegotiatedFormat,

@@ -11,7 +11,8 @@ use crate::object::schema::decode::Validation;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// Longest name taken from a user agent, in bytes (upstream's `prefixFromUserAgent`).
+/// The maximum length of a field manager name derived from the `User-Agent`, in bytes (upstream's
+/// `prefixFromUserAgent`).
 const AGENT_BYTES_MAX: usize = 128;
 
 fn request_field_manager(call: &Call, options: &WriteOptions) -> Manager {

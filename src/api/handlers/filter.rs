@@ -27,7 +27,7 @@ const BATCH_OBJECTS: usize = 512;
 /// A key range with label and field selectors.
 #[derive(Clone)]
 pub struct Filter {
-    /// The keys to scan.
+    /// The range of store keys to scan.
     pub range: KeyRange,
     kind: Arc<Kind>,
     labels: Selector,
@@ -77,7 +77,7 @@ impl Filter {
         self.labels.is_everything() && self.fields.is_empty()
     }
 
-    /// Returns the batch size for [`Filter::select`] when `wanted` more objects are needed.
+    /// Returns the batch size for [`Filter::filter_entries`] when `wanted` more objects are needed.
     pub fn batch(&self, wanted: usize) -> usize {
         // Each batch of custom objects may need a conversion webhook call.
         let is_sparse = self.kind.crd_version().is_some() && !self.is_everything();
@@ -106,7 +106,7 @@ impl Filter {
         Ok(matching)
     }
 
-    /// Like [`Filter::select`] for custom objects, which are converted before they are matched.
+    /// Like [`Filter::filter_entries`] for custom objects, which are converted before they are matched.
     pub(super) async fn filter_custom_objects(
         &self,
         api: &Api,
@@ -125,7 +125,7 @@ impl Filter {
         Ok(matching)
     }
 
-    /// Matches without fully decoding the object. Returns `None` if that is not possible.
+    /// Evaluates the selectors without fully decoding the object. Returns `None` if that is not possible.
     fn matches_undecoded(&self, bytes: &[u8]) -> Option<bool> {
         if self.is_everything() {
             return Some(true);
@@ -137,8 +137,8 @@ impl Filter {
         Some(self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref)))
     }
 
-    /// Returns whether an entry of a built-in kind matches. An unreadable object never matches, because
-    /// it would break the lists and watches of all clients.
+    /// Returns whether a stored built-in object matches the selectors. An object that clients cannot
+    /// decode never matches, because it would break all their lists and watches.
     pub fn matches(&self, entry: &Entry) -> bool {
         if let Some(matches) = self.matches_undecoded(&entry.value) {
             return matches;
@@ -185,7 +185,8 @@ fn log_unreadable(entry: &Entry, reason: &str) {
     tracing::error!(key = ?entry.key, reason, "omitted an unreadable object from a list or watch; delete it");
 }
 
-/// Restricts the selector to the name in the request's path, for which it was authorized.
+/// Restricts the field selector to the object name in the URL, which is the only name that was
+/// authorized.
 fn restrict_to_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
     const FIELD: &str = "metadata.name";
     let selects = |one: &FieldRequirement| one.field == FIELD && one.value == name && !one.negated;

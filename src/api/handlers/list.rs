@@ -18,7 +18,7 @@ use crate::store::View;
 pub struct Page {
     /// The list's resourceVersion.
     pub revision: u64,
-    /// "" on the last page.
+    /// The token for requesting the next page, or "" on the last page.
     pub continue_token: String,
     /// The number of remaining objects. Only set for lists without selectors.
     pub remaining: Option<u64>,
@@ -41,7 +41,7 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
     results in an inconsistent list - objects that were created, modified, or deleted between the \
     time the first chunk was returned and now may show up in the list.";
 
-/// Reads a page.
+/// Reads one page of a list request.
 pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
     let filter = Filter::new(call, options)?;
     let (view, after) = match options.continue_token.as_str() {
@@ -81,7 +81,8 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
     }
 }
 
-/// Returns a view at `resource_version` or newer: "" is linearizable, and "0" is any local state.
+/// Returns a store snapshot at `resource_version` or newer: "" is a linearizable read, and "0" accepts
+/// any local state.
 pub async fn view(call: &Call, resource_version: &str) -> Result<View> {
     match resource_version {
         "" => call.api.data.fresh().await,

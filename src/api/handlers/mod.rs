@@ -42,7 +42,7 @@ const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 /// Custom resources have no protobuf encoding.
 const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
 
-/// The HTTP side of a request to a served kind.
+/// The HTTP headers, body and query of a resource request.
 pub struct Request {
     /// Method, path and headers.
     pub parts: http::request::Parts,
@@ -167,7 +167,7 @@ impl Request {
         }
     }
 
-    /// Decodes the body as an object of the call's kind.
+    /// Decodes the request body as an object of the requested resource's kind.
     pub async fn object(&mut self, call: &Call, validation: &str) -> Result<Value> {
         let gvk = call.kind.gvk.clone();
         self.object_of(call, &gvk, validation).await
@@ -251,7 +251,8 @@ pub fn decode_body(
     Ok((value, decoded.warnings))
 }
 
-/// Checks and prunes an object that was built in this process. The error is a bare message.
+/// Checks an object built in this process against its schema and prunes unknown fields. Errors are plain
+/// strings.
 pub(crate) fn check_and_prune(
     kind: &Kind,
     value: Value,
@@ -313,7 +314,7 @@ pub fn wants_full_objects(negotiated: &NegotiatedFormat) -> bool {
     negotiated.shape == Shape::Whole
 }
 
-/// Warns the client if objects of this kind have no effect yet.
+/// Warns the client if objects of this kind have no effect, because their controller is not implemented.
 pub fn warn_inert(call: &Call, kind: &Kind) {
     if let Some(reason) = kind.inert {
         call.warn(format!("{}: {reason}", kind.gvr().group_resource()));

@@ -12,7 +12,7 @@ use crate::object::schema::{self, Root};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvk, Value, patch};
 
-/// Reads a patch's body.
+/// Decodes the request body of a PATCH.
 pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) -> Result<Value> {
     if kind == PatchKind::Apply {
         if options.field_manager.is_empty() {
@@ -37,7 +37,7 @@ pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) 
     }
 }
 
-/// Patches the object that `call` names.
+/// Patches the object named in the request.
 pub async fn patch(
     call: &Call,
     kind: PatchKind,

@@ -84,7 +84,7 @@ fn is_builtin(kind: &Kind) -> bool {
     schema::builtin().root(&kind.gvk).is_some()
 }
 
-/// Drops what clients may not set on a new object.
+/// Clears the system-managed metadata fields, which clients may not set on a new object.
 pub fn wipe_system_fields(object: &mut Value) {
     let fields = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
     for field in fields.into_iter().chain(["uid", "selfLink"]) {
@@ -152,7 +152,8 @@ pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// Restores from `old` the fields that this request may not write.
+/// Restores the stored values of the fields that this request may not write, such as `status` outside its
+/// subresource.
 pub fn restore_protected_fields(call: &Call, new: &mut Value, old: &Value) {
     keep_unwritable_fields(&call.kind, &call.attributes.subresource, new, old);
     let fields = ["uid", "creationTimestamp", "deletionTimestamp", "generation"];
@@ -230,7 +231,7 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
     }
 }
 
-/// Reduces `new` to `old` plus the changed container resources and resize policies.
+/// For the pod `resize` subresource, discards all changes except container resources and resize policies.
 fn keep_only_resize_changes(new: &mut Value, old: &Value) {
     let wanted = std::mem::replace(new, old.clone());
     for list in ["containers", "initContainers"] {

@@ -70,7 +70,7 @@ fn selector_text(selector: &Value) -> String {
     parsed.to_string()
 }
 
-/// Updates the object with the Scale that `next` computes from the current one.
+/// Computes a new Scale from the current one, and writes its replicas to the parent object.
 pub async fn write(
     call: &Call,
     options: &WriteOptions,

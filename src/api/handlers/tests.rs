@@ -48,7 +48,7 @@ impl Authorizer for AllowAllAuth {
     }
 }
 
-/// A client of an API server on this store.
+/// Creates an API server on the given store and returns an in-process client for it.
 pub(super) fn new_local_client(store: &Store, tasks: &Tasks) -> LocalClient {
     LocalClient::new(new_api_server(store, tasks), User::default(), "test")
 }
@@ -237,7 +237,7 @@ async fn lagging_master_neither_skips_nor_rejects_a_write() {
     same.unwrap();
     assert_eq!(leader.get(&map).await.unwrap()["data"]["a"], "1");
 
-    // On the lagging master, the test in this patch fails.
+    // On the lagging master, the `test` operation of this JSON patch fails.
     network.delay_messages_to(lagging_id);
     leader.update(&map, object("3"), &options).await.unwrap();
     let patch = json!([{"op": "test", "path": "/data/a", "value": "3"},
@@ -256,7 +256,7 @@ async fn lagging_master_creates_nothing_in_a_deleted_namespace() {
     let map = |name: &str| Target::object(&Gvr::new("", "v1", "configmaps"), "a", name);
     let object = |name: &str| json!({"metadata": {"name": name}});
 
-    // An update of the namespace does not prevent the create.
+    // A concurrent update of the Namespace must not prevent creating an object in it.
     network.delay_messages_to(masters.lagging_id);
     let label = json!({"metadata": {"labels": {"is": "new"}}});
     leader.patch(namespace, PatchKind::Merge, label, &options).await.unwrap();
@@ -387,7 +387,7 @@ async fn log_lines_carry_the_request_span_without_query_or_headers() {
         .with_max_level(tracing::Level::DEBUG)
         .with_ansi(false)
         .with_writer(std::fs::File::create(&log_path).unwrap());
-    // With only one dispatcher, tracing lets a thread that has none disable a call site for all threads.
+    // With a single tracing dispatcher, a thread without one can disable call sites globally.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let _default = tracing::subscriber::set_default(subscriber.finish());
 

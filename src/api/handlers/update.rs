@@ -7,7 +7,7 @@ use crate::client::WriteOptions;
 use crate::object::Value;
 use crate::object::status::Result;
 
-/// Replaces the object that `call` names.
+/// Replaces the object named in the request.
 pub async fn update(call: &Call, body: Value, options: &WriteOptions) -> Result<Written> {
     let track = fields::update(call, options);
     let create =

@@ -34,12 +34,12 @@ struct WatchState {
     watcher: Watcher,
     ready: VecDeque<Result<WatchEvent>>,
     bookmarks: Option<Interval>,
-    /// The latest revision that was processed for the client.
+    /// The latest store revision that this watch has processed.
     last_revision: u64,
     last_bookmark: Option<Instant>,
     end: Instant,
     stop: CancellationToken,
-    /// For a custom resource: cancelled when its definition changes.
+    /// For a custom resource, a token that is cancelled when its CRD changes.
     replaced: Option<CancellationToken>,
     ended: bool,
 }

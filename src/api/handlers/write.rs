@@ -250,7 +250,7 @@ fn expiry_time_millis(call: &Call, object: &Value) -> Option<u64> {
 
 /// The parameters of an update.
 pub struct Rules<'a> {
-    /// Whether a missing object is created from the result of `next(None)`.
+    /// Whether the update creates the object if it does not exist.
     pub create: bool,
     /// Records the writer in managedFields.
     pub track: Track<'a>,
@@ -261,7 +261,7 @@ pub struct Rules<'a> {
 /// Computes the new object from the current one, which is `None` if it does not exist.
 pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 
-/// Updates the object that `call` names, and retries after a conflicting write.
+/// Updates the object named in the request, and retries after a conflicting write.
 pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
@@ -346,9 +346,9 @@ enum UpdatePlan {
 /// The result of one update attempt.
 enum UpdateAttemptResult {
     Done(Written),
-    /// Another write came first. Holds the current entry.
+    /// A concurrent write changed the object first. Holds its current store entry.
     Conflict(Option<Arc<Entry>>),
-    /// The attempt ended without a transaction.
+    /// The update attempt ended without committing a store transaction.
     NotCommitted(Result<Written>),
 }
 

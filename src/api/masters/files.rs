@@ -28,7 +28,7 @@ pub const CLUSTER: &str = "cluster-id";
 pub const FORMER: &str = "former-cluster-ids";
 pub const JOINING: &str = "joining.json";
 pub const SETTINGS: &str = "cluster.json";
-/// The cached addresses of the masters.
+/// The file that caches the addresses of the masters.
 pub const ADDRESSES: &str = "members.json";
 /// The store's subdirectory.
 pub const STORE: &str = "store";
@@ -99,7 +99,7 @@ pub fn former_clusters(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// Records `cluster` as superseded by this master's next cluster.
+/// Records a cluster ID as superseded, so that masters of that cluster are rejected.
 pub fn add_former_cluster(dir: &Path, cluster: &str) -> anyhow::Result<()> {
     let mut all = former_clusters(dir)?;
     all.insert(cluster.trim().to_owned());

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::pki::member::{id_text, parse_id};
 use crate::store::{self, KeyRange, Keyspace, Op, Store, Txn};
 
-/// Key prefix of the records.
+/// The store key prefix of the masters' member records.
 pub const PREFIX: &str = "members/";
 
 /// The name and address of a master.
@@ -16,9 +16,10 @@ pub const PREFIX: &str = "members/";
 pub struct MemberRecord {
     /// The master's node name.
     pub name: String,
-    /// For example `https://10.0.0.1:6443`.
+    /// The master's URL, such as `https://10.0.0.1:6443`.
     pub url: String,
-    /// The member was removed. The record remains so that the member can be rejected if it reconnects.
+    /// Whether the master was removed from the cluster. Its record remains so that it can be rejected if
+    /// it reconnects.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
 }
@@ -31,13 +32,13 @@ impl MemberRecord {
         Some((host, url.port_u16().unwrap_or(443)))
     }
 
-    /// Returns the IP address, unless the URL has a host name.
+    /// Returns the master's IP address, or `None` if its URL has a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host_port()?.0.parse().ok()
     }
 }
 
-/// Records by member ID.
+/// The masters' records by Raft member ID.
 pub type MemberRecords = BTreeMap<u64, MemberRecord>;
 
 pub fn key(id: u64) -> String {
@@ -49,7 +50,7 @@ pub fn decode(entry: &store::Entry) -> Option<(u64, MemberRecord)> {
     Some((parse_id(id)?, serde_json::from_slice(&entry.value).ok()?))
 }
 
-/// Returns the records in the locally applied state.
+/// Returns the masters' records from the local copy of the store.
 pub fn list(store: &Store) -> MemberRecords {
     let view = store.view(Keyspace::Internal);
     view.range(&KeyRange::prefix(PREFIX), None).filter_map(|entry| decode(&entry)).collect()

@@ -31,7 +31,7 @@ pub struct PinnedAuthority {
 }
 
 impl PinnedAuthority {
-    /// Trusts the CA whose [`ca_cert_hash`] is `pin`.
+    /// Creates a verifier that trusts only the CA with the given [`ca_cert_hash`].
     pub fn new(pin: &str) -> Arc<Self> {
         let pin = pin.to_ascii_lowercase();
         Arc::new(Self { pin, found: Mutex::default(), provider: provider() })

@@ -30,7 +30,7 @@ pub fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Replaces a file by `text`, mode 0600.
+/// Replaces a file's content, with mode 0600.
 pub fn write(path: &Path, text: &str) -> Result<()> {
     replace(path, text.as_bytes()).map_err(file_error(path))
 }
@@ -51,7 +51,7 @@ impl CertKeyFiles {
         Ok((read(&self.certificate)?, read(&self.key)?))
     }
 
-    /// Writes the key first, because a certificate can be reissued from the key alone.
+    /// Writes the key and then the certificate, which can be reissued from the key after a crash.
     pub(super) fn write(&self, certificate: &str, key: &str) -> Result<()> {
         write(&self.key, key)?;
         write(&self.certificate, certificate)

@@ -17,7 +17,7 @@ pub struct Kubeconfig {
     pub masters: Vec<String>,
     /// The cluster CA, in PEM.
     pub ca_pem: String,
-    /// The user's name in the file.
+    /// The name of the kubeconfig's user entry.
     pub user: String,
     /// The user's certificate and key.
     pub identity: Identity,

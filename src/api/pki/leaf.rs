@@ -16,9 +16,10 @@ use x509_parser::extensions::GeneralName;
 
 use super::{BACKDATE, Options, Result, member};
 
-/// How long a leaf is valid.
+/// The validity period of a leaf certificate.
 pub(super) const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
-/// A leaf is renewed when less than 1/N of its lifetime remains.
+/// A leaf certificate is renewed when its remaining validity falls below its lifetime divided by this
+/// number.
 const RENEW_BELOW_FRACTION: i64 = 3;
 
 /// A certificate and its key, both in PEM.
@@ -26,7 +27,7 @@ const RENEW_BELOW_FRACTION: i64 = 3;
 pub struct Identity {
     /// The certificate.
     pub certificate_pem: String,
-    /// The key, PKCS#8.
+    /// The private key, as PKCS#8 in PEM.
     pub key_pem: String,
 }
 
@@ -131,7 +132,7 @@ impl Leaf {
                 names.extend(options.sans.iter().cloned());
             }
             Self::KubeletServer => names.push(options.node_name.clone()),
-            // No IP addresses, because a master's address may change.
+            // A peer certificate has no IP SANs, because a master's address may change.
             Self::Member => names = vec![member::host(options.member), member::ANY.to_owned()],
             _ => names.clear(),
         }

@@ -26,7 +26,7 @@ pub fn parse_id(text: &str) -> Option<u64> {
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten().filter(|id| *id != 0)
 }
 
-/// Returns the user name of a member.
+/// Returns the user name in a master's peer certificate.
 pub fn user(id: u64) -> String {
     format!("{USER_PREFIX}{}", id_text(id))
 }
@@ -36,7 +36,7 @@ pub fn host(id: u64) -> String {
     format!("{}.{ANY}", id_text(id))
 }
 
-/// Returns the member ID if the user is a member.
+/// Returns the member ID if the user is a master that authenticated with its peer certificate.
 pub fn of_user(user: &User) -> Option<u64> {
     let is_member = user.groups.iter().any(|group| group == GROUP);
     user.name.strip_prefix(USER_PREFIX).filter(|_| is_member).and_then(parse_id)

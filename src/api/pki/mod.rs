@@ -66,7 +66,7 @@ pub enum Error {
     Malformed {
         /// The invalid file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the file's content is invalid.
         why: String,
     },
     /// A key or certificate could not be generated.
@@ -83,19 +83,19 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// The PKI directory, and the names and addresses that the certificates must cover.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `DATA/pki`.
+    /// The directory of the keys and certificates, `DATA/pki`.
     pub dir: PathBuf,
     /// The machine's host name.
     pub hostname: String,
     /// The name of this machine's node.
     pub node_name: String,
-    /// The node's addresses and the one that is advertised.
+    /// The node's IP addresses, including its advertised address.
     pub addresses: Vec<IpAddr>,
     /// The first address of the service CIDR, which is the ClusterIP of `default/kubernetes`.
     pub service_ip: IpAddr,
     /// The cluster's domain, as in "cluster.local".
     pub domain: String,
-    /// `--tls-san`: more names or addresses.
+    /// Extra DNS names or IP addresses for the serving certificate (`--tls-san`).
     pub sans: Vec<String>,
     /// This master's member ID.
     pub member: u64,
@@ -212,7 +212,7 @@ impl Pki {
         Ok(pki)
     }
 
-    /// The cluster's CA, which signs servers and users.
+    /// Returns the cluster CA, which signs serving and client certificates.
     pub fn ca(&self) -> &Authority {
         &self.ca
     }
@@ -252,7 +252,7 @@ impl Pki {
         Shared::read(&self.options.dir)
     }
 
-    /// Reads a leaf's certificate and key, and issues them if either is missing.
+    /// Reads a leaf certificate and its key, and issues both if either is missing.
     pub fn identity(&self, leaf: Leaf) -> Result<Identity> {
         let paths = files::CertKeyFiles::new(&self.options.dir, leaf.stem());
         match paths.read()? {

@@ -13,9 +13,9 @@ use x509_parser::extensions::ParsedExtension;
 use super::{Authority, BACKDATE};
 pub use crate::object::csr::{SigningRequest, key_id};
 
-/// A certificate with a shorter lifetime does not have its `notAfter` backdated, as upstream.
+/// As upstream, `notAfter` is not backdated for certificates whose lifetime is shorter than this.
 const SHORT_LIFETIME: Duration = Duration::from_secs(8 * 3600);
-/// Random bytes in a serial number.
+/// The number of random bytes in a certificate's serial number.
 const SERIAL_BYTES: usize = 16;
 
 impl Authority {
@@ -76,7 +76,7 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
 
-/// One DER element: tag, length, content.
+/// Encodes one DER element as tag, length and content.
 fn der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut out = vec![tag];
@@ -240,7 +240,7 @@ mod tests {
         params.distinguished_name = rcgen::DistinguishedName::new();
         let value = |text: &str| DnValue::Utf8String(text.to_owned());
         params.distinguished_name.push(DnType::OrganizationName, value("system:nodes"));
-        // rcgen can only repeat an attribute through its OID.
+        // rcgen can only add a second organization to a subject by its numeric OID.
         params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 10]), value("more"));
         params.distinguished_name.push(DnType::CommonName, value("system:node:a"));
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Result, files};
 
-/// The files in write order. Keys come first, because a certificate can be reissued from its key.
+/// The shared PKI files in write order. A key precedes its certificate, which can be reissued from it.
 const FILES: [&str; 5] = ["sa.key", "ca.key", "ca.crt", "front-proxy-ca.key", "front-proxy-ca.crt"];
 
-/// The contents of the shared files by name. They grant full control of the cluster.
+/// The contents of the shared CA and key files by name. They grant full control of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shared(BTreeMap<String, String>);
 

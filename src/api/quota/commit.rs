@@ -22,8 +22,8 @@ const ATTEMPTS_MAX: usize = 100;
 static QUEUES: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
 impl Write<'_> {
-    /// Commits `change`, which includes the ResourceQuota updates from [`Self::companions`]. If a quota
-    /// has changed concurrently, its update is recomputed and the commit retried.
+    /// Commits an object write that includes the ResourceQuota updates from [`Self::companions`]. If a
+    /// quota has changed concurrently, its update is recomputed and the commit retried.
     pub(crate) async fn commit(
         &self,
         data: &ObjectStore,

@@ -26,9 +26,9 @@ const EXEMPT_RESOURCES: [&str; 1] = ["events"];
 
 /// A write to be charged against the quotas of its namespace.
 pub struct Write<'a> {
-    /// The kind's group.
+    /// The API group of the written object.
     pub group: &'a str,
-    /// The kind's plural name.
+    /// The plural resource name of the written object.
     pub resource: &'a str,
     /// The object's namespace, or "" if it is cluster-scoped.
     pub namespace: &'a str,

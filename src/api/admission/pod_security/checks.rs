@@ -12,7 +12,7 @@ use super::policy::Level;
 use crate::object::{Value, meta};
 use messages::{container_list, describe_violators, join_quoted, pluralize};
 
-/// The input of a check: the annotations and spec of a pod or pod template.
+/// The input of a Pod Security check: the annotations and spec of a pod or pod template.
 pub(super) struct Pod<'a> {
     pub(super) annotations: Option<&'a crate::object::Map>,
     pub(super) spec: &'a Value,
@@ -26,13 +26,13 @@ pub(super) struct Violation {
 
 type Outcome = Option<Violation>;
 
-/// One check and its implementations by Kubernetes version.
+/// One Pod Security check and its implementations by Kubernetes version.
 pub(super) struct Check {
     pub(super) id: &'static str,
     pub(super) level: Level,
-    /// Pairs of minimum minor version and implementation, oldest first.
+    /// Each implementation of the check with its minimum Kubernetes minor version, oldest first.
     pub(super) versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
-    /// The baseline check that this one replaces in the restricted level.
+    /// The baseline check that this check replaces at the restricted level.
     pub(super) replaces: Option<&'static str>,
 }
 

@@ -97,7 +97,7 @@ fn to_check_input(pod: &Value) -> Pod<'_> {
     Pod { annotations: meta::annotations(pod), spec: pod.get("spec").unwrap_or(&Value::Null) }
 }
 
-/// Returns the pod or pod template in a write, and whether it is a pod.
+/// Returns the pod or pod template in the request's object, and `true` if it is a pod.
 fn pod_or_template(request: &Request) -> Option<(&Value, bool)> {
     let gvr = request.attributes.gvr.as_ref()?;
     let object = request.object.as_ref()?;

@@ -17,11 +17,11 @@ pub(super) enum Level {
     Restricted,
 }
 
-/// A level pinned to a Kubernetes version.
+/// A Pod Security level pinned to a Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct VersionedLevel {
     pub(super) level: Level,
-    /// The minor version; `None` for the latest.
+    /// The Kubernetes minor version; `None` for "latest".
     pub(super) minor: Option<u32>,
 }
 
@@ -44,9 +44,9 @@ impl fmt::Display for VersionedLevel {
 /// The pod security policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
-    /// Violations are rejected.
+    /// The level whose violation gets a pod rejected.
     pub(super) enforce: VersionedLevel,
-    /// Violations produce a warning.
+    /// The level whose violation produces a warning.
     pub(super) warn: VersionedLevel,
 }
 
@@ -113,7 +113,7 @@ pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
     (Policy { enforce, warn }, errors)
 }
 
-/// Returns the pod's violations of `standard`.
+/// Returns the pod's violations of a Pod Security level.
 pub(super) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
@@ -154,7 +154,8 @@ pub(super) fn format_violations(violations: &[Violation]) -> String {
     texts.join(", ")
 }
 
-/// Returns whether `new` may be stricter than `old`, so that existing pods should be checked.
+/// Returns whether a namespace's new Pod Security level may be stricter than the old one, so that
+/// existing pods should be checked.
 pub(super) fn is_stricter(new: VersionedLevel, old: VersionedLevel) -> bool {
     new != old
         && new.level != Level::Privileged

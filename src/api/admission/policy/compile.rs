@@ -35,7 +35,7 @@ pub(crate) struct Compiler {
     object: Type,
     params: Option<Type>,
     pub(super) variables: Variables,
-    /// Whether an expression compiled so far reads `request`.
+    /// Whether any expression compiled so far reads the CEL variable `request`.
     pub(super) uses_request: bool,
     pub(super) uses_namespace: bool,
 }
@@ -65,7 +65,7 @@ impl Compiler {
         compiler
     }
 
-    /// Declares `variables.NAME`. Returns its compile error, if any.
+    /// Declares a policy variable as `variables.NAME`. Returns its compile error, if any.
     pub(crate) fn declare_variable(&mut self, name: &str, source: &str) -> Option<String> {
         let compiled = self.compile(source, ExpressionPurpose::Variable);
         let error = compiled.as_ref().err().cloned();
@@ -136,7 +136,7 @@ impl Compiler {
     }
 }
 
-/// An object type with the string fields `strings` and the fields `others`.
+/// Builds a CEL object type from a list of string fields and a list of fields of other types.
 fn cel_object_type(name: &str, strings: &str, others: &[(&str, Type)]) -> Type {
     let strings = strings.split_whitespace().map(|field| (field, Type::STRING));
     Type::object(&format!("kubernetes.{name}"), strings.chain(others.iter().cloned()).collect())

@@ -26,7 +26,7 @@ pub(super) struct CelInput<'a> {
     pub namespace: Option<&'a Value>,
 }
 
-/// The compile-time declarations that evaluation needs.
+/// What evaluation needs from the CEL compiler: the policy's variables, and whether `request` is read.
 #[derive(Clone, Copy)]
 pub(super) struct CelDeclarations<'a> {
     pub variables: Option<&'a Variables>,
@@ -40,11 +40,11 @@ impl Compiler {
 }
 
 impl CelInput<'_> {
-    /// Calls `run`, which must have no side effects, with `subject` and a CEL evaluator.
+    /// Runs a closure that evaluates CEL expressions. The closure must have no side effects.
     ///
     /// Authorizers are asynchronous and the CEL interpreter is not. When an expression makes a new
-    /// `authorizer` check, the decision is awaited and `run` is called again. Each check counts against
-    /// the CEL cost budget, which keeps the number of reruns small.
+    /// `authorizer` check, the decision is awaited and the closure is run again. Each check counts
+    /// against the CEL cost budget, which keeps the number of reruns small.
     pub(super) async fn evaluate<S, T>(
         &self,
         scope: CelDeclarations<'_>,
@@ -85,7 +85,8 @@ impl CelInput<'_> {
         }
     }
 
-    /// Returns the global variables, in the order in which the compiler declares them.
+    /// Returns the values of the top-level CEL variables, in the order in which the compiler declares
+    /// them.
     fn global_variables<'e>(&'e self, request: Option<&'e Value>) -> Vec<Val<'e>> {
         let own = AuthorizationAttributes {
             group: self.at.gvr.group.clone(),

@@ -112,7 +112,7 @@ impl Policy {
         self.spec["failurePolicy"] == "Ignore"
     }
 
-    /// Applies the failure policy to an error.
+    /// Applies a policy's `failurePolicy` to an error.
     fn apply_failure_policy(
         &self,
         binding: Option<&Binding>,
@@ -168,7 +168,7 @@ impl PolicyExpressions {
         Self { compiler, conditions, validations, audit_annotations, mutations }
     }
 
-    /// Loads `namespaceObject`, if an expression reads it.
+    /// Loads the request's Namespace for the CEL variable `namespaceObject`, if an expression reads it.
     async fn load_namespace_object(
         &self,
         cx: &AdmissionContext<'_>,
@@ -194,7 +194,7 @@ impl Binding {
         }
     }
 
-    /// Returns the parameters to run `policy` with, or none if this binding does not match.
+    /// Returns the parameter objects to evaluate the policy with, or none if the binding does not match.
     async fn resolve_params(
         &self,
         cx: &AdmissionContext<'_>,
@@ -223,8 +223,8 @@ fn is_exempt(request: &Request) -> bool {
 }
 
 impl PhasePolicies {
-    /// Returns the invocations for a request, sorted by policy, binding and parameter name. Also returns
-    /// the first policy or binding that failed before it could run.
+    /// Returns the policy evaluations that a request needs, sorted by policy, binding and parameter name.
+    /// Also returns the first policy or binding that failed before it could run.
     async fn select_invocations(
         &self,
         resources: PolicyResourceNames,

@@ -14,7 +14,7 @@ use crate::object::selector::Selector;
 use crate::object::{Status, Value, meta};
 use crate::store::{Entry, KeyRange};
 
-/// A binding's cache is emptied when this many bytes of JSON have been added to it.
+/// A binding's cache of parameter objects is cleared after this many bytes of JSON were added.
 const CACHED_BYTES_MAX: usize = 4 << 20;
 
 /// Caches the parameter objects of one binding, so that each revision is decoded and converted only once.
@@ -24,7 +24,7 @@ pub(super) struct Cache(Mutex<DecodedParams>);
 #[derive(Default)]
 struct DecodedParams {
     kind: Weak<Kind>,
-    /// The revision of each key, with the object if the binding selects it.
+    /// By store key: the parameter object's revision, and the object if the binding selects it.
     objects: HashMap<Bytes, (u64, Option<Arc<Value>>)>,
     bytes: usize,
 }
@@ -126,7 +126,7 @@ impl Cache {
         Ok(param)
     }
 
-    /// Returns the cache, after clearing it if it is full or holds objects of another kind or schema.
+    /// Locks the parameter cache, and clears it if it is full or holds objects of another kind or schema.
     fn lock_for_kind(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, DecodedParams> {
         let mut decoded = self.0.lock();
         if decoded.bytes > CACHED_BYTES_MAX || decoded.kind.as_ptr() != Arc::as_ptr(kind) {

@@ -41,7 +41,7 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
     }
 }
 
-/// Watches policies. Returns when the watch has fallen behind and must be restarted.
+/// Watches ValidatingAdmissionPolicies. Returns when the watch has fallen behind and must be restarted.
 async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
     let user = service_account::user("kube-system", ACCOUNT, "");
     let client =

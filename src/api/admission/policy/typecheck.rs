@@ -96,7 +96,7 @@ fn schema_to_cel_type(
             if let Some(known) = structs.get(id) {
                 return known.clone();
             }
-            // A placeholder that ends the recursion for self-referential structs.
+            // A `dyn` placeholder stops the recursion if this struct's schema refers to itself.
             structs.insert(*id, Type::DYN);
             let fields = schemas.get(*id).fields.iter();
             let fields =

@@ -130,8 +130,8 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutco
     outcome
 }
 
-/// Returns the result of `messageExpression` if it is one short line, else `message`, else the
-/// expression.
+/// Returns the message of a failed validation: the result of `messageExpression` if it is one short line,
+/// else `message`, else the expression.
 fn violation_message<'e>(
     validation: &Value,
     program: Option<&'e CompiledExpression>,
@@ -213,7 +213,7 @@ mod tests {
         run(&policy, &mut evaluator).violations
     }
 
-    /// Earlier releases stored expressions without compiling them.
+    /// Earlier releases stored policies without checking that their CEL expressions compile.
     #[test]
     fn a_stored_policy_that_does_not_compile_follows_its_failure_policy() {
         for (expression, text) in

@@ -35,13 +35,13 @@ pub(crate) struct Webhooks {
 
 struct Webhook {
     name: String,
-    /// Unique among all webhooks and policies.
+    /// The webhook's ID, which is unique among all webhooks and policies.
     id: String,
     mutating: bool,
     matcher: Matcher,
     conditions: MatchConditions,
     client: ClientConfig,
-    /// The `apiVersion` of its AdmissionReviews.
+    /// The `apiVersion` of the AdmissionReviews sent to this webhook.
     review_version: &'static str,
     timeout: Duration,
     ignore_failure: bool,
@@ -68,8 +68,8 @@ struct AdmissionRequest<'a> {
     old_object: &'a Value,
 }
 
-/// Returns the configurations that may apply to `request`. Admission configuration itself is exempt, so
-/// that a broken webhook can always be removed.
+/// Returns the webhook configurations that may apply to the request. Requests for admission configuration
+/// are exempt, so that a broken webhook can always be removed.
 fn webhook_configurations(
     cx: &AdmissionContext<'_>,
     request: &Request,
@@ -165,7 +165,8 @@ impl Webhook {
         }
     }
 
-    /// Returns the objects to send, unless a match condition excludes the request.
+    /// Returns the new and old object to send to the webhook, unless a match condition excludes the
+    /// request.
     async fn objects_to_send<'a>(
         &self,
         cx: &AdmissionContext<'_>,
@@ -183,7 +184,7 @@ impl Webhook {
         }
     }
 
-    /// Returns whether the object changed, or `None` if the webhook was not called.
+    /// Calls a mutating webhook. Returns whether the object changed, or `None` if the call was skipped.
     async fn mutate(
         &self,
         cx: &AdmissionContext<'_>,

@@ -8,7 +8,8 @@ use crate::object::{Status, Value, meta};
 
 pub(super) const V1: &str = "admission.k8s.io/v1";
 pub(super) const V1BETA1: &str = "admission.k8s.io/v1beta1";
-/// Maximum total length of a response's warnings. Beyond it, each is truncated and any excess is dropped.
+/// The maximum total length of a webhook's warnings. Above it, each warning is truncated and those that
+/// still do not fit are dropped.
 const WARNINGS_CHARS_MAX: usize = 4096;
 const TRUNCATED_WARNING_CHARS: usize = 256;
 
@@ -16,7 +17,7 @@ const TRUNCATED_WARNING_CHARS: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Response {
     pub(super) denial: Option<Status>,
-    /// A JSON patch with at least one operation.
+    /// The JSON patch of a mutating webhook, if it has at least one operation.
     pub(super) patch: Option<Value>,
     pub(super) warnings: Vec<String>,
 }

@@ -15,7 +15,7 @@ use crate::api::objects::{Change, SharedObjects};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The maximum number of changes applied before the index is published.
+/// The maximum number of pod events applied before readers get the updated index.
 const CHANGES_PER_INDEX_MAX: usize = 256;
 
 /// The kind of an object that a pod refers to in its own namespace.
@@ -254,7 +254,7 @@ fn extract_pod_references(object: &Value) -> PodReferences {
     let node = meta::text(object, &["spec", "nodeName"]).to_owned();
     let is_mirror = meta::annotations(object)
         .is_some_and(|annotations| annotations.contains_key("kubernetes.io/config.mirror"));
-    // A mirror pod is written by its node, which could refer to any object, so it grants nothing.
+    // A node writes its own mirror pods and could refer to any object, so they grant the node no access.
     let needs = if is_mirror { HashSet::new() } else { references(object) };
     PodReferences { node, needs }
 }

@@ -43,7 +43,7 @@ fn deny(reason: &str) -> CheckResult {
 }
 
 impl NodeAuthorizer {
-    /// `rules` are those of the bootstrap role `system:node`.
+    /// Creates the Node authorizer. `rules` are those of the default ClusterRole `system:node`.
     pub fn new(graph: Arc<Graph>, rules: Vec<Rule>) -> Self {
         Self { graph, rules }
     }

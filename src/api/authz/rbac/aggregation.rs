@@ -83,7 +83,7 @@ pub fn spawn(tasks: &Tasks, objects: SharedObjects, client: SharedClient) {
 /// The backoff after a failed update.
 const RETRY: Backoff =
     Backoff::new(std::time::Duration::from_millis(100), std::time::Duration::from_secs(30));
-/// The maximum number of changes applied before the roles are reconciled.
+/// The maximum number of ClusterRole watch events batched into one reconciliation.
 const CHANGES_PER_PASS_MAX: usize = 256;
 
 async fn run(objects: &SharedObjects, client: &SharedClient) -> anyhow::Result<()> {

@@ -24,7 +24,7 @@ pub struct Escalation {
 }
 
 impl Escalation {
-    /// `authorizer` decides on the verbs `escalate` and `bind`.
+    /// Creates the plugin. The authorizer checks the `escalate` and `bind` permissions.
     pub fn new(rbac: Arc<Rbac>, authorizer: Arc<dyn Authorizer>) -> Self {
         Self { rbac, authorizer }
     }

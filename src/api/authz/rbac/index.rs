@@ -33,7 +33,7 @@ impl Source {
     pub const ALL: [Self; 4] =
         [Self::ClusterRoles, Self::Roles, Self::ClusterRoleBindings, Self::RoleBindings];
 
-    /// The plural name.
+    /// Returns the plural resource name, such as `rolebindings`.
     pub const fn resource(self) -> &'static str {
         match self {
             Self::ClusterRoles => "clusterroles",
@@ -70,7 +70,7 @@ pub struct State {
 }
 
 impl State {
-    /// Applies one change. Cluster-scoped objects have the namespace "".
+    /// Applies a watch event for a role or binding. Cluster-scoped objects have the namespace "".
     pub fn apply(&mut self, source: Source, change: Change) {
         let is_cluster = matches!(source, Source::ClusterRoles | Source::ClusterRoleBindings);
         let is_role = matches!(source, Source::ClusterRoles | Source::Roles);
@@ -108,7 +108,7 @@ impl State {
         }
     }
 
-    /// Builds an index of the current state.
+    /// Builds the authorization index from the current roles and bindings.
     pub fn compile(&self) -> Index {
         let mut index = Index { roles: self.roles.clone(), grants: HashMap::new() };
         for ((namespace, name), binding) in &self.bindings {
@@ -189,7 +189,7 @@ pub struct Grant {
 #[derive(Default)]
 pub struct Index {
     roles: BTreeMap<NamespacedName, Arc<[Rule]>>,
-    /// By namespace ("" for cluster role bindings) and subject.
+    /// The granted rules by namespace ("" for ClusterRoleBindings) and subject.
     grants: HashMap<String, HashMap<Subject, Vec<Grant>>>,
 }
 

@@ -20,7 +20,7 @@ use crate::api::objects::{Change, SharedObjects};
 use crate::client::User;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The maximum number of changes applied before the index is rebuilt.
+/// The maximum number of role and binding events applied before the RBAC index is rebuilt.
 const CHANGES_PER_INDEX_MAX: usize = 256;
 
 /// Authorizes requests from roles and bindings.

@@ -11,7 +11,7 @@ use crate::object::{Value, meta};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Rule {
-    /// Groups, "" for core, "*" for all.
+    /// The API groups that the rule covers: "" for core, "*" for all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_null_as_empty")]
     pub api_groups: Vec<String>,
     /// Non-resource paths, which may end with `*`.
@@ -27,7 +27,7 @@ pub struct Rule {
     /// Resources, such as `pods`, `pods/log`, `*/scale` or `*`.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_null_as_empty")]
     pub resources: Vec<String>,
-    /// Verbs, "*" for all.
+    /// The verbs that the rule allows, or "*" for all.
     #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub verbs: Vec<String>,
 }
@@ -173,7 +173,7 @@ pub fn quoted(list: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// Returns the parts of `requested` that `held` does not cover, grouped by resource.
+/// Returns the requested permissions that the held rules do not cover, grouped by resource.
 pub fn missing(held: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let mut joined: BTreeMap<(String, String, String), BTreeSet<String>> = BTreeMap::new();
     let mut rest = Vec::new();

@@ -36,7 +36,7 @@ const ANNOTATION: &str = "deprecated.daemonset.template.generation";
 impl Strategy for DaemonSet {
     fn default(&self, object: &mut Value) {
         // Set the template generation annotation during defaulting, so that the creating field manager
-        // owns it. The real value is set when the write is prepared.
+        // owns it. The strategy's prepare step sets the final value.
         if meta::uid(object).is_empty() {
             meta::set(object, &["metadata", "annotations", ANNOTATION], "1");
         }

@@ -17,7 +17,7 @@ use crate::object::status::FieldError;
 
 pub(in super::super) struct ReplicaSet;
 
-/// Status counters that must not exceed `status.replicas`.
+/// The replica counts in `status` that must not exceed `status.replicas`.
 pub(in super::super) const COUNTERS: &[&str] =
     &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 /// Columns of a ReplicaSet and of a ReplicationController.

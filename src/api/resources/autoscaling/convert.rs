@@ -17,7 +17,7 @@ pub(super) const DEFAULT_UTILIZATION: i64 = 80;
 
 type FieldMappings = &'static [(&'static [&'static str], &'static str)];
 
-/// For each metric source, the (v2 path, v1 name) mappings of its spec and of its status.
+/// For each HPA metric source type, how the fields of its spec and status map from v2 paths to v1 names.
 const SOURCES: &[(&str, FieldMappings, FieldMappings)] = &[
     (
         "object",

@@ -17,7 +17,7 @@ use crate::object::quantity::Quantity;
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Map, Value, meta};
 
-/// The HorizontalPodAutoscaler's strategy, for both versions.
+/// The API strategy for HorizontalPodAutoscaler, in both v1 and v2.
 pub(in super::super) struct HorizontalPodAutoscaler;
 
 const SOURCES: &[(&str, &str)] = &[

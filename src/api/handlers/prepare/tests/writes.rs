@@ -80,7 +80,7 @@ impl TestApiServer {
     }
 }
 
-/// A value of the type with every field set, down to `depth`.
+/// Builds a value of a schema type with every field set, down to the given nesting depth.
 fn fully_populated_value(ty: &Type, depth: usize) -> Value {
     match ty {
         Type::Struct(id) => {
@@ -177,7 +177,7 @@ async fn every_subresource_writes_only_its_own_fields() {
             };
             root.normalize(&mut object);
             let target = server.store_unvalidated(kind, object).await;
-            // An empty write first, so that what the server adds by itself is in `before`.
+            // Send an empty patch first, so that server-added fields do not count as changes.
             server.patch(&target, subresource, json!({})).await.expect(case.0);
             let (own, metadata) = writable_fields(case.0, subresource);
             let mut patch = fully_populated_value(&Type::Struct(root.id), 3);
