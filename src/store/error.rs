@@ -31,7 +31,7 @@ pub enum Error {
     Fenced {
         /// The term that the transaction required.
         expected: u64,
-        /// The term in which it would have been applied.
+        /// The Raft term in which the transaction would have been applied.
         current: u64,
     },
     /// A learner lags too far behind the leader to be promoted.
@@ -39,7 +39,7 @@ pub enum Error {
     Behind {
         /// The learner's member id.
         id: u64,
-        /// The number of log entries that it is missing.
+        /// The number of Raft log entries that the learner is missing.
         entries: u64,
     },
     /// The store stopped or installed a snapshot while the transaction was in flight. It may or may not
@@ -74,11 +74,11 @@ pub enum Error {
     Foreign {
         /// The data directory.
         dir: PathBuf,
-        /// Which id differs: "cluster" or "member".
+        /// Which id differs between the data directory and the configuration: "cluster" or "member".
         what: &'static str,
-        /// The id stored in the directory.
+        /// The cluster or member id stored in the data directory.
         found: String,
-        /// The id in the configuration.
+        /// The cluster or member id in the configuration.
         expected: String,
     },
     /// Another process has locked the data directory.
@@ -92,19 +92,19 @@ pub enum Error {
     Keys {
         /// The key file.
         path: PathBuf,
-        /// The problem and how to fix it.
+        /// A description of the problem with the encryption keys and how to fix it.
         what: String,
     },
     /// An I/O operation failed. The text gives the operation, the path and the chain of causes.
     #[error("store I/O error: {0}")]
     Disk(String),
-    /// The data named in the text is intact, but only a newer clusterd release can read it.
+    /// Stored data is intact, but only a newer clusterd release can read it. The string names the data.
     #[error("{}", crate::stdx::format::newer_release_message(.0))]
     UnsupportedVersion(String),
 }
 
 impl Error {
-    /// Returns the error for a tag that this release does not know, in data with a valid checksum.
+    /// Returns the error for a type tag that this release does not know, in data with a valid checksum.
     pub(super) fn unknown_tag(what: &str, tag: u8) -> Self {
         Self::UnsupportedVersion(format!("{what} {tag}"))
     }

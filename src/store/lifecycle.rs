@@ -44,8 +44,8 @@ const WRITE_BYTES: usize = 1024 * 1024;
 /// What the Raft thread reports once recovery has finished.
 type Recovered = Result<Arc<SharedStoreState>, Error>;
 
-/// Starts the threads. Returns after recovery and, if this member is the only voter, after it has become
-/// leader.
+/// Starts the Raft and apply threads. Returns after recovery and, if this member is the only voter, after
+/// it has become leader.
 pub(super) async fn start(
     config: Config,
     tasks: &Tasks,
@@ -68,7 +68,7 @@ pub(super) async fn start(
             stop.cancelled().await;
             let _ = inputs.send(RaftThreadInput::Stop);
             if let Some(end) = end {
-                // Resolves when the thread has closed the directory and dropped its sender.
+                // Wait until the Raft thread has closed the data directory.
                 let _ = end.await;
             }
             Ok(())
@@ -113,7 +113,8 @@ struct RaftThreadArgs {
 }
 
 impl RaftThreadArgs {
-    /// Recovers, reports the result and runs Raft. Then stops the apply thread and closes the directory.
+    /// The Raft thread's body: recovers from disk, reports the result and runs Raft. Then stops the apply
+    /// thread and closes the data directory.
     fn run(
         self,
         inputs: &Receiver<RaftThreadInput>,
@@ -123,7 +124,7 @@ impl RaftThreadArgs {
         let (_lock, RecoveredStore { disk, log, shared, state, .. }) = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                // The caller reports this error: a failure to open is not a crash.
+                // Return the error to the caller: failing to open the store must not crash the process.
                 let _ = recovered.send(Err(error));
                 return Ok(());
             }
@@ -189,7 +190,7 @@ pub(super) fn open_and_recover(config: &Config, salt: u64) -> Result<RecoveredSt
     Ok(recovery)
 }
 
-/// Creates the directory and locks it.
+/// Creates the data directory and locks it against other processes.
 fn create_and_lock(config: &Config) -> Result<File, Error> {
     if config.node_id == 0 {
         return Err(Error::Invalid("the member id must not be 0".to_owned()));
@@ -220,7 +221,7 @@ pub(super) struct RecoveredStore {
     pub(super) log: LogStore,
     pub(super) shared: Arc<SharedStoreState>,
     pub(super) state: State,
-    /// Some rows of the state are corrupt.
+    /// Whether recovery found corrupt records in the state database.
     pub(super) has_corrupt_rows: bool,
 }
 

@@ -47,11 +47,11 @@ impl Members {
 pub struct Progress {
     /// The member id.
     pub id: u64,
-    /// The last log index known to be replicated to it.
+    /// The last Raft log index known to be replicated to the member.
     pub matched: u64,
-    /// The number of entries by which it lags behind the leader.
+    /// The number of log entries by which the member lags behind the leader.
     pub behind: u64,
-    /// Whether the leader heard from it within the last election timeout.
+    /// Whether the leader heard from the member within the last election timeout.
     pub active: bool,
 }
 
@@ -60,7 +60,7 @@ pub struct Progress {
 pub struct Consistency {
     /// The member id.
     pub id: u64,
-    /// The log index at which its state was last hashed.
+    /// The Raft log index at which the member's state was last hashed.
     pub index: u64,
     /// Whether the member's state hash matched that of a majority. `None` if that is not known yet, or if
     /// it matched in an earlier check and the member sent no hash for the latest one. If hashes differ
@@ -84,12 +84,12 @@ pub(super) enum MembershipGoal {
 /// The leader's response to a [`MembershipGoal`].
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum ChangeStatus {
-    /// The goal is already met.
+    /// The requested membership or leadership change is already in effect.
     Done,
     /// A configuration change or leadership transfer was started, or must wait for an earlier one. The
     /// caller checks the membership and retries.
     InProgress,
-    /// The change is not allowed, for this reason.
+    /// The membership change is not allowed. The string gives the reason.
     Rejected(String),
     /// The learner lags too far behind to be promoted.
     Behind { id: u64, entries: u64 },
@@ -105,7 +105,7 @@ impl Store {
     /// obtained before the call.
     pub fn members(&self) -> Members {
         let state = self.shared.state.load();
-        // A state is only published after its membership has been decoded successfully.
+        // Decoding cannot fail: a state only becomes visible after its membership was decoded once.
         to_members(&decode_members(&state.members).unwrap_or_default())
     }
 
@@ -159,7 +159,8 @@ impl Store {
         self.change_membership(MembershipGoal::Leader(to), is_leader).await
     }
 
-    /// Sends the goal to the leader repeatedly until `reached` is true on this member.
+    /// Sends a membership change request to the leader repeatedly, until `reached` reports that the
+    /// change is in effect on this member.
     async fn change_membership(
         &self,
         goal: MembershipGoal,
@@ -195,7 +196,8 @@ impl Store {
         tokio::time::timeout(self.txn_timeout, work).await.unwrap_or(Err(Error::Timeout))
     }
 
-    /// Asks the leader for the next step towards `goal`. Returns `None` if no leader responded.
+    /// Asks the leader to take the next step of a membership change. Returns `None` if no leader
+    /// responded.
     async fn request_membership_step(
         &self,
         goal: MembershipGoal,

@@ -139,7 +139,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Creates a handle to the Raft thread that receives `inputs`.
+    /// Creates a store handle that sends its requests to the Raft thread through `inputs`.
     fn from_parts(
         shared: Arc<SharedStoreState>,
         inputs: Sender<RaftThreadInput>,
@@ -207,7 +207,7 @@ impl Store {
                 "a read-only transaction must not contain writes".to_owned(),
             ));
         }
-        // Cloning the state copies a few pointers, and the clone is never published.
+        // Run the transaction on a private clone of the state. Cloning only copies a few pointers.
         let mut state = State::clone(&self.shared.state.load());
         machine::dry_run(&mut state, txn)
     }
@@ -238,7 +238,7 @@ impl Store {
 
     /// Returns a view that includes every write acknowledged by any member before the call.
     pub async fn linearizable_view(&self, keyspace: Keyspace) -> Result<View, Error> {
-        // In a single-member cluster, every write is published here before it is acknowledged.
+        // In a single-member cluster, local reads see every write before it is acknowledged.
         if self.shared.sole_member.load(Ordering::SeqCst) {
             return Ok(self.view(keyspace));
         }

@@ -31,7 +31,7 @@ const OLD_VIEWS_MAX: usize = 4;
 pub struct Leadership {
     /// The leader's member id, if known.
     pub leader_id: Option<u64>,
-    /// The current term. Leader-only writers put it in [`super::Txn::term`].
+    /// The current Raft term. Leader-only writers put it in [`super::Txn::term`] as a fencing token.
     pub term: u64,
     /// Whether this member is the leader and has applied all entries committed by earlier leaders.
     pub is_self: bool,
@@ -112,14 +112,14 @@ pub(super) struct PendingTxnBatch {
 }
 
 impl PendingTxnBatch {
-    /// Fails all waiters with `reason`. If one of the earlier `attempts` may have reached a log, they get
-    /// [`Error::Unknown`] instead.
+    /// Fails all callers waiting for this transaction batch with `reason`. If an earlier attempt may have
+    /// reached a Raft log, they get [`Error::Unknown`] instead.
     pub(super) fn reject(self, attempts: u64, reason: &Error) {
         let all_rejected = self.rejected == attempts;
         self.fail(if all_rejected { reason } else { &Error::Unknown });
     }
 
-    /// Fails all waiters with `error`.
+    /// Fails all callers waiting for this transaction batch with `error`.
     pub(super) fn fail(self, error: &Error) {
         for waiter in self.waiters {
             let _ = waiter.reply.send(Err(error.clone()));
@@ -130,9 +130,10 @@ impl PendingTxnBatch {
 /// Identifies this member and this run of its process.
 pub(super) struct SessionInfo {
     pub(super) member: u64,
-    /// Increases with each start, to distinguish this run's proposals from earlier ones.
+    /// The session number. It increases with each process start, to distinguish this process's proposals
+    /// from earlier ones.
     pub(super) session: u64,
-    /// Randomizes this member's election timeouts.
+    /// A seed that randomizes this member's election timeouts.
     pub(super) salt: u64,
     pub(super) cluster_id: String,
 }
@@ -304,7 +305,7 @@ pub(super) struct ExpiryIndex {
 }
 
 impl ExpiryIndex {
-    /// Rebuilds the index from `state`.
+    /// Rebuilds the index of expiring keys from `state`.
     pub(super) fn load(&self, state: &State) {
         let mut due = self.due.lock();
         due.clear();
@@ -318,7 +319,7 @@ impl ExpiryIndex {
         self.earlier.notify_one();
     }
 
-    /// Updates the index for one event.
+    /// Updates the index of expiring keys for one put or delete event.
     pub(super) fn update(&self, keyspace: Keyspace, event: &Event) {
         let before = event.prev.as_ref().and_then(|prev| prev.expires_at_ms);
         let put = event.kind == EventKind::Put;

@@ -234,7 +234,7 @@ pub struct Txn {
     pub compares: Vec<Compare>,
     /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// The operations to run otherwise.
+    /// The operations to run if any comparison fails.
     pub failure: Vec<Op>,
     /// Lets the write wait up to one tick to share an fsync with another write. Not stored in the log.
     /// See [`Txn::deferrable`].
@@ -429,9 +429,9 @@ impl Op {
 /// object's `metadata.resourceVersion`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Slot {
-    /// The offset of the first digit.
+    /// The byte offset in the value of the revision's first digit.
     pub offset: u32,
-    /// The number of digits.
+    /// The number of decimal digits of the inserted revision.
     pub digits: u8,
 }
 
@@ -448,7 +448,7 @@ pub struct Entry {
     pub create_revision: u64,
     /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// The number of writes since creation, including this one.
+    /// The number of writes to the key since its creation, including this one.
     pub version: u64,
     /// Unix time in milliseconds at which the leader will propose to delete the key.
     pub expires_at_ms: Option<u64>,
@@ -520,7 +520,7 @@ pub enum OpResult {
     Look(View),
     /// The result of [`Op::Nested`].
     Nested {
-        /// Whether all its comparisons held.
+        /// Whether all comparisons of the nested transaction held.
         succeeded: bool,
         /// One result per operation of the branch taken.
         results: Vec<OpResult>,

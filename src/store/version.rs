@@ -16,7 +16,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 const SPACE: Keyspace = Keyspace::Internal;
 /// The key that holds the cluster version. It does not exist while the cluster is at the initial version.
 pub(super) const CLUSTER_KEY: &str = "version/cluster";
-/// A write to this key makes each member report the newest version that it supports.
+/// A write to this key makes each member report the newest cluster version that it supports.
 const POLL_KEY: &str = "version/poll";
 const REPORT_PREFIX: &str = "version/members/";
 
@@ -45,8 +45,8 @@ pub(super) fn check_version_supported(state: &State, supported: u32) -> Result<(
     }
 }
 
-/// The cluster version that the encoding of a transaction needs. The matches are exhaustive so that
-/// a new operation or comparison has to name its version.
+/// Returns the minimum cluster version needed to encode a transaction. The `match` expressions are
+/// exhaustive, so that a new operation or comparison has to name its version.
 pub(super) fn version_required_by_txn(compares: &[Compare], success: &[Op], failure: &[Op]) -> u32 {
     let compares = compares.iter().map(|compare| match compare {
         Compare::ModRevision { .. }
@@ -114,7 +114,7 @@ impl Store {
                     events?;
                     store.report_version().await?;
                 }
-                // The store has stopped; this task is stopped next.
+                // The store has stopped. Wait until the supervisor stops this task too.
                 std::future::pending().await
             }
         });
@@ -130,7 +130,8 @@ impl Store {
         Ok(())
     }
 
-    /// Polls all members, including learners, and waits up to `timeout` for their reports.
+    /// Asks all members, including learners, for the newest cluster version that they support, and waits
+    /// up to `timeout` for their reports.
     pub(crate) async fn poll_versions(&self, timeout: Duration) -> Result<Reports, Error> {
         let clear = Op::DeleteRange { range: KeyRange::prefix(REPORT_PREFIX) };
         self.txn(Txn::new(SPACE).then(clear).then(Op::put(POLL_KEY, ""))).await?;

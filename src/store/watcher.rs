@@ -22,13 +22,13 @@ use super::shared::SharedStoreState;
 use super::state::machine::{KeyspaceState, State};
 use super::txn::{Event, KeyRange, Keyspace};
 
-/// The maximum number of events per batch. The task that sends them yields between batches.
+/// The maximum number of watch events returned at once. The task that sends them yields between batches.
 const BATCH_EVENTS_MAX: usize = 1_000;
 
-/// The number of registered key ranges below which those without watchers are not removed.
+/// Key ranges without watchers are only cleaned up once at least this many ranges are registered.
 const SWEEP_RANGES_MIN: usize = 64;
 
-/// The watchers of one range.
+/// The watchers of one key range, which are woken together.
 struct WatchGroup {
     keyspace: Keyspace,
     range: KeyRange,
@@ -39,12 +39,12 @@ struct WatchGroup {
     change_log: Mutex<ChangeLog>,
 }
 
-/// The revisions at which a range changed.
+/// The revisions at which a watched key range changed.
 struct ChangeLog {
     /// The revision of the range's latest change that may have been compacted. It starts at the revision
     /// at which the range was first watched, because earlier changes are not recorded.
     last_compacted: u64,
-    /// The revisions of all later changes.
+    /// The revisions of the watched range's changes after `last_compacted`.
     changes: VecDeque<u64>,
 }
 
@@ -68,17 +68,18 @@ pub(super) struct WatchRegistry {
 
 #[derive(Default)]
 struct WatchGroupIndex {
-    /// Single-key ranges.
+    /// The watchers of single keys, by keyspace and key.
     keys: [HashMap<Bytes, Weak<WatchGroup>>; 3],
-    /// Prefix ranges. They are looked up by truncating the changed key to each length in `lengths`.
+    /// The watchers of key prefixes. They are looked up by truncating the changed key to each length in
+    /// `lengths`.
     prefixes: [HashMap<Bytes, Weak<WatchGroup>>; 3],
-    /// The lengths of all prefixes.
+    /// The distinct lengths of all watched key prefixes.
     lengths: BTreeSet<usize>,
-    /// All other ranges.
+    /// The watchers of ranges that are neither a single key nor a prefix.
     others: Vec<Weak<WatchGroup>>,
-    /// The number of registered ranges at which `sweep` next removes those without watchers.
+    /// The number of registered key ranges at which those without watchers are next removed.
     sweep_at: usize,
-    /// The number of batches published so far.
+    /// The number of event batches announced to watchers so far.
     batch: u64,
     closed: bool,
 }
@@ -160,15 +161,15 @@ impl WatchRegistry {
         for (recorded, space) in self.recorded.iter().zip(&state.spaces) {
             was_behind |= recorded.swap(space.revision, Ordering::AcqRel) < space.compacted;
         }
-        // If compaction had overtaken `recorded`, watchers are waiting to learn whether they missed an
-        // event. Wake all of them, whether or not their ranges changed.
+        // If history was compacted past the events recorded here, watchers are waiting to learn whether
+        // they missed an event. Wake all of them, whether or not their ranges changed.
         match was_behind {
             true => groups.all().for_each(|group| group.wake.notify_waiters()),
             false => dispatch.woken.iter().for_each(|group| group.wake.notify_waiters()),
         }
     }
 
-    /// Catches up with a state installed from a snapshot, and wakes the affected watchers.
+    /// Records the events of a state installed from a Raft snapshot, and wakes the affected watchers.
     pub(super) fn catch_up_after_snapshot(&self, state: &State) {
         let recorded = self.recorded.each_ref().map(|recorded| recorded.load(Ordering::Acquire));
         for group in self.groups.lock().all() {
@@ -197,7 +198,7 @@ impl WatchRegistry {
         Some(change_log.last_compacted)
     }
 
-    /// Wakes all watchers. With `closed`, they also end.
+    /// Wakes all watchers. If `closed` is set, their watches also end.
     pub(super) fn wake_all(&self, closed: bool) {
         let mut groups = self.groups.lock();
         groups.closed |= closed;
@@ -345,8 +346,8 @@ impl Watcher {
         Ok(events)
     }
 
-    /// Advances the cursor past compacted history if the range did not change in it. Returns false if
-    /// that is not known yet; the watcher is woken as soon as it is.
+    /// Advances the watch's cursor past compacted revisions if its key range did not change in them.
+    /// Returns false if that is not known yet; the watcher is woken as soon as it is.
     fn skip_compacted(&mut self, space: &KeyspaceState) -> Result<bool, Error> {
         if self.cursor >= space.compacted {
             return Ok(true);

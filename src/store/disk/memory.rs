@@ -19,7 +19,7 @@ use crate::store::error::Error;
 type Rows = OrdMap<Bytes, Bytes>;
 type State = [Rows; 3];
 
-/// A batch of changes.
+/// Row changes that the simulated disk writes atomically.
 #[derive(Default)]
 pub(super) struct ChangeBatch(Vec<OwnedChange>);
 
@@ -32,9 +32,9 @@ enum OwnedChange {
 /// How an fsync of the log fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) enum FsyncFault {
-    /// It fails, and the data may be lost.
+    /// The fsync fails, and the written data may be lost.
     Lost,
-    /// It fails although the data is durable.
+    /// The fsync fails although the written data is durable.
     Persisted,
 }
 
@@ -51,7 +51,7 @@ struct DiskContents {
     flushed: State,
     flushing: Option<State>,
     free: u64,
-    /// How many more syncs succeed, and how the next one fails.
+    /// The injected fsync fault: how many more fsyncs succeed, and how the one after them fails.
     fault: Option<(u32, FsyncFault)>,
     /// A write has failed, so the process must not write again.
     failed: bool,
@@ -99,7 +99,8 @@ impl SimDisk {
         contents.crash_versions = vec![contents.log.clone()];
     }
 
-    /// Starts a flush of the state, as a full memtable does. Returns false if one is already running.
+    /// Starts a simulated flush of the state database, as a full RocksDB memtable would. Returns false if
+    /// a flush is already running.
     pub(in crate::store) fn begin_flush(&self) -> bool {
         let mut contents = self.0.lock();
         let free = contents.flushing.is_none();
@@ -113,7 +114,7 @@ impl SimDisk {
         self.0.lock().flushing.is_some()
     }
 
-    /// Completes the running flush.
+    /// Completes the running flush of the simulated state database.
     pub(in crate::store) fn end_flush(&self) {
         let mut contents = self.0.lock();
         if let Some(state) = contents.flushing.take() {
@@ -121,7 +122,7 @@ impl SimDisk {
         }
     }
 
-    /// Makes a sync fail after `after` more have succeeded.
+    /// Makes an fsync of the Raft log fail once `after` more fsyncs have succeeded.
     pub(in crate::store) fn inject_sync_failure(&self, after: u32, fault: FsyncFault) {
         self.0.lock().fault = Some((after, fault));
     }
@@ -174,7 +175,7 @@ fn table_index(table: Table) -> usize {
 }
 
 impl DiskContents {
-    /// Returns the fault to inject into this sync, if any.
+    /// Returns the fault to inject into the current fsync, if any.
     fn next_fault(&mut self) -> Option<FsyncFault> {
         match &mut self.fault {
             Some((after @ 1.., _)) => {
@@ -216,7 +217,7 @@ impl DiskContents {
 }
 
 impl SimDiskHandle {
-    /// Locks the contents. Fails if this process has been killed.
+    /// Locks the simulated disk's contents. Fails if the process that opened this handle was killed.
     fn lock_contents(&self) -> Result<parking_lot::MutexGuard<'_, DiskContents>, Error> {
         let contents = self.sim_disk.0.lock();
         match contents.run == self.run {

@@ -1,13 +1,14 @@
-//! Persistent storage for the Raft log and the state.
+//! Persistent storage for the Raft log and the state machine's data (the "state"), both as key-value
+//! records ("rows").
 //!
 //! *Log* rows are appended to segment files with one fsync per Raft batch (`journal`). *State* rows are
 //! written to RocksDB and become durable when all its tables are flushed atomically. The state on disk
 //! therefore always corresponds to exactly one log index, which its position row stores, although it may
-//! have less history. The log may only be truncated up to that index ([`Disk::flushed_index`]).
+//! have less event history. The log may only be truncated up to that index ([`Disk::flushed_index`]).
 //!
 //! There are two engines: `rocks` for production, and `memory` for the simulation, which injects data
-//! loss, bit flips, full disks and I/O errors. Values reach both only through [`Disk::put`] and
-//! [`Disk::decrypt_row`], so encryption at rest is implemented in one place.
+//! loss, bit flips, full disks and I/O errors. Values reach both only through [`Disk::add_encrypted_row`]
+//! and [`Disk::decrypt_row`], so encryption at rest is implemented in one place.
 
 pub(super) mod deferred_writes;
 mod journal;
@@ -33,7 +34,7 @@ use crate::stdx::format;
 
 const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
 
-/// Where a row is stored.
+/// Where a key-value record is stored: in the Raft log or in a RocksDB table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RowLocation {
     /// The Raft log: entries, hard state and the member's identity.
@@ -59,7 +60,7 @@ impl RowLocation {
     }
 }
 
-/// One change to the log or the state.
+/// One put or delete in the Raft log or the state database.
 enum Change<'a> {
     Put(&'a [u8], &'a [u8]),
     Delete(&'a [u8]),
@@ -67,7 +68,7 @@ enum Change<'a> {
     DeleteRange(&'a [u8], &'a [u8]),
 }
 
-/// Changes to the log or the state that are written atomically.
+/// Changes to the Raft log or the state database that are written atomically.
 #[derive(Default)]
 pub(super) struct Batch {
     journal: journal::ChangeBatch,
@@ -79,7 +80,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Creates a batch for about `bytes` bytes of state rows.
+    /// Creates a write batch with capacity for about `bytes` bytes of state database records.
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self { rocks: rocks::RocksWriteBatch::with_capacity(bytes), ..Self::default() }
     }
@@ -92,21 +93,23 @@ type ScanVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, Error>;
 /// A storage backend for rows.
 trait Engine: Send + Sync {
     fn add(&self, batch: &mut Batch, location: RowLocation, change: Change);
-    /// Writes log changes. With `sync`, they are durable when this returns.
+    /// Writes a batch to the Raft log. With `sync`, the batch is durable when this returns.
     fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error>;
-    /// Writes state changes. They become durable with a later flush.
+    /// Writes a batch to the state database. It becomes durable with a later memtable flush.
     fn write_state(&self, batch: Batch) -> Result<(), Error>;
     /// Records how far the log is synced, so that recovery reports missing records as corruption.
     fn mark_log_synced(&self) -> Result<(), Error>;
     /// Reads one row of the log.
     fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
-    /// Reads a metadata row as of the last flush.
+    /// Reads a record of the state database's metadata table as of the last memtable flush.
     fn flushed_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
-    /// Flushes the state. Without `wait`, returns false if another flush has to finish first.
+    /// Flushes the state database's memtables. Without `wait`, returns false if another flush has to
+    /// finish first.
     fn flush_state(&self, wait: bool) -> Result<bool, Error>;
-    /// Visits the rows from `from` on, in key order.
+    /// Visits the records of the Raft log or of one table in key order, starting at the key `from`.
     fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error>;
-    /// Rewrites the files, so that no overwritten or deleted data remains in them.
+    /// Compacts the files of the Raft log or of one table, so that no overwritten or deleted data remains
+    /// in them.
     fn compact(&self, location: RowLocation) -> Result<(), Error>;
     /// Returns the memory used by memtables, caches and indexes.
     fn memory_bytes(&self) -> u64;
@@ -117,11 +120,13 @@ trait Engine: Send + Sync {
 /// An open data directory.
 pub(super) struct Disk {
     engine: Box<dyn Engine>,
-    /// `None` disables encryption. The simulation needs that to be deterministic.
+    /// The keys for encryption at rest. `None` disables encryption, which the simulation needs in order
+    /// to be deterministic.
     keyring: Option<Keyring>,
-    /// Held while writing, to exclude [`reencrypt`]: one lock for the log and one for the state.
+    /// Locks that keep writers and background re-encryption ([`reencrypt`]) from running concurrently:
+    /// one for the Raft log and one for the state database.
     write_locks: [Mutex<()>; 2],
-    /// `None` in the simulation.
+    /// The path of the data directory. `None` for a simulated disk.
     dir: Option<PathBuf>,
 }
 
@@ -136,7 +141,8 @@ impl Disk {
         Self::with_encryption(dir, RocksDbEngine::open_corrupt(dir)?)
     }
 
-    /// Deletes the history table and its files, even if they are corrupt. The directory must be closed.
+    /// Deletes the RocksDB table of the event history and its files, even if they are corrupt. The data
+    /// directory must be closed.
     pub(super) fn drop_history(dir: &Path) -> Result<(), Error> {
         RocksDbEngine::open_corrupt(dir)?.drop_table(Table::History)
     }
@@ -195,7 +201,7 @@ impl Disk {
         })
     }
 
-    /// Adds a state row to the batch.
+    /// Adds a put or delete for the state database to a write batch.
     pub(super) fn add_state_row(&self, batch: &mut Batch, row: RowChange) {
         let (table, change) = match &row {
             RowChange::Put(table, key, value) => {
@@ -207,7 +213,7 @@ impl Disk {
         self.engine.add(batch, RowLocation::State(table), change);
     }
 
-    /// Adds the deletion of all state rows to the batch.
+    /// Adds the deletion of all records in the state database to a write batch.
     pub(super) fn add_delete_all_state(&self, batch: &mut Batch) {
         for table in TABLES {
             self.add_state_row(
@@ -217,13 +223,13 @@ impl Disk {
         }
     }
 
-    /// Writes state rows. They become durable with the next flush.
+    /// Writes a batch to the state database. It becomes durable with the next memtable flush.
     pub(super) fn write_state(&self, batch: Batch) -> Result<(), Error> {
         let _lock = self.write_locks[1].lock();
         self.engine.write_state(batch)
     }
 
-    /// Adds a log row to the batch.
+    /// Adds a Raft log record to a write batch.
     pub(super) fn add_log_row(&self, batch: &mut Batch, key: &[u8], value: &[u8]) {
         self.add_encrypted_row(batch, RowLocation::Log, key, value);
     }
@@ -246,7 +252,7 @@ impl Disk {
         self.engine.mark_log_synced()
     }
 
-    /// Returns the last log index whose effects have been flushed.
+    /// Returns the last Raft log index whose effects the state database has flushed to disk.
     pub(super) fn flushed_index(&self) -> Result<u64, Error> {
         let Some(stored) = self.engine.flushed_meta(POSITION_KEY)? else { return Ok(0) };
         decode_applied_index(&self.decrypt_row(
@@ -256,17 +262,17 @@ impl Disk {
         )?)
     }
 
-    /// Flushes the state and waits for the flush to finish.
+    /// Flushes the state database's memtables and waits for the flush to finish.
     pub(super) fn flush_state(&self) -> Result<(), Error> {
         self.engine.flush_state(true).map(|_| ())
     }
 
-    /// Starts a flush of the state. Returns false if earlier flushes are still pending.
+    /// Starts a memtable flush of the state database. Returns false if earlier flushes are pending.
     pub(super) fn start_state_flush(&self) -> Result<bool, Error> {
         self.engine.flush_state(false)
     }
 
-    /// Feeds all state rows to `loader`, optionally including history.
+    /// Feeds all records of the state database to `loader`, optionally including the event history.
     pub(super) fn load_state_rows(
         &self,
         history: bool,
@@ -280,7 +286,7 @@ impl Disk {
         })
     }
 
-    /// Visits all rows of the log.
+    /// Visits all records of the Raft log.
     pub(super) fn load_log(
         &self,
         mut row: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
@@ -288,7 +294,7 @@ impl Disk {
         self.scan(RowLocation::Log, &mut row)
     }
 
-    /// Reads one row of the log.
+    /// Reads one record of the Raft log by key.
     pub(super) fn read_log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let Some(stored) = self.engine.log_row(key)? else { return Ok(None) };
         Ok(Some(self.decrypt_row(RowLocation::Log, key, &stored)?.into_owned()))

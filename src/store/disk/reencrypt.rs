@@ -12,9 +12,9 @@ use super::{Batch, Disk, RowLocation};
 use crate::store::encryption::keyring::{Encryption, RowCipher};
 use crate::store::error::Error;
 
-/// The maximum number of rows scanned per step.
+/// The maximum number of records that re-encryption scans while it holds the write lock.
 const STEP_ROWS_MAX: usize = 256;
-/// The maximum number of bytes scanned per step.
+/// The maximum number of bytes that re-encryption scans while it holds the write lock.
 const STEP_BYTES_MAX: usize = 256 * 1024;
 
 impl Disk {
@@ -97,7 +97,7 @@ impl Disk {
                 false => self.engine.write_state(batch)?,
             }
         }
-        // Hand the lock to a waiting writer, so that the next step cannot starve it.
+        // Hand the write lock to a waiting writer, so that re-encryption cannot starve it.
         MutexGuard::unlock_fair(lock);
         Ok(next)
     }
@@ -233,7 +233,7 @@ mod tests {
             let error = Store::open(Config::new(dir.path()), &tasks).await.err().unwrap();
             assert!(matches!(&error, Error::Keys { path, .. } if *path == keys), "{error}");
             tasks.shutdown().await;
-            // The second attempt uses the keys of another store.
+            // The second attempt to open the store uses the encryption keys of another store.
             let other = tempfile::tempdir().unwrap();
             open_test_store(other.path()).await.1.shutdown().await;
             std::fs::copy(other.path().join("keys"), &keys).unwrap();

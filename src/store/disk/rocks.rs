@@ -38,13 +38,13 @@ pub(in crate::store) const OLD_LOG_DIR: &str = "log";
 /// The OS error texts for an unreadable sector and a missing file.
 const MISSING_DATA_ERRORS: [&str; 3] =
     ["Input/output error", "I/O error", "No such file or directory"];
-/// Occurs in RocksDB's error text if the failed operation was a read.
+/// A substring that occurs in RocksDB's error message if the failed operation was a read.
 const READ_MARKER: &str = "read";
 
 /// The log segments and the state database of one directory.
 pub(super) struct RocksDbEngine {
     dir: PathBuf,
-    /// The log, or the error from opening it.
+    /// The Raft log's segment files, or the error from opening them.
     log: Result<Journal, Error>,
     state: DB,
     cache: Cache,
@@ -59,7 +59,7 @@ impl RocksWriteBatch {
     }
 }
 
-/// Converts the error of an `operation` on the database at `path`.
+/// Converts a RocksDB error to a store error that names the failed operation and the path.
 fn db_error(operation: &str, path: &Path, error: &rocksdb::Error) -> Error {
     match error.kind() {
         ErrorKind::Corruption => Error::corrupt(operation, path, error),
@@ -76,7 +76,8 @@ fn read_error(operation: &str, path: &Path, error: &rocksdb::Error) -> Error {
     }
 }
 
-/// Inspects RocksDB's own message, because its errors do not expose the OS error code.
+/// Returns whether a RocksDB error message reports an unreadable sector or a missing file. RocksDB's
+/// errors do not expose the OS error code.
 fn is_missing_data(text: &str) -> bool {
     text.contains(READ_MARKER) && MISSING_DATA_ERRORS.iter().any(|error| text.contains(error))
 }
@@ -257,7 +258,7 @@ impl Engine for RocksDbEngine {
         let [state, history, meta] = TABLES.map(|table| self.column_family(table));
         match self.state.flush_cfs_opt(&[&state, &history, &meta], &options) {
             Ok(()) => Ok(true),
-            // Writes are stalled behind earlier flushes.
+            // RocksDB cannot start this flush until earlier flushes have finished.
             Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(false),
             Err(error) => Err(db_error("flush", self.state.path(), &error)),
         }

@@ -15,7 +15,7 @@ use crate::stdx::clock::SharedClock;
 
 /// The minimum interval between checks of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A file that only reserves disk space.
+/// The name of the ballast file, which reserves disk space that can be freed in an emergency.
 const BALLAST_FILE: &str = "ballast";
 
 /// Monitors the free space of the data directory's file system.
@@ -23,11 +23,11 @@ pub(crate) struct SpaceMonitor {
     dir: PathBuf,
     disk: Arc<Disk>,
     clock: SharedClock,
-    /// Free bytes below which writes are rejected.
+    /// The free disk space in bytes below which writes are rejected.
     min: u64,
     ballast_bytes: u64,
     ballast: bool,
-    /// The monotonic time of the last check.
+    /// The monotonic time of the last free-space check.
     last_check: Option<Duration>,
     /// The free bytes at the last check if writes are being rejected, and `None` otherwise.
     low: Option<u64>,
@@ -53,7 +53,8 @@ fn plan(free: u64, min: u64, ballast_bytes: u64, now: FreeSpaceDecision) -> Free
 }
 
 impl SpaceMonitor {
-    /// Creates a monitor for `dir`. The first check that finds enough space creates the ballast.
+    /// Creates a free-space monitor for `dir`. The first check that finds enough space creates the
+    /// ballast file.
     pub(crate) fn new(
         (dir, disk): (&Path, Arc<Disk>),
         clock: SharedClock,

@@ -8,18 +8,18 @@ use bytes::Bytes;
 
 use crate::store::error::Error;
 
-/// The format byte of an envelope: a plaintext payload followed by a CRC-32.
+/// The format byte that marks an encoded record as a plaintext payload followed by a CRC-32.
 const FORMAT_PLAIN: u8 = 1;
-/// The format byte of an encrypted envelope (see `encryption::keyring`).
+/// The format byte that marks an encoded record as encrypted (see `encryption::keyring`).
 pub(crate) const FORMAT_ENCRYPTED: u8 = 2;
-/// The key id of plaintext payloads.
+/// The encryption key id in the header of a record that is not encrypted.
 const KEY_NONE: u8 = 0;
-/// The initial buffer capacity of a row: enough for everything but the value.
+/// The initial buffer capacity for encoding a record: enough for everything but the stored value.
 const ROW_BYTES: usize = 128;
 /// Extra buffer capacity reserved after a value for what may follow it: a checksum, a few varints or the
 /// Raft hard state.
 const SPARE_BYTES: usize = 192;
-/// The overhead of the envelope in bytes.
+/// The number of bytes that the header and the checksum add to a record's payload.
 const ENVELOPE_BYTES: usize = 6;
 
 /// Wraps a payload in a checksummed envelope: `format, key id, payload, crc32`.

@@ -11,10 +11,10 @@ use crate::store::state::condition::{Field, NESTING_MAX, Nested, Relation};
 use crate::store::state::lease::LeaseOp;
 use crate::store::txn::{Compare, KeyRange, Keyspace, Op, Txn};
 
-/// The command encoding's version.
+/// The format version of the payload of a Raft log entry.
 const VERSION: u8 = 1;
 
-/// A decoded log entry.
+/// The decoded payload of a Raft log entry: history compactions and transactions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Command {
     /// Per keyspace, the revision up to which (inclusive) history is compacted before `txns` are applied.
@@ -24,7 +24,7 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    /// Returns whether the command adds no data.
+    /// Returns whether this log entry adds no data to the store, as with deletions.
     pub(crate) fn only_deletes(&self) -> bool {
         self.txns.iter().all(Txn::only_deletes)
     }
@@ -40,8 +40,8 @@ pub(crate) struct TxnBatchId {
     pub(crate) session: u64,
     /// The sequence number of this transaction group within the session.
     pub(crate) group: u64,
-    /// The lowest group number that `member` still waits for. All lower ones are applied or abandoned,
-    /// and will not be resent.
+    /// The lowest sequence number of a transaction batch that `member` still waits for. All earlier
+    /// batches are applied or abandoned, and will not be resent.
     pub(crate) oldest: u64,
 }
 
@@ -61,7 +61,7 @@ impl TxnBatchId {
         Ok(Self { member, session, group: reader.read_varint()?, oldest: reader.read_varint()? })
     }
 
-    /// Decodes an entry's context. Returns `None` for an entry without transactions.
+    /// Decodes a Raft entry's `context` field. Returns `None` for an entry without transactions.
     pub(crate) fn decode(context: &[u8]) -> Option<Self> {
         let mut reader = Reader(context);
         let origin = Self::read(&mut reader).ok()?;
@@ -127,7 +127,8 @@ fn write_branches(writer: &mut Writer, compares: &[Compare], success: &[Op], fai
     }
 }
 
-/// Reads comparisons and both branches. `depth` is the number of enclosing transactions.
+/// Decodes a transaction's comparisons and its success and failure branches. `depth` is the number of
+/// enclosing transactions.
 fn read_branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
     if depth > NESTING_MAX {
         return Err(Error::Corrupt("a transaction is nested too deep".to_owned()));
@@ -318,7 +319,7 @@ fn write_lease(writer: &mut Writer, op: &LeaseOp) {
     }
 }
 
-/// Reads the lease operation that follows `tag`.
+/// Decodes a lease grant, renewal or revocation, whose type byte `tag` was already read.
 fn read_lease_op(tag: u8, reader: &mut Reader) -> Result<Op, Error> {
     let id = reader.read_varint()?.cast_signed();
     Ok(Op::Lease(match tag {

@@ -25,9 +25,9 @@ use crate::store::version;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Table {
-    /// Current entries: keyspace byte and key -> entry.
+    /// The current key-value pairs, stored under the keyspace byte followed by the key.
     State = 1,
-    /// Events: keyspace byte, revision and sub-revision -> event.
+    /// The watch event history, stored under keyspace byte, revision and sub-revision.
     History = 2,
     /// Metadata: the applied Raft index and term, revisions, membership, leases, and the request ids and
     /// transaction groups recorded for deduplication.
@@ -48,7 +48,8 @@ pub(crate) const POSITION_KEY: &[u8] = b"position";
 /// The key prefix of the metadata rows for request ids.
 const REQUEST_PREFIX: u8 = b'r';
 const REQUEST_KEY_BYTES: usize = 17;
-/// The key prefix of the metadata rows that hold each member's [`AppliedGroups`].
+/// The key prefix of the metadata records that track each member's applied transaction batches, for
+/// deduplication.
 const APPLIED_GROUPS_PREFIX: u8 = b's';
 const APPLIED_GROUPS_KEY_BYTES: usize = 9;
 /// The key prefix of the metadata rows for leases.
@@ -188,13 +189,13 @@ fn applied_position_row(state: &State) -> RowChange {
     RowChange::Put(Table::Meta, POSITION_KEY.to_vec(), value)
 }
 
-/// Returns the log index stored in a position row.
+/// Returns the applied Raft index from the metadata record at [`POSITION_KEY`].
 pub(crate) fn decode_applied_index(row: &[u8]) -> Result<u64, Error> {
     Reader(verify_envelope(row)?).read_varint()
 }
 
-/// Emits the row changes for `applied`, where `state` is the resulting state. Overwritten entries and
-/// compacted events are skipped.
+/// Emits the RocksDB puts and deletes that persist the effects of applied log entries; `state` is the
+/// resulting state. Overwritten values and compacted events are skipped.
 pub(crate) fn emit_changed_rows(
     state: &State,
     applied: &AppliedEffects,
@@ -251,9 +252,9 @@ pub(crate) fn emit_all_rows(state: &State, emit: impl FnMut(RowChange)) {
     assert!(matches!(rest, Ok(None)));
 }
 
-/// Emits about `bytes_max` bytes of the rows after `cursor`, which is empty on the first call. Returns
-/// the next cursor, or `None` at the end. The position row comes last, so an incomplete set of rows never
-/// loads as a state.
+/// Emits one page of a state's records: about `bytes_max` bytes after `cursor`, which is empty on the
+/// first call. Returns the next cursor, or `None` at the end. The record with the applied index comes
+/// last, so an incomplete set of records never loads as a state.
 pub(crate) fn emit_row_page(
     state: &State,
     cursor: &[u8],
@@ -261,7 +262,7 @@ pub(crate) fn emit_row_page(
     mut emit: impl FnMut(RowChange),
 ) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = 0;
-    // Emits a row. Returns the cursor once the size limit is reached.
+    // Emits one record. Returns the next page's cursor once this page's size limit is reached.
     let mut push = |row: RowChange| {
         let RowChange::Put(table, key, value) = &row else { return None };
         bytes += key.len() + value.len();
@@ -321,7 +322,7 @@ pub(crate) fn emit_row_page(
     Ok(None)
 }
 
-/// Like [`emit_row_page`], but serializes the rows for [`Loader::rows`].
+/// Like [`emit_row_page`], but serializes the rows for [`StateLoader::load_serialized_rows`].
 pub(crate) fn serialize_row_page(
     state: &State,
     cursor: &[u8],
@@ -338,7 +339,7 @@ pub(crate) fn serialize_row_page(
     Ok((writer.0, next))
 }
 
-/// Rebuilds a state from its rows, in any order.
+/// Rebuilds the state machine's data from its stored records, which may arrive in any order.
 #[derive(Default)]
 pub(crate) struct StateLoader {
     state: State,
@@ -439,7 +440,8 @@ impl StateLoader {
         Ok(())
     }
 
-    /// Returns the state, or `None` if there were no rows. Rows without a position row are corrupt.
+    /// Returns the loaded state, or `None` if no records were loaded. Fails as corrupt if the record with
+    /// the applied index is missing.
     pub(crate) fn finish(mut self) -> Result<Option<State>, Error> {
         if !self.has_position {
             let empty = self.events.is_empty()

@@ -38,7 +38,7 @@ const HEADER_BYTES: usize = 1 + ID_BYTES + SALT_BYTES + 8;
 /// as long as rows encrypted with it exist.
 const DERIVED_MAX: usize = 1000;
 
-/// The first bytes of the key's SHA-256 hash, which also detect a corrupt key.
+/// The id of an encryption key: the first bytes of its SHA-256 hash, which also detect a corrupt key.
 type KeyId = [u8; ID_BYTES];
 
 /// The encryption status of a data directory.
@@ -46,7 +46,7 @@ type KeyId = [u8; ID_BYTES];
 pub struct Encryption {
     /// The id of the key that encrypts new rows.
     pub key: String,
-    /// When that key was created.
+    /// When the current encryption key was created.
     pub since: Timestamp,
     /// The ids of older keys that some rows still need.
     pub old_keys: Vec<String>,
@@ -94,7 +94,8 @@ pub(crate) struct Keyring {
     path: PathBuf,
     keys: RwLock<KeyFile>,
     current: ArcSwap<RowCipher>,
-    /// Ciphers of rotated-out keys, which an unfinished write batch may still hold.
+    /// Ciphers of encryption keys that were replaced by a rotation. An unfinished write batch may still
+    /// use them.
     retired: Mutex<Vec<Weak<RowCipher>>>,
     derived: Mutex<HashMap<(KeyId, Salt), Arc<aead::Key>>>,
 }
@@ -302,7 +303,8 @@ impl Keyring {
         !retired.is_empty()
     }
 
-    /// Deletes the keys that are older than that of `cipher`. No row may need them any more.
+    /// Deletes the encryption keys that are older than the key of `cipher`. No stored record may still be
+    /// encrypted with them.
     pub(crate) fn delete_keys_before(&self, cipher: &RowCipher) -> Result<(), Error> {
         let mut keys = self.keys.write();
         let mut updated = keys.clone();
@@ -329,7 +331,7 @@ pub(crate) fn missing_keys_error(dir: &Path) -> Error {
     Error::Keys { path: dir.join(KEYS_FILE), what: what.to_owned() }
 }
 
-/// Returns the associated data that binds a value to its row.
+/// Returns the AEAD associated data that binds an encrypted value to its table and key.
 fn associated_data(location: u8, key: &[u8]) -> Vec<u8> {
     let mut associated_data = Vec::with_capacity(key.len() + 1);
     associated_data.push(location);

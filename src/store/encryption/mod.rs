@@ -42,8 +42,8 @@ impl Store {
     fn publish_encryption_status(&self) {
         let Some(disk) = self.disk() else { return };
         self.shared.encryption.send_if_modified(|current| {
-            // Read the status under the channel's lock, so that concurrent callers cannot publish a stale
-            // one.
+            // Read the encryption status under the watch channel's lock, so that concurrent callers
+            // cannot publish a stale status.
             let now = disk.encryption();
             let changed = *current != now;
             *current = now;

@@ -34,7 +34,7 @@ pub(super) struct PendingRemoval {
 
 /// Why a voter cannot be removed.
 enum RemovalBlocker {
-    /// The request fails with this reason.
+    /// The removal request fails. The string gives the reason.
     Rejected(String),
     /// Too few of the remaining voters have responded since the removal was requested, and the wait has
     /// not timed out yet.
@@ -53,7 +53,7 @@ impl Node {
             let _ = reply.send(status);
             return Ok(());
         }
-        // Without a leader, drop the reply channel. The caller retries.
+        // No leader is known, so drop the reply channel. The caller retries the membership request.
         let Some(leader) = self.leader() else { return Ok(()) };
         let request_id = self.next_request_id;
         self.next_request_id += 1;
@@ -226,7 +226,8 @@ impl Node {
         }
     }
 
-    /// Returns the next active voter in id order, wrapping around.
+    /// Returns the next recently active voter in member id order, wrapping around, as a target for a
+    /// leadership transfer.
     pub(super) fn next_active_voter(&self, members: &Members) -> Option<u64> {
         let self_id = self.config.node_id;
         let others = members

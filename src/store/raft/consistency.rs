@@ -21,12 +21,12 @@ use crate::store::state::machine::State;
 
 /// The `context` field that marks the Raft entry at which all members hash their state.
 pub(super) const CONTEXT: &[u8] = b"check";
-/// The number of bytes of rows hashed at a time.
+/// The number of bytes of state machine data that are serialized and hashed at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 pub(in crate::store) type Hash = [u8; 32];
 
-/// The latest hash reported by a member.
+/// The latest state hash that a member reported for a consistency check.
 struct MemberHash {
     index: u64,
     hash: Hash,
@@ -36,11 +36,11 @@ struct MemberHash {
 /// The state of the consistency checks on this member.
 #[derive(Default)]
 pub(super) struct HashChecks {
-    /// The tick of the last check.
+    /// The Raft tick of the last consistency check.
     last_check_tick: u64,
-    /// Whether this member is computing a hash.
+    /// Whether this member is currently hashing its state.
     running: bool,
-    /// The hashes received, by member id.
+    /// The state hashes received, by member id.
     hashes: BTreeMap<u64, MemberHash>,
     /// This member's state differs from the majority's, so it needs a snapshot.
     pub(super) diverged: bool,
@@ -94,9 +94,9 @@ impl Node {
         }
     }
 
-    /// Hashes the state at a marker entry on a helper thread.
+    /// Hashes the state as of a consistency check's log entry, on a background thread.
     pub(super) fn hash_state(&mut self, state: Arc<State>) -> Result<(), Error> {
-        // If this member becomes leader, its next check is a full interval from now.
+        // If this member becomes leader, its next consistency check is a full interval from now.
         self.checks.last_check_tick = self.ticks;
         if state.index < self.checks.startup_index {
             return Ok(());
@@ -111,7 +111,7 @@ impl Node {
         self.helpers.start("store-check", Box::new(job))
     }
 
-    /// Sends this member's hash to all others and records it.
+    /// Sends this member's state hash to all other members and records it locally.
     pub(super) fn broadcast_hash(
         &mut self,
         index: u64,
@@ -125,7 +125,7 @@ impl Node {
         self.record_hash(self_id, index, hash)
     }
 
-    /// Returns the members whose states must match.
+    /// Returns the members whose state hashes the consistency check compares.
     fn members_to_hash_check(&self) -> BTreeSet<u64> {
         self.members().ids().collect()
     }
@@ -155,7 +155,7 @@ impl Node {
         for (id, reported) in hashes.iter_mut() {
             let verdict = match majority {
                 Some(majority) => Some(reported.hash == *majority),
-                // No hash has a majority, at least not yet.
+                // No state hash is shared by a majority of the members, at least not yet.
                 None => differ.then_some(false),
             };
             let verdict = verdict.filter(|_| reported.index == index);

@@ -8,18 +8,20 @@
 
 /// The maximum multiplier of the election timeout.
 pub(super) const FACTOR_MAX: u64 = 4;
-/// The timeout is at least this multiple of the observed delay.
+/// The election timeout is at least this multiple of recently observed stalls and gaps between the
+/// leader's messages.
 const MARGIN: u64 = 2;
-/// The number of delays that must be observed before the timeout grows.
+/// The number of stalls or gaps between leader messages needed before the election timeout grows.
 const SAMPLES: usize = 3;
-/// The length of a sampling window in Raft ticks. A recorded delay affects the timeout during its own
-/// window and the next.
+/// The length in Raft ticks of a window in which stalls and message gaps are sampled. A sample affects
+/// the election timeout during its own window and the next.
 const WINDOW_TICKS: u64 = 300;
 
-/// Tracks recent delays to derive the election timeout multiplier.
+/// Tracks recent stalls and gaps between leader messages to derive the election timeout multiplier.
 #[derive(Default)]
 pub(super) struct AdaptiveTimeout {
-    /// The longest delays in ticks of the current and the previous window, longest first.
+    /// The longest stalls or message gaps, in ticks and longest first, of the current and the previous
+    /// sampling window.
     longest: [[u64; SAMPLES]; 2],
     window: u64,
 }
@@ -36,7 +38,7 @@ impl AdaptiveTimeout {
         }
     }
 
-    /// Returns the multiplier for the `base` timeout.
+    /// Returns the factor by which to extend the configured election timeout `base`.
     pub(super) fn timeout_multiplier(&mut self, now: u64, base: u64) -> u64 {
         self.advance_window(now);
         let mut all = self.longest.concat();
@@ -55,7 +57,7 @@ impl AdaptiveTimeout {
     }
 }
 
-/// Returns a timeout in ticks from `min` to twice `min`, chosen deterministically from `seed`.
+/// Returns an election timeout in ticks from `min` to twice `min`, chosen deterministically from `seed`.
 pub(super) fn randomize(min: u64, seed: &[u64]) -> usize {
     let mut writer = crate::store::encoding::codec::Writer::default();
     writer.write_varints(seed);

@@ -1,4 +1,4 @@
-//! Forwards the slog records of raft-rs to tracing. They are the only explanation of a failed election.
+//! Forwards the slog records of raft-rs to `tracing`, because only they show why an election failed.
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 

@@ -8,15 +8,16 @@ use super::node::Node;
 use crate::store::error::Error;
 use crate::store::state::apply::ApplyRequest;
 
-/// The number of log entries kept behind the flushed index, so that a slightly lagging follower needs no
-/// snapshot.
+/// The number of already flushed entries that Raft log truncation keeps, so that a slightly lagging
+/// follower needs no snapshot.
 const LOG_TAIL_ENTRIES: u64 = 1_000;
 /// The factor by which the log may exceed its limits during a snapshot transfer. The receiver needs the
 /// entries that follow the snapshot.
 const SNAPSHOT_LOG_FACTOR: u64 = 4;
-/// Ticks between updates of the log metrics while the log is within its limits.
+/// The interval in Raft ticks between updates of the Raft log metrics while the log is within its size
+/// limits.
 const METRICS_TICKS: u64 = 10;
-/// Ticks between idle checks.
+/// The interval in Raft ticks between checks whether the store is idle and can flush its memtables.
 const IDLE_CHECK_TICKS: u64 = 100;
 /// The store is idle if it applies fewer transactions than this between two idle checks.
 const IDLE_TXNS_MAX: u64 = 1_000;

@@ -65,14 +65,15 @@ pub(super) enum RaftThreadInput {
     MembershipRequest(MembershipGoal, oneshot::Sender<ChangeStatus>),
     /// The state at the log index of a consistency check, to be hashed.
     HashState(Arc<State>),
-    /// The log index and the computed hash of a state from [`RaftThreadInput::HashState`].
+    /// The result of hashing the state for a consistency check: the log index and the hash.
     Hashed(u64, Result<consistency::Hash, Error>),
     /// The term or membership of the applied state has changed.
     Applied,
     Stop,
 }
 
-/// The Raft thread's access to other threads. The simulation runs their work on its single thread.
+/// Lets the Raft thread start background jobs and wait for the apply thread. The simulation implements
+/// this on a single thread.
 pub(super) trait HelperThreads {
     /// Runs `job` on a new thread.
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error>;

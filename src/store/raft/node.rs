@@ -61,7 +61,7 @@ pub(in crate::store) struct Node {
     pub(super) proposals: Vec<Proposal>,
     /// Deferrable transactions, which wait for another write or the next tick.
     pub(super) deferrable: Vec<Proposal>,
-    /// The sequence number of the next group of transactions.
+    /// The sequence number of the next transaction batch that this member proposes.
     pub(super) next_group: u64,
     /// The term and leader to which pending transactions were submitted; a change resubmits them.
     submitted_to: (u64, u64),
@@ -91,11 +91,11 @@ pub(in crate::store) struct Node {
     pub(super) transfer_backoff: LeaderTransferBackoff,
     /// During shutdown, the tick at which to stop even if the leadership transfer has not finished.
     stop_deadline: Option<u64>,
-    /// The transaction count at the last idle check.
+    /// The number of applied transactions when the store was last checked for being idle.
     pub(super) idle_check_txns: u64,
     /// The value that `written_index` must reach before the next [`ApplyRequest::Write`] is sent.
     pub(super) write_target: u64,
-    /// The value that the flushed index must reach before another memtable flush is started.
+    /// The Raft index that RocksDB must have flushed before another memtable flush starts.
     pub(super) flush_target: u64,
 }
 
@@ -378,7 +378,7 @@ impl Node {
         Some(self.raw.raft.leader_id).filter(|id| *id != ::raft::INVALID_ID)
     }
 
-    /// Returns the membership as of the last committed entry.
+    /// Returns the cluster membership as of the last committed Raft entry.
     pub(super) fn members(&self) -> Members {
         to_members(&self.raw.store().members)
     }
@@ -567,7 +567,7 @@ impl Node {
         let raft = &mut self.raw.raft;
         raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());
         let delay = self.config.heartbeat_ticks * (rank + 1);
-        // The shorter timeout stays in effect for this term if the election fails.
+        // The shortened election timeout stays in effect for this term if the election fails.
         self.election.1 = (raft.election_elapsed + delay).min(self.election.1);
     }
 

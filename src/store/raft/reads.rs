@@ -23,17 +23,18 @@ struct ReadRequest {
 /// The pending linearizable reads.
 #[derive(Default)]
 pub(super) struct PendingReads {
-    /// Reads for which no request has been sent yet.
+    /// Linearizable reads for which no ReadIndex request has been sent yet.
     pub(super) queued: Waiters,
     /// ReadIndex requests in flight, by the counter in their context.
     in_flight: BTreeMap<u64, ReadRequest>,
     next: u64,
-    /// A request could not be sent, for example because our connection to the leader is not up yet.
+    /// Whether a ReadIndex request could not be sent, for example because the connection to the leader is
+    /// not up yet.
     pub(super) send_failed: bool,
 }
 
 impl PendingReads {
-    /// Requeues all requests in flight, after a leader change.
+    /// Requeues the reads of all in-flight ReadIndex requests, after a leader change.
     pub(super) fn requeue_all(&mut self) {
         let in_flight = std::mem::take(&mut self.in_flight);
         self.queued.extend(in_flight.into_values().flat_map(|request| request.waiters));

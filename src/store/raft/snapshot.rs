@@ -28,9 +28,9 @@ const TRANSFER_TIMEOUT_TICKS: u64 = 600;
 /// A snapshot that is being sent to a member.
 struct OutgoingSnapshot {
     state: Arc<State>,
-    /// The tick of the member's last request.
+    /// The Raft tick at which the receiver last requested a snapshot chunk.
     last_request: u64,
-    /// The last chunk was sent. The member may still request it again.
+    /// Whether the last snapshot chunk was sent. The receiver may still request it again.
     sent_all: bool,
     /// Whether the transfer's success or failure has been reported to raft-rs.
     reported: bool,
@@ -48,9 +48,9 @@ pub(super) struct OutgoingSnapshots {
 pub(in crate::store) struct Chunk {
     /// The log index of the snapshot.
     pub(in crate::store) index: u64,
-    /// The cursor from the chunk request that this chunk answers.
+    /// The position in the snapshot at which this chunk starts, echoed from the request.
     pub(in crate::store) cursor: Vec<u8>,
-    /// The cursor for the next request. `None` in the last chunk.
+    /// The position in the snapshot at which the next chunk starts. `None` in the last chunk.
     pub(in crate::store) next: Option<Vec<u8>>,
     /// The serialized rows: table, key and value of each.
     pub(in crate::store) rows: Vec<u8>,
@@ -131,7 +131,7 @@ impl Node {
             return self.step(*message);
         }
         if self.update_disk_full_flags().is_some() {
-            // Wait for free disk space. The leader repeats the offer.
+            // The disk is too full for a snapshot. The leader will resend its `MsgSnapshot`.
             return;
         }
         let now = self.ticks;
@@ -172,7 +172,7 @@ impl Node {
         let response = match chunk {
             Ok(Some(chunk)) => PeerMessage::Chunk(chunk),
             Ok(None) => PeerMessage::ChunkUnavailable { index },
-            // The peer sent a bad cursor. The local state is not corrupt.
+            // The peer requested an invalid snapshot position. The local state is not corrupt.
             Err(error) => {
                 tracing::warn!(to, %error, "snapshot chunk request has an invalid cursor");
                 PeerMessage::ChunkUnavailable { index }
@@ -257,7 +257,7 @@ impl Node {
         self.raw.mut_store().reset_to_snapshot(position, members)
     }
 
-    /// Retries stalled transfers, and abandons those that have timed out.
+    /// Retries stalled snapshot transfers, and abandons those that have timed out.
     pub(super) fn check_snapshot_timeouts(&mut self) {
         let (now, timeout) = (self.ticks, self.config.election_ticks as u64);
         if let Some(incoming) = &self.incoming {
@@ -297,8 +297,8 @@ impl Node {
         }
         let wanted = self.awaits_snapshot() || self.checks.diverged;
         if wanted && self.raw.store().last_log_index() > 0 && self.incoming.is_none() {
-            // raft-rs rejects this until an entry of the leader's term has arrived. The next tick
-            // retries.
+            // raft-rs rejects a snapshot request until an entry of the leader's term has arrived. The
+            // next tick retries.
             let _ = self.raw.request_snapshot();
         }
         Ok(())
@@ -310,7 +310,7 @@ impl Node {
         let (self_id, members) = (self.config.node_id, self.members());
         let candidate = |id: &u64| {
             let progress = self.raw.raft.prs().get(*id)?;
-            // A member without state has a pending snapshot request.
+            // A member that lacks state machine data has a pending snapshot request.
             let has_state = progress.pending_request_snapshot == INVALID_INDEX;
             (progress.recent_active && has_state).then_some((progress.matched, *id))
         };
@@ -344,7 +344,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the index of the last entry that was applied or skipped.
+    /// Returns the index of the last log entry that was applied, or skipped while waiting for a snapshot.
     pub(super) fn applied_index(&self) -> u64 {
         match self.shared.state.load().index {
             0 => self.raw.store().skipped_index,

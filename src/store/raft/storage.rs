@@ -65,7 +65,7 @@ pub(in crate::store) struct LogStore {
     /// The size on disk of each log entry, oldest first.
     sizes: VecDeque<u32>,
     bytes: u64,
-    /// The newest entries.
+    /// The in-memory cache of the newest Raft log entries.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
     /// The snapshots being sent to other members.
@@ -119,7 +119,7 @@ pub(in crate::store) fn decode_members(bytes: &[u8]) -> Result<ConfState, Error>
     ConfState::decode(bytes).map_err(|error| Error::Corrupt(error.to_string()))
 }
 
-/// Reads the directory's identity. Returns `None` for a new directory.
+/// Reads the data directory's cluster id and member id. Returns `None` for a new directory.
 pub(in crate::store) fn read_identity(disk: &Disk) -> Result<Option<MemberIdentity>, Error> {
     let Some(row) = disk.read_log_row(IDENTITY_KEY)? else { return Ok(None) };
     let mut reader = Reader(verify_envelope(&row)?);
@@ -304,7 +304,7 @@ impl LogStore {
             if installing.is_some() {
                 log.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
             }
-            // A power loss may have dropped the unsynced row of the last membership change.
+            // A power loss may have dropped the unsynced record of the last membership change.
             add_members_to_batch(&log.disk, &mut batch, &log.members, applied.0);
             log.disk.write_log(batch, false)?;
             return Ok(log);
@@ -393,7 +393,7 @@ impl LogStore {
         self.disk.add_log_row(batch, HARD_STATE_KEY, &encode(&self.hard_state));
     }
 
-    /// Evicts entries up to `committed` while the cache exceeds its limit.
+    /// Evicts log entries up to index `committed` while the entry cache exceeds its size limit.
     pub(super) fn trim_cache(&mut self, committed: u64) {
         while self.cache_bytes > CACHE_BYTES_MAX
             && self.cache.front().is_some_and(|entry| entry.index <= committed)
@@ -560,7 +560,7 @@ impl Storage for LogStore {
 
     fn snapshot(&self, request_index: u64, to: u64) -> ::raft::Result<Snapshot> {
         let needed = request_index.max(self.truncated.0).max(self.replay_end);
-        // If the applied state is not recent enough yet, raft-rs retries.
+        // If the applied state is too old to serve as the snapshot, raft-rs retries later.
         let unavailable = ::raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable);
         self.offers
             .borrow_mut()

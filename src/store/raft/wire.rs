@@ -29,11 +29,11 @@ const FRAGMENTS_MAX: usize = 2 * TXN_BYTES_MAX / FRAGMENT_BYTES_MAX;
 #[derive(Clone, PartialEq, Debug)]
 pub(in crate::store) struct ForwardedWrite {
     pub(in crate::store) origin: TxnBatchId,
-    /// The number of earlier attempts.
+    /// The number of earlier attempts to submit these transactions to a leader.
     pub(in crate::store) attempt: u64,
     /// Whether the transactions add no data and are therefore allowed on a nearly full disk.
     pub(in crate::store) only_deletes: bool,
-    /// The encoded command.
+    /// The transactions, encoded as the payload of a Raft log entry.
     pub(in crate::store) data: Arc<Vec<u8>>,
 }
 
@@ -96,7 +96,7 @@ impl From<MessageError> for Error {
     }
 }
 
-/// Returns the tag that identifies the cluster in each message.
+/// Returns the 8 bytes, derived from the cluster id, that identify the cluster in each peer message.
 pub(in crate::store) fn cluster_tag(cluster_id: &str) -> [u8; 8] {
     let mut cluster_tag = [0; 8];
     cluster_tag.copy_from_slice(&Sha256::digest(cluster_id)[..8]);

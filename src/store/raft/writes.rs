@@ -30,9 +30,9 @@ const NEVER: u64 = u64::MAX;
 
 /// The backoff between leadership transfers caused by a full disk.
 pub(super) struct LeaderTransferBackoff {
-    /// The earliest tick for the next transfer.
+    /// The earliest Raft tick at which a full disk may cause another leadership transfer.
     due: u64,
-    /// The delay in ticks after the next transfer.
+    /// The backoff in ticks that will follow the next leadership transfer.
     delay: u64,
 }
 
@@ -45,7 +45,7 @@ impl Default for LeaderTransferBackoff {
 /// One attempt to propose a batch of transactions or forward it to the leader.
 struct ProposalAttempt {
     number: u64,
-    /// The number of earlier attempts.
+    /// The number of earlier attempts to submit this transaction batch.
     attempt: u64,
     only_deletes: bool,
     data: Arc<Vec<u8>>,
@@ -295,7 +295,7 @@ impl Node {
         reason: RejectReason,
     ) {
         let mut pending = self.shared.pending.lock();
-        // Ignore rejections of earlier attempts.
+        // Ignore a rejection that answers an earlier attempt to forward this batch.
         let group = pending.get_mut(&number).filter(|group| group.attempts == attempt + 1);
         let Some(group) = group.filter(|_| session == self.shared.session) else { return };
         match reason {

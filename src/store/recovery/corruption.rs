@@ -54,16 +54,16 @@ pub(crate) fn open_or_quarantine(config: &Config) -> Result<Disk, Error> {
     reopened.map_err(corrupt)
 }
 
-/// Quarantines the corrupt state and opens the directory without it. A snapshot must not be written to
-/// the same database, whose corrupt files would affect it.
+/// Quarantines the corrupt state database and opens the data directory without it. The replacement
+/// snapshot must go into a new database, where the corrupt files cannot affect it.
 pub(crate) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
     let state = dir.join(STATE_DIR);
     fs::rename(&state, quarantine_path(dir)?).io_context("quarantine", &state)?;
     Disk::open(dir)
 }
 
-/// Discards corrupt history and opens the directory with everything compacted. The history files are
-/// deleted, because compacting them would fail too.
+/// Discards the corrupt event history and opens the data directory with all past revisions marked as
+/// compacted. The history files are deleted, because a RocksDB compaction of them would fail too.
 pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     let disk = Disk::open_corrupt(dir)?;
     let state = load_without_history(&disk)?;
@@ -81,7 +81,7 @@ pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     Disk::open(dir)
 }
 
-/// Loads the state without its history.
+/// Loads the state machine's data without the event history.
 fn load_without_history(disk: &Disk) -> Result<State, Error> {
     let mut loader = StateLoader::default();
     disk.load_state_rows(false, &mut loader)?;
@@ -107,8 +107,8 @@ pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
     }
 }
 
-/// Loads the state, or returns an empty one at index 0 if the leader has to send a snapshot. The flag is
-/// true if some rows are corrupt.
+/// Loads the state machine's data, or returns an empty state at index 0 if the leader has to send a
+/// snapshot. Also returns whether corrupt records were found.
 pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
     let mut loader = StateLoader::default();
     let read = disk.load_state_rows(true, &mut loader);
@@ -158,7 +158,7 @@ pub fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
     move_to_quarantine(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
 }
 
-/// Quarantines only the log. The caller must hold the directory's lock.
+/// Moves only the Raft log into quarantine. The caller must hold the data directory's lock.
 pub(crate) fn quarantine_log(dir: &Path) -> Result<(), Error> {
     move_to_quarantine(dir, &[JOURNAL_DIR, OLD_LOG_DIR]).map(drop)
 }

@@ -17,8 +17,8 @@ use crate::store::txn::{KeyRange, Keyspace};
 use crate::store::view::View;
 use crate::store::{Store, lifecycle};
 
-/// The minimum revision bump, in case the clock is wrong. It exceeds what a cluster can have written
-/// since the backup.
+/// The minimum amount by which a restore increases the revision, in case the clock is wrong. It exceeds
+/// what a cluster can have written since the backup.
 const REVISION_BUMP_MIN: u64 = 1_000_000_000;
 
 /// Bumps a keyspace's revision beyond any that a client of the old cluster can have seen. No cluster
@@ -35,7 +35,7 @@ pub(crate) fn bump_revision(space: &mut KeyspaceState, clock: &SharedClock) -> R
 /// An immutable point-in-time snapshot of the store that is read in chunks. It holds no lock.
 pub struct Export {
     state: State,
-    /// The cursor of the next chunk. `None` after the last one.
+    /// The position in the export at which the next chunk starts. `None` after the last chunk.
     next: Option<Vec<u8>>,
 }
 
@@ -81,7 +81,7 @@ impl Export {
 pub struct Import(StateLoader);
 
 impl Import {
-    /// Verifies and loads the next chunk.
+    /// Verifies and loads the next chunk of the backup.
     pub fn add_chunk(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.0.load_serialized_rows(bytes)
     }

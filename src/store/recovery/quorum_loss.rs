@@ -55,7 +55,7 @@ fn no_store_error(dir: &Path) -> Error {
     Error::Invalid(format!("{} holds no store", dir.display()))
 }
 
-/// Locks an existing store.
+/// Locks the data directory of an existing store against other processes.
 fn lock_existing_store(dir: &Path) -> Result<File, Error> {
     match dir.join(lifecycle::LOCK_FILE).is_file() {
         true => lifecycle::lock_data_dir(dir),
@@ -133,7 +133,8 @@ pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
         return Err(Error::Invalid(format!("{}: {text}; restore a snapshot", dir.display())));
     }
     let lock_file = lock_existing_store(dir)?;
-    // Until a new log is written, startup fails because the log is missing, and this can be rerun.
+    // If this process dies before a new Raft log is written, the store refuses to start and the recovery
+    // can be rerun.
     corruption::quarantine_log(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
     let disk = corruption::open_or_quarantine(&config)?;

@@ -23,7 +23,7 @@ use crate::store::{Config, KeyRange, Keyspace, Op, Store, Txn};
 const FAULT_PHASE_MS: u64 = 12_000;
 /// A write must succeed within this many ticks after the last fault. It allows a few elections.
 const WRITABLE_TICKS: u64 = 100;
-/// The time within which all members and watchers must catch up.
+/// The time after the last fault within which all members and watchers must catch up.
 const CONVERGE_MS: u64 = 30_000;
 const TIMEOUT_MS: u64 = 4_000;
 
@@ -40,7 +40,7 @@ struct PendingRequest {
     reply: Reply,
 }
 
-/// The state of a run.
+/// The state of one randomized fault injection run.
 pub(super) struct ChaosRun {
     pub(super) world: SimCluster,
     keyspace: Keyspace,
@@ -50,7 +50,7 @@ pub(super) struct ChaosRun {
     next_value: u64,
     kinds: Vec<FaultKind>,
     faults: Vec<Option<Fault>>,
-    /// Whether this run replaces members.
+    /// Whether this simulation run also replaces cluster members with new ones.
     replaces_members: bool,
     replacement: Option<MemberReplacement>,
     removed: Vec<u64>,
@@ -65,17 +65,17 @@ struct MemberReplacement {
     done: Rc<Cell<bool>>,
 }
 
-/// The result of a run.
+/// The result of one randomized fault injection run.
 pub(super) struct ChaosRunResult {
     /// A running checksum after each simulation step, used to test determinism.
     pub(super) trace: Vec<u32>,
     /// The numbers of answered requests and of all requests.
     pub(super) requests: (usize, usize),
-    /// The final revision.
+    /// The store's revision at the end of the simulation run.
     pub(super) revision: u64,
 }
 
-/// Runs one seed with `size` members. Panics if an invariant is violated.
+/// Runs the simulation for one random seed with `size` members. Panics if an invariant is violated.
 pub(super) fn run(seed: u64, size: u64, verbose: bool) -> ChaosRunResult {
     let mut chaos = ChaosRun::new(seed, size);
     chaos.world.verbose = verbose;
@@ -466,6 +466,6 @@ async fn add_new_remove_old_member(store: Store, old: u64, new: u64, done: Rc<Ce
 async fn put_expiring_key(store: Store, keyspace: Keyspace, expires_at_ms: u64) {
     let (key, value) = ("lease".into(), "held".into());
     let op = Op::Put { key, value, slot: None, expires_at_ms: Some(expires_at_ms) };
-    // The result does not matter.
+    // The workload does not depend on whether this write succeeds.
     let _ = store.txn(Txn::new(keyspace).then(op)).await;
 }

@@ -62,7 +62,7 @@ fn key_at_index(number: usize) -> Bytes {
     Bytes::from_static(KEYS[number % KEYS.len()].as_bytes())
 }
 
-/// Encodes a value as its number plus padding of varying length.
+/// Encodes a numeric test value as bytes, with padding of varying length.
 pub(super) fn encode_value(value: u64) -> Bytes {
     format!("{value} {}", ".".repeat(value as usize % 50)).into()
 }
@@ -128,7 +128,7 @@ impl RequestRecord {
         !matches!(error, Error::Unknown | Error::Timeout)
     }
 
-    /// Splits the request into one register operation per key.
+    /// Splits the request into one operation per key, for the linearizability checker.
     fn to_register_operations(&self) -> Vec<(usize, Operation)> {
         let operation = |kind| {
             let (invoked, ended) = (self.invoked, self.ended);
@@ -256,7 +256,7 @@ fn check_written_once(record: &RequestRecord, keyspace: Keyspace, oracle: &Oracl
     }
 }
 
-/// Checks that a view matches the log at its revision.
+/// Checks that the data returned by a read matches the committed log at the read's revision.
 fn check_view_matches_log(view: &View, keyspace: Keyspace, oracle: &Oracle) {
     for entry in view.range(&KeyRange::all(), None) {
         let known = oracle.value_at_revision(keyspace, &entry.key, view.revision());

@@ -22,9 +22,9 @@ const LONG_MS: u64 = 20_000;
 const HOUR_MS: i64 = 3_600_000;
 /// How long a starved process waits for the CPU: longer than the election timeout.
 const STARVED_MS: u64 = 2_500;
-/// How long a starved process then runs: a few heartbeats.
+/// How long a CPU-starved process runs between its stalls: a few heartbeat intervals.
 const AWAKE_MS: u64 = 500;
-/// Free space that counts as nearly full, but not as critically full.
+/// Free disk space at which client writes are rejected, but a follower still accepts log entries.
 const LOW_FREE_BYTES: u64 = 200_000_000;
 
 fn member_raft_term(world: &SimCluster, id: u64) -> u64 {
@@ -85,7 +85,7 @@ fn paused_leader_serves_no_stale_reads() {
     assert_eq!(world.linearizable_read(old).expect("a read").revision(), revision);
 }
 
-/// A starting member may receive from the leader before its own connection to the leader is up.
+/// A starting member may hear from the leader before it can send a ReadIndex request to the leader.
 #[test]
 fn unsent_read_is_retried_before_the_election_timeout() {
     let mut world = start_cluster(3, |config| config.read_timeout = 8 * config.tick);
@@ -322,7 +322,7 @@ fn cpu_starvation_does_not_cause_endless_elections() {
 fn flipped_bit_never_reaches_a_response() {
     let tables = [Table::State, Table::History, Table::Meta].map(RowLocation::State);
     let places = [RowLocation::Log].into_iter().chain(tables);
-    // Try positions all over the row, because some flips are detected even without a checksum.
+    // Flip bits all over the record, because some flips are detected even without a checksum.
     for (location, number) in
         places.flat_map(|location| (0..16).map(move |number| (location, number)))
     {
@@ -340,10 +340,10 @@ fn flipped_bit_never_reaches_a_response() {
             world.member(bad).sim_disk.flip_bit(location, |choices| choices * number / 16),
             "{location:?}"
         );
-        // The membership row is the only log row that startup overwrites without reading it.
+        // The membership record is the only Raft log record that startup overwrites without reading it.
         let hit_members = stored_members(&world.member(bad).sim_disk.open()).is_err();
         let started = world.try_start_member(bad);
-        // The other members continue either way.
+        // The other members keep working whether or not the corrupted member starts.
         let leader = world.wait_for_leader();
         let revision = world.put(leader, "a", "v");
         if location == RowLocation::Log && !hit_members {

@@ -49,15 +49,15 @@ const KINDS: [FaultKind; 13] = [
     FaultKind::Flush,
 ];
 
-/// The longest pause: ten election timeouts.
+/// The longest injected pause of a member's process: ten election timeouts.
 const FREEZE_MS: u64 = 10_000;
 const HOUR_MS: i64 = 3_600_000;
 
-/// An active fault, with what is needed to heal it.
+/// An injected fault that is still active, with the data needed to undo it.
 pub(super) enum Fault {
-    /// The fault needs no healing.
+    /// A one-time fault that leaves nothing to undo.
     Once,
-    /// These directed links are down.
+    /// A network partition: the listed links (from member, to member) are down.
     Cut(Vec<(u64, u64)>),
     BadNetwork,
     SlowDisk(u64),

@@ -11,7 +11,7 @@ use super::world::SimCluster;
 use crate::store::{Config, Error, Keyspace, Op, Txn, TxnReply, View};
 
 pub(super) const SPACE: Keyspace = Keyspace::Kubernetes;
-/// The timeout of every helper, in simulated milliseconds.
+/// How long the test helpers wait for a request or a condition, in simulated milliseconds.
 const TIMEOUT_MS: u64 = 60_000;
 
 /// Starts a cluster of `size` members with the default configuration, modified by `change`.
@@ -84,7 +84,7 @@ impl SimCluster {
         (followers * 2 > self.members.len()).then_some(*id)
     }
 
-    /// Starts a flush of everything that a member has applied.
+    /// Starts flushing a member's applied state to its simulated disk.
     pub(super) fn begin_flush(&self, id: u64) {
         let member = self.member(id);
         if let Some(process) = &member.process {
@@ -99,7 +99,7 @@ impl SimCluster {
         self.network.cut.extend(others.iter().flat_map(|other| [(id, *other), (*other, id)]));
     }
 
-    /// Isolates a member and writes until it needs a snapshot.
+    /// Isolates a member and writes through the leader until the isolated member needs a snapshot.
     pub(super) fn force_snapshot(&mut self, leader: u64, behind: u64) {
         self.isolate(behind);
         let last = self.store(behind).expect("the member is running").stats().applied_index;

@@ -7,13 +7,14 @@
 
 use std::collections::HashSet;
 
-/// A unique value. `None` means that the key does not exist.
+/// A key's value; each write uses a unique number. `None` means that the key does not exist.
 pub(super) type Value = Option<u64>;
 
 /// The end time of an operation without a response. It may take effect at any later time, or never.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// The step limit of a search. Simulation histories need a few steps per operation.
+/// The step limit of the search for a linearization. Simulated request histories need a few steps per
+/// operation.
 const STEPS_MAX: usize = 2_000_000;
 
 /// The type and arguments of a register operation.
@@ -33,14 +34,14 @@ pub(super) struct Operation {
     /// The response time, or [`NEVER`].
     pub(super) ended: u64,
     pub(super) kind: OpKind,
-    /// The value that it observed, if the response included one.
+    /// The key's value that the operation observed, if the response included one.
     pub(super) found: Option<Value>,
-    /// Whether a swap succeeded, if there was a response.
+    /// Whether a compare-and-swap succeeded, if there was a response.
     pub(super) swapped: Option<bool>,
 }
 
 impl Operation {
-    /// Returns the value that a swap expects.
+    /// Returns the value that a compare-and-swap operation expects.
     pub(super) fn expected_swap_value(&self) -> Option<Value> {
         match self.kind {
             OpKind::Swap(old, _) => Some(old),
@@ -48,7 +49,8 @@ impl Operation {
         }
     }
 
-    /// Returns the register's next value, or `None` if the response is inconsistent with `value`.
+    /// Returns the key's value after this operation, or `None` if the operation's response is impossible
+    /// when the key holds `value`.
     fn next_register_value(&self, value: Value) -> Option<Value> {
         if self.found.is_some_and(|found| found != value) {
             return None;
@@ -99,7 +101,8 @@ pub(super) fn find_linearization(history: &[Operation]) -> Result<Vec<usize>, St
             return Ok(search.path.iter().map(|step| step.number).collect());
         }
         let Some(number) = candidates.pop() else {
-            // No candidate matches. Backtrack and try the previous step's next alternative.
+            // No candidate operation can be linearized next. Backtrack to the previous step's next
+            // alternative.
             let Some(step) = search.path.pop() else {
                 let lines = history.iter().map(|operation| format!("\n  {operation:?}"));
                 return Err(format!("history is not linearizable:{}", lines.collect::<String>()));
@@ -245,7 +248,7 @@ mod tests {
             vec![write_operation(1, 2, 1), write_operation(3, 4, 2), read_operation(5, 6, Some(1))],
             // A lost write.
             vec![write_operation(1, 2, 1), read_operation(3, 4, None)],
-            // A value that was never written.
+            // A read returns a value that was never written.
             vec![write_operation(1, 2, 1), read_operation(3, 4, Some(7))],
             // A value is visible and then disappears.
             vec![

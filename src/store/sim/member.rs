@@ -62,7 +62,7 @@ impl Clock for MemberClock {
     }
 }
 
-/// The messages that a member sent in its last iteration.
+/// The peer messages that a member sent in the last iteration of its Raft loop.
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) messages: Mutex<Vec<(u64, Vec<u8>)>>,
@@ -155,7 +155,7 @@ impl Process {
     ) -> Result<Self, Error> {
         let outbox = Arc::new(Outbox::default());
         config.transport = Some(outbox.clone());
-        // The directory is only used for the ballast, which a simulated disk does not have.
+        // The path is only used for the ballast file, which a simulated disk does not have.
         (config.dir, config.ballast_bytes) = (PathBuf::from("/nowhere"), 0);
         let disk = Arc::new(sim_disk.open());
         let RecoveredStore { disk, log, shared, state, .. } = recover(&config, disk, session)?;
@@ -198,7 +198,7 @@ impl Process {
         self.apply_thread.borrow_mut().applier.write_deferred_changes(true)
     }
 
-    /// Returns whether a helper job is pending.
+    /// Returns whether a background job, such as state hashing, is pending.
     pub(super) fn has_helper_job(&self) -> bool {
         !self.jobs.borrow().is_empty()
     }
@@ -219,7 +219,7 @@ impl Process {
         self.apply_thread.borrow_mut().step().map(|_| ())
     }
 
-    /// Runs one helper job.
+    /// Runs one pending background job, such as state hashing.
     pub(super) fn run_helper_job(&self) {
         let job = self.jobs.borrow_mut().pop_front();
         if let Some(job) = job {
@@ -234,9 +234,9 @@ pub(super) struct Member {
     pub(super) sim_disk: Arc<SimDisk>,
     pub(super) clock: Arc<MemberClock>,
     pub(super) process: Option<Process>,
-    /// Whether it joined an existing cluster.
+    /// Whether the member joined an existing cluster instead of bootstrapping one.
     pub(super) joined: bool,
-    /// The number of times that its process was started.
+    /// The number of times that the member's process was started.
     pub(super) run: u64,
     /// The Raft thread is blocked on the disk until this time.
     pub(super) busy_until: u64,

@@ -6,7 +6,7 @@ use crate::store::Error;
 /// Ten election timeouts in milliseconds.
 const LONG_MS: u64 = 20_000;
 
-/// Each removal waits for responses that arrived after its own request.
+/// Each member removal checks for a quorum using only the responses that arrived after its own request.
 #[test]
 fn concurrent_removals_do_not_block_each_other() {
     let mut world = start_cluster(5, |_| {});
@@ -35,7 +35,7 @@ fn member_that_lost_its_log_does_not_vote() {
     world.kill(lost, true);
     world.run(LONG_MS, |_| false);
     world.network.cut.clear();
-    // Restart it with the same id and an empty disk.
+    // Restart the member with the same id and an empty disk.
     world.start_joining_member(lost);
     world.run(LONG_MS, |_| false);
     world.start(leader);

@@ -38,7 +38,7 @@ mod world;
 
 use std::panic::AssertUnwindSafe;
 
-/// The number of seeds that run by default.
+/// The default number of randomized simulation runs, one per seed.
 const SEEDS: u64 = 500;
 
 /// Returns the cluster size: five for every third seed, otherwise three.

@@ -20,16 +20,16 @@ const COMPARE_EVERY: u64 = 16;
 /// The committed log, and the state and events that result from it.
 #[derive(Default)]
 pub(super) struct Oracle {
-    /// The term and checksum of each entry, by index.
+    /// The term and checksum of each committed Raft entry, by log index.
     entries: BTreeMap<u64, (u64, u32)>,
-    /// The checksum of the state, by index.
+    /// The checksum of the state machine's data, by log index.
     checksums: BTreeMap<u64, u32>,
     state: State,
     /// All events of each keyspace.
     events: [Vec<Event>; 3],
-    /// All events by key.
+    /// All committed put and delete events, by key.
     by_key: BTreeMap<(Keyspace, Bytes), Vec<Event>>,
-    /// The revisions at which a value was written.
+    /// For each value, the revisions at which it was written.
     by_value: BTreeMap<(Keyspace, Bytes), Vec<u64>>,
 }
 
@@ -112,7 +112,7 @@ impl Oracle {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// Returns the latest revision.
+    /// Returns a keyspace's latest revision in the committed log.
     pub(super) fn revision(&self, keyspace: Keyspace) -> u64 {
         self.state.keyspace_state(keyspace).revision
     }

@@ -30,7 +30,7 @@ impl ReceivedEvents {
         Rc::new(RefCell::new(Self { start, ..Self::default() }))
     }
 
-    /// Returns the revision up to which everything has been received.
+    /// Returns the revision up to which the watch has received all events.
     pub(super) fn last_received_revision(&self) -> u64 {
         let event = self.events.last().map_or(self.start, |event| event.revision);
         event.max(self.bookmarks.last().map_or(0, |entry| entry.1))
@@ -87,7 +87,7 @@ pub(super) async fn run_watch(
 /// A client that watches a range for the whole run.
 pub(super) struct WatchClient {
     pub(super) range: KeyRange,
-    /// Earlier streams, which ended because of compaction.
+    /// The events of this client's earlier watches, which ended because of compaction.
     pub(super) ended: Vec<Rc<RefCell<ReceivedEvents>>>,
     pub(super) stream: Rc<RefCell<ReceivedEvents>>,
     pub(super) bookmark: Rc<Notify>,
@@ -120,7 +120,7 @@ impl WatchClient {
         }
     }
 
-    /// Starts a new stream at the member's current revision.
+    /// Simulates a relist: starts a new watch at the member's current revision.
     fn relist(&mut self, store: &Store, keyspace: Keyspace) {
         let stream = ReceivedEvents::starting_after_revision(store.view(keyspace).revision());
         self.ended.push(std::mem::replace(&mut self.stream, stream));
@@ -140,7 +140,7 @@ impl WatchClient {
         }
     }
 
-    /// Checks all streams against the log.
+    /// Checks the events of all of this client's watches against the committed log.
     pub(super) fn verify(&self, keyspace: Keyspace, oracle: &Oracle) {
         for stream in self.ended.iter().chain([&self.stream]) {
             stream.borrow().verify(keyspace, &self.range, oracle);

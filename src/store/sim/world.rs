@@ -46,19 +46,19 @@ enum ScheduledEvent {
 /// A timer that a test can set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Timer {
-    /// Sends this client's next request.
+    /// Sends the next request of the simulated client with this index.
     Client(usize),
     /// Times out the client request with this call id.
     Timeout(u64),
-    /// Runs this watcher's next action.
+    /// Runs the next action of the simulated watch client with this index.
     Watcher(usize),
     /// Injects the next fault.
     Fault,
-    /// Heals this fault.
+    /// Undoes the injected fault with this number.
     Heal(usize),
     /// Restarts crashed members and expires keys.
     Maintenance,
-    /// Restarts this member.
+    /// Restarts the member with this id.
     Restart(u64),
     /// Shuts down the machine of this removed member.
     Retire(u64),
@@ -87,7 +87,7 @@ pub(super) enum TestNotification {
 /// The network's latency and faults.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
-    /// The minimum and maximum latency.
+    /// The minimum and maximum latency of a message between members.
     pub(super) delay_ms: (u64, u64),
     /// How many messages per thousand are dropped, duplicated, and delayed by up to [`Self::late_ms`].
     pub(super) lost: u32,
@@ -142,8 +142,7 @@ pub(super) struct SimCluster {
     calls: Vec<ClientCall>,
     next_call: u64,
     notifications: VecDeque<TestNotification>,
-    /// Drives the timers of the store handles. Its clock is paused, and only [`World::advance_to`] moves
-    /// it.
+    /// Drives the stores' timers. Its clock is paused; only [`Self::advance_to`] moves it.
     runtime: tokio::runtime::Runtime,
 }
 
@@ -198,7 +197,7 @@ impl SimCluster {
         self.steps
     }
 
-    /// Adds a step to the trace.
+    /// Records a simulation step in the trace that is used to check determinism.
     pub(super) fn trace_step(&mut self, what: &'static str, numbers: [u64; 3]) {
         let mut checksum =
             crc32fast::Hasher::new_with_initial(self.trace.last().copied().unwrap_or(0));
@@ -373,12 +372,12 @@ impl SimCluster {
         number
     }
 
-    /// Returns whether a call is still running.
+    /// Returns whether a simulated client request is still running.
     pub(super) fn is_call_running(&self, number: u64) -> bool {
         self.calls.iter().any(|call| call.number == number)
     }
 
-    /// Cancels a call, as when its client disconnects.
+    /// Cancels a simulated client request, as when its client disconnects.
     pub(super) fn cancel_call(&mut self, number: u64) {
         self.calls.retain(|call| call.number != number);
     }
@@ -412,7 +411,7 @@ impl SimCluster {
         }
     }
 
-    /// Polls woken calls and schedules threads that have work, without advancing time.
+    /// Polls woken client requests and schedules threads that have work, without advancing time.
     fn poll_calls_and_threads(&mut self) {
         self.poll_calls();
         self.schedule_threads();

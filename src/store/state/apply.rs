@@ -21,7 +21,7 @@ use crate::store::shared::SharedStoreState;
 use crate::store::txn::TxnReply;
 use crate::store::version;
 
-/// The maximum number of entries applied before the state is published.
+/// The maximum number of log entries applied before the new state is made visible to readers.
 const ENTRIES_PER_PUBLISH_MAX: usize = 256;
 /// The write batch size when a snapshot is installed.
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
@@ -32,7 +32,7 @@ pub(crate) struct CommittedEntry {
     pub(crate) term: u64,
     /// Identifies the entry's batch of transactions, for deduplication and to find the waiting callers.
     pub(crate) origin: Option<TxnBatchId>,
-    /// The encoded command. Empty for an entry that does not change any keys.
+    /// The encoded transactions and compactions. Empty for a log entry that changes no keys.
     pub(crate) data: Vec<u8>,
     /// The new membership, if the entry changes it.
     pub(crate) members: Option<Bytes>,
@@ -42,13 +42,13 @@ pub(crate) struct CommittedEntry {
 
 /// A request from the Raft thread to the apply thread.
 pub(crate) enum ApplyRequest {
-    /// Apply these entries.
+    /// Apply these committed Raft log entries.
     Entries(Vec<CommittedEntry>),
     /// Replace the state with a snapshot, and signal `done` once it is durable.
     Install { state: Box<State>, done: Sender<()> },
-    /// Write the oldest deferred changes, because the log is getting too long.
+    /// Write the oldest deferred state changes to RocksDB, so that the Raft log can be truncated.
     Write,
-    /// Write all deferred changes and exit.
+    /// Write all deferred state changes to RocksDB and exit the apply thread.
     Stop,
 }
 
@@ -71,7 +71,7 @@ impl Applier {
                 break;
             }
         }
-        // The Raft thread reports log failures.
+        // Ignore the error: the Raft thread reports I/O failures of the Raft log.
         let _ = self.disk.mark_log_synced();
         if self.shared.is_disk_critical() {
             return Ok(());
@@ -152,7 +152,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Writes the deferred changes that are due, or all of them.
+    /// Writes deferred state changes to RocksDB: those that are due, or every one if `all` is set.
     pub(crate) fn write_deferred_changes(&mut self, all: bool) -> Result<(), Error> {
         while self.write_batch(all)? {}
         Ok(())

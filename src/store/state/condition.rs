@@ -54,12 +54,12 @@ pub struct Nested {
     pub compares: Vec<Compare>,
     /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// The operations to run otherwise.
+    /// The operations to run if any comparison fails.
     pub failure: Vec<Op>,
 }
 
 impl Relation {
-    /// Returns the relation with the given on-disk byte.
+    /// Decodes a comparison operator from its on-disk byte.
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Equal, Self::Greater, Self::Less, Self::NotEqual].into_iter().nth(usize::from(byte))
     }
@@ -146,7 +146,7 @@ pub(crate) fn validate_ops(
 }
 
 impl Nested {
-    /// Iterates over the operations of both branches.
+    /// Iterates over the operations of the success and failure branches.
     pub(crate) fn ops(&self) -> impl Iterator<Item = &Op> {
         self.success.iter().chain(&self.failure)
     }

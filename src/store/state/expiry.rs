@@ -11,9 +11,9 @@ use crate::store::error::Error;
 use crate::store::txn::{Compare, Op, Txn};
 use crate::store::{Leadership, Store};
 
-/// The maximum number of keys deleted per pass.
+/// The maximum number of expired keys that the leader deletes in one pass.
 const KEYS_PER_PASS_MAX: usize = 500;
-/// The longest sleep between checks, because the wall clock may jump.
+/// The longest sleep between checks for expired keys. It is bounded because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the task that expires keys.
@@ -56,7 +56,7 @@ pub(crate) async fn delete_expired(store: &Store, term: u64, now: u64) -> Result
     let due = store.shared.expiry.expired_keys(now, KEYS_PER_PASS_MAX);
     let deletions = due.into_iter().filter_map(|(keyspace, key)| {
         let entry = store.view(keyspace).get(&key)?;
-        // The key may just have been rewritten.
+        // Skip a key that was just rewritten and is no longer expired.
         entry.expires_at_ms.filter(|at| *at <= now)?;
         let equals = entry.mod_revision;
         let txn = Txn::new(keyspace)
@@ -69,7 +69,7 @@ pub(crate) async fn delete_expired(store: &Store, term: u64, now: u64) -> Result
     let any = !outcomes.is_empty();
     for outcome in outcomes {
         match outcome {
-            // Leadership was lost. The next leader takes over.
+            // If leadership was lost, the next leader deletes the expired keys.
             Ok(_) | Err(Error::Fenced { .. } | Error::Unknown) => {}
             Err(error) => return Err(error),
         }

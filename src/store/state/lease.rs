@@ -30,7 +30,7 @@ pub struct Lease {
     pub id: i64,
     /// The time to live in seconds.
     pub ttl: u64,
-    /// The index of the log entry that granted or last renewed it.
+    /// The index of the Raft log entry that granted or last renewed the lease.
     pub renewed: u64,
 }
 
@@ -126,7 +126,8 @@ pub(crate) struct Lessor {
 
 #[derive(Default)]
 struct LeaseDeadlines {
-    /// Lease changes applied since the last check. `None` means revoked.
+    /// Applied lease grants, renewals and revocations (`None`) that the lease expiry task has not
+    /// processed yet, by lease id.
     pending: HashMap<i64, Option<Lease>>,
     by_id: HashMap<i64, (Instant, Lease)>,
     due: BTreeSet<(Instant, i64)>,
@@ -152,7 +153,7 @@ impl LeaseDeadlines {
 }
 
 impl Lessor {
-    /// Resets the tracker to `leases`.
+    /// Replaces the tracked leases with `leases`.
     pub(crate) fn load(&self, leases: &Leases) {
         let mut deadlines = self.deadlines.lock();
         *deadlines = LeaseDeadlines::default();
@@ -248,7 +249,7 @@ async fn revoke(store: &Store, term: u64, expired: Vec<Lease>) -> Result<(), Err
     });
     for outcome in futures::future::join_all(revocations).await {
         match outcome {
-            // Leadership was lost. The next leader takes over.
+            // If leadership was lost, the next leader revokes the expired leases.
             Ok(_) | Err(Error::Fenced { .. } | Error::Unknown) => {}
             Err(error) => return Err(error),
         }

@@ -40,9 +40,9 @@ pub(crate) struct KeyspaceState {
     /// members. Transactions are validated against it. It is lower than `compacted` only during log
     /// replay at startup, when later compactions have already removed history.
     pub(crate) logical_compacted: u64,
-    /// The current entries.
+    /// The current key-value pairs.
     pub(crate) map: OrdMap<Bytes, Arc<Entry>>,
-    /// The events after `compacted`.
+    /// The watch events with revisions above `compacted`.
     pub(crate) history: OrdMap<EventId, Event>,
     /// The estimated memory used by `history`.
     pub(crate) history_bytes: usize,
@@ -53,9 +53,9 @@ pub(crate) struct KeyspaceState {
 pub(crate) struct RequestOutcome {
     /// The transaction's sequence number among those with a request id. The oldest is evicted first.
     pub(crate) order: u64,
-    /// Whether its comparisons held.
+    /// Whether the transaction's comparisons held.
     pub(crate) succeeded: bool,
-    /// The keyspace's revision after it.
+    /// The keyspace's revision after the transaction.
     pub(crate) revision: u64,
 }
 
@@ -65,9 +65,9 @@ pub(crate) struct RequestOutcome {
 pub(crate) struct AppliedTxnBatches {
     /// The member's latest session number, which increases each time its process starts.
     pub(crate) session: u64,
-    /// All groups below this number are applied, or abandoned by their sender.
+    /// All batches with a lower sequence number are applied, or abandoned by their sender.
     pub(crate) below: u64,
-    /// The groups above `below` that were applied out of order, sorted.
+    /// The sorted sequence numbers above `below` of batches that were applied out of order.
     pub(crate) out_of_order: Vec<u64>,
 }
 
@@ -76,9 +76,9 @@ pub(crate) struct AppliedTxnBatches {
 pub(crate) struct State {
     /// The index of the last applied log entry.
     pub(crate) index: u64,
-    /// That entry's term.
+    /// The Raft term of the last applied log entry.
     pub(crate) term: u64,
-    /// The membership as of that entry, encoded by the Raft layer.
+    /// The cluster membership as of the last applied log entry, encoded by the Raft layer.
     pub(crate) members: Bytes,
     /// The applied transaction batches by member id. Removed members stay in the map, so that their late
     /// duplicates are still detected.
@@ -98,11 +98,11 @@ pub(crate) struct State {
 pub(crate) struct AppliedEffects {
     /// The result of each transaction.
     pub(crate) outcomes: Vec<Result<TxnReply, Error>>,
-    /// All events, in order.
+    /// The put and delete events of the applied transactions, in order.
     pub(crate) events: Vec<(Keyspace, EventId, Event)>,
     /// History was compacted up to and including these revisions.
     pub(crate) compacted: Vec<(Keyspace, u64)>,
-    /// Request ids that were recorded or evicted (`None`).
+    /// Request ids added to the deduplication table, or evicted from it (`None`).
     pub(crate) requests: Vec<(u128, Option<RequestOutcome>)>,
     /// The members whose [`AppliedTxnBatches`] changed.
     pub(crate) applied_groups: BTreeSet<u64>,
@@ -258,7 +258,7 @@ impl State {
         &mut self.spaces[keyspace.index()]
     }
 
-    /// Returns a copy without keys, history, request ids and leases.
+    /// Returns a copy of the state without keys, history, request ids and leases.
     pub(crate) fn without_data(&self) -> Self {
         let spaces = self.spaces.each_ref().map(|space| KeyspaceState {
             revision: space.revision,

@@ -10,7 +10,8 @@ use std::time::Duration;
 use super::machine::{KeyspaceState, State};
 use crate::store::txn::Keyspace;
 
-/// The number of samples per retention period, which is the granularity of compaction by age.
+/// How many times per retention period the current revisions are sampled. This sets the granularity of
+/// compaction by age.
 const SAMPLES: u32 = 30;
 /// The maximum number of bytes by which a size-based compaction goes below the history limit. It is small
 /// because writes wait while the memory is freed.
@@ -20,7 +21,7 @@ const STEP_BYTES_MAX: usize = 512 * 1024;
 pub(crate) struct Retention {
     age_max: Duration,
     bytes_max: usize,
-    /// Pairs of monotonic time and each keyspace's revision at that time.
+    /// Samples of each keyspace's revision, with the monotonic time at which they were taken.
     samples: VecDeque<(Duration, [u64; 3])>,
     /// The revisions for which a compaction has already been proposed.
     proposed: [u64; 3],
@@ -91,7 +92,7 @@ impl Retention {
     }
 }
 
-/// Returns the revision to compact to so that history uses at most `bytes`.
+/// Returns the revision to compact to so that the event history uses at most `bytes` of memory.
 fn compaction_for_size(space: &KeyspaceState, bytes: usize) -> u64 {
     let mut excess = space.history_bytes.saturating_sub(bytes);
     let mut until = space.compacted;

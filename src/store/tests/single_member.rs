@@ -295,7 +295,7 @@ async fn keys_expire_by_the_wall_clock_unless_renewed() {
     assert_eq!((events[1].kind, &events[1].entry.key[..]), (EventKind::Delete, &b"soon"[..]));
     assert_eq!(running.store.view(SPACE).count(&KeyRange::all(), None), 2);
     running.close().await;
-    // The expiry index is rebuilt at the next start.
+    // The index of expiring keys is rebuilt when the store is reopened.
     clock.advance(Duration::from_secs(1_500));
     let running = open_test_store(timed).await;
     let mut watcher = running.store.watch(SPACE, KeyRange::all(), 6).unwrap();
@@ -401,7 +401,7 @@ fn copy_dir_as_if_crashed(dir: &std::path::Path) -> tempfile::TempDir {
     copy
 }
 
-/// Modifies the records of a log that has a single segment.
+/// Modifies the bytes of a Raft log that has a single segment file.
 fn corrupt_log(dir: &std::path::Path, change: impl FnOnce(&mut [u8])) {
     let mut files = std::fs::read_dir(dir.join("journal")).unwrap();
     let log = files.next().unwrap().unwrap().path();
@@ -477,7 +477,7 @@ async fn single_member_survives_corrupt_history() {
         let tables = files
             .map(|file| file.unwrap().path())
             .filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
-        // The largest table is history, which holds all but the latest value of each key.
+        // The largest RocksDB file is the event history, which holds all overwritten values.
         let history = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
         let mut bytes = std::fs::read(&history).unwrap();
         let at = offset(bytes.len());

@@ -143,7 +143,7 @@ fn revoking_a_lease_deletes_its_keys_in_one_revision() {
         "1",
         "the value is reused"
     );
-    // A revocation that predates the last renewal has no effect.
+    // A lease revocation that was decided before the lease's last renewal has no effect.
     let renewed = apply_lease_op(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
     assert!(renewed.renewed > granted.renewed);
     let late = LeaseOp::Revoke { id: 7, renewed: Some(granted.renewed) };

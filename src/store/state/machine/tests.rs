@@ -1,4 +1,5 @@
-//! Tests of the state machine: determinism, rows, past revisions, comparisons, fencing and slots.
+//! Tests of the state machine: determinism, serialization, reads at past revisions, comparisons, fencing
+//! by Raft term, and inserting the revision into values.
 
 use super::*;
 use crate::store::encoding::rows::{self, RowChange, StateLoader, Table};

@@ -27,7 +27,7 @@ fn forge_hashes(cluster: &Cluster, diverged: u64) {
         let target = network.members.lock().get(&to).cloned();
         if let Some(target) = target {
             let other = PeerMessage::Hash { index: *index, hash: [0; 32] };
-            // The target may be shutting down.
+            // Ignore delivery errors: the receiving member may be shutting down.
             let _ = target.deliver(from, &other.encode(target.shared.cluster_tag, to));
         }
         false

@@ -20,7 +20,7 @@ fn modify_state_rows(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<RowCha
     disk.flush_state().unwrap();
 }
 
-/// Changes the value of `a` on a stopped member, with valid checksums.
+/// Changes the value of key `a` on a stopped member's disk, keeping the checksums valid.
 fn overwrite_value_on_disk(dir: &Path, id: u64, value: &'static str) {
     modify_state_rows(dir, id, |mut state| {
         let map = &mut state.keyspace_state_mut(SPACE).map;

@@ -186,7 +186,7 @@ async fn next_leader_completes_an_interrupted_membership_change() {
     cluster.shutdown().await;
 }
 
-/// Starts a cluster with one write in which member 1 leads and the others never time out.
+/// Starts a cluster and writes one key. Member 1 is the leader, and the others never start an election.
 async fn cluster_with_fixed_leader(dir: &std::path::Path) -> Cluster {
     let cluster = Cluster::start(dir, |config| {
         config.election_ticks = if config.node_id == 1 { 10 } else { 1_000_000 };

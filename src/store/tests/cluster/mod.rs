@@ -179,7 +179,7 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, wait).await.expect(what);
 }
 
-/// Returns all rows of a state.
+/// Returns the state machine's data as the key-value records that would be stored on disk.
 fn dump_state_rows(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     rows::emit_all_rows(state, |row| {
@@ -190,7 +190,7 @@ fn dump_state_rows(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
     all
 }
 
-/// Waits until both stores have applied the same index, then compares their rows.
+/// Waits until both stores have applied the same log index, then asserts that their data is identical.
 async fn assert_same_state(left: &Store, right: &Store) {
     loop {
         let (one, two) = (left.shared.state.load_full(), right.shared.state.load_full());

@@ -56,7 +56,8 @@ async fn isolated_leader_neither_commits_nor_serves_stale_reads() {
     cluster.shutdown().await;
 }
 
-/// etcd#20418: acknowledgements for a read from before a pause must not confirm a read from after it.
+/// etcd#20418: late heartbeat responses for a ReadIndex request from before the leader was paused must
+/// not confirm a read from after the pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_acknowledgements_do_not_confirm_a_later_read() {
     let dir = tempfile::tempdir().unwrap();

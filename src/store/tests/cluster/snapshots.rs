@@ -6,13 +6,13 @@ use super::*;
 use crate::store::disk::{Batch, Disk};
 use crate::store::raft::storage::add_snapshot_request;
 
-/// Configures a short log and chunks of one or two rows.
+/// Configures a short Raft log, and snapshot chunks of one or two records.
 fn configure_short_log(config: &mut Config) {
     config.log_entries_max = 20;
     config.snapshot_piece_bytes = 64;
 }
 
-/// Writes until the leader has truncated the entries that `behind` needs.
+/// Writes until the leader has truncated the log entries that the lagging member needs.
 async fn write_until_log_truncated(leader: &Store, behind: &Store) -> u64 {
     let last = behind.shared.state.load().index;
     let mut revision = leader.view(SPACE).revision();
@@ -68,7 +68,7 @@ async fn interrupted_snapshot_transfer_resumes_under_load() {
             if cursor.is_empty() {
                 restart_count.fetch_add(1, Ordering::Relaxed);
             }
-            // Drop requests for long enough that the leader times out and repeats its offer.
+            // Drop chunk requests for long enough that the leader times out and resends `MsgSnapshot`.
             !(20..24).contains(&requests.fetch_add(1, Ordering::Relaxed))
         }
         PeerMessage::Chunk(_) => seen.fetch_add(1, Ordering::Relaxed) % 15 != 14,

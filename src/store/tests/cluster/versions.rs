@@ -50,7 +50,8 @@ async fn the_version_rises_only_with_every_member_and_then_prevents_rollback() {
     }
     assert_eq!(poll_and_raise_version(&store, TIMEOUT).await, SUPPORTED);
 
-    // Member 3 goes back to a release that never reports: its earlier report must not count.
+    // Roll member 3 back to a release that never reports its supported version. Its earlier report must
+    // not count.
     cluster.stop_member(3).await;
     cluster.start_member(3).await;
     cluster.member(2).shared.supported_version.store(NEXT, Ordering::Relaxed);

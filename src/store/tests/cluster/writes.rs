@@ -108,7 +108,8 @@ async fn leader_with_a_full_disk_transfers_leadership() {
     cluster.shutdown().await;
 }
 
-/// Sets the free-space minimum so that the disk counts as nearly full, but not as critically full.
+/// Sets the free-space minimum so that client writes are rejected, but followers still accept log
+/// entries.
 fn low_disk_space(config: &mut Config) {
     let free = rustix::fs::statvfs(config.dir.parent().unwrap()).unwrap();
     config.disk_free_bytes_min = free.f_bavail * free.f_frsize / 2 * 3;
