@@ -34,7 +34,7 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
-/// An address type and its sorted ports.
+/// The address type and sorted ports by which addresses are grouped into EndpointSlices.
 type PortKey = (String, Vec<(String, i32, String, Option<String>)>);
 
 fn port_key(family: &str, ports: &[EndpointPort]) -> PortKey {
@@ -76,8 +76,8 @@ fn endpoint_from_address(address: &EndpointAddress, ready: bool) -> Option<(IpAd
     Some((ip, endpoint))
 }
 
-/// Returns the desired slices, without names, and the numbers of addresses skipped as invalid and as over
-/// the limit.
+/// Returns the desired EndpointSlices, still unnamed, the number of invalid addresses skipped, and the
+/// number dropped for exceeding the per-subset limit.
 fn desired_slices(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, usize, usize) {
     let (mut slices, mut invalid, mut surplus) = (BTreeMap::new(), 0, 0);
     for subset in endpoints.subsets.iter().flatten() {
@@ -136,7 +136,7 @@ fn is_slice_up_to_date(old: &EndpointSlice, new: &EndpointSlice) -> bool {
         && old.metadata.owner_references == new.metadata.owner_references
 }
 
-/// Returns `new` as an update of the existing slice `old`.
+/// Turns the desired EndpointSlice `new` into an update of the existing EndpointSlice `old`.
 fn reuse_slice(old: &EndpointSlice, mut new: EndpointSlice) -> EndpointSlice {
     let metadata = std::mem::take(&mut new.metadata);
     new.metadata = old.metadata.clone();
@@ -160,7 +160,7 @@ fn plan(
         }
     }
     for new in wanted.into_values() {
-        // `addressType` is immutable.
+        // `addressType` is immutable, so only an EndpointSlice of the same type can be reused.
         let at = unused.iter().position(|old| old.address_type == new.address_type);
         changes.push(match at {
             Some(at) => Change::update(&reuse_slice(unused.remove(at), new)),
@@ -178,7 +178,7 @@ pub struct EndpointSliceMirroring {
     slices: Informer<EndpointSlice>,
 }
 
-/// The Service of a slice that this controller manages.
+/// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;

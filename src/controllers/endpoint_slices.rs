@@ -201,7 +201,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the changes. A deletion and a creation are merged into an update where possible.
+    /// Returns the planned EndpointSlice writes. A deletion and a creation are merged into one update
+    /// where possible.
     fn into_changes(mut self) -> Vec<Change> {
         let mut deletes = Vec::new();
         for old in std::mem::take(&mut self.delete) {
@@ -234,8 +235,8 @@ impl Planner<'_> {
     }
 }
 
-/// Plans the changes that make the managed slices, `present`, match the Service's pods. `zone_of` returns
-/// `None` for a node that does not exist.
+/// Plans the writes that make a Service's existing EndpointSlices match its pods. `zone_of` looks up a
+/// node's zone, and returns `None` if the node does not exist.
 fn plan(
     service: &Service,
     pods: &[Arc<Pod>],
@@ -327,7 +328,7 @@ impl EndpointSliceController {
     }
 }
 
-/// The Service of a slice that this controller manages.
+/// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
@@ -419,7 +420,7 @@ mod tests {
         Some(Some("z".to_owned()))
     }
 
-    /// Applies the changes as the API server would.
+    /// Applies planned writes to a list of EndpointSlices, simulating the API server.
     fn apply_slice_changes(
         mut slices: Vec<Arc<EndpointSlice>>,
         changes: &[Change],

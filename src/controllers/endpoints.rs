@@ -52,7 +52,7 @@ fn build_endpoint_subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Endpoint
     }
     let total = |side: usize| by_ports.values().map(|both| both[side].len()).sum::<usize>();
     let truncated = total(0) + total(1) > ADDRESSES_MAX;
-    // Ready addresses take precedence when truncating.
+    // When the Endpoints object is truncated, ready addresses are kept in preference to unready ones.
     let mut remaining = [ADDRESSES_MAX, ADDRESSES_MAX.saturating_sub(total(0))];
     let subsets = by_ports.into_iter().map(|(ports, mut both)| {
         for (side, addresses) in both.iter_mut().enumerate() {

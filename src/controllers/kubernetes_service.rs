@@ -23,7 +23,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::tasks::Tasks;
 
-/// The resync period (upstream's value).
+/// How often the `kubernetes` Service and the system namespaces are resynced (upstream's value).
 const PERIOD: Duration = Duration::from_secs(10);
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
@@ -52,8 +52,8 @@ impl ApiServers {
                     "targetPort": self.port}]}})
     }
 
-    /// The sorted addresses in the Service's IP family. Loopback addresses are excluded, because the API
-    /// rejects them as endpoints.
+    /// The sorted API server addresses in the Service's IP family. Loopback addresses are excluded,
+    /// because validation rejects them as endpoints.
     fn endpoint_addresses(&self) -> Vec<String> {
         let mut addresses = self.addresses.borrow().clone();
         let family = self.service_ip.is_ipv4();

@@ -1,9 +1,9 @@
 //! The built-in load balancer: publishes node addresses as the ingress of LoadBalancer Services.
 //!
 //! Every node's proxy accepts traffic for a Service's ingress addresses, so no external load balancer is
-//! needed. Services with a `loadBalancerClass` are left to that class's controller. The user and the
-//! events are those of upstream's cloud-provider service controller. Two Services cannot share a port:
-//! the older one gets it, and the other gets a warning event.
+//! needed. Services with a `loadBalancerClass` are left to that class's controller. The service account
+//! and event reasons are those of upstream's cloud-provider service controller. Two Services cannot share
+//! a port: the older one gets it, and the other gets a warning event.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,9 +23,11 @@ use crate::reconcile::recorder::EventType;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::limits::RESERVED_PORTS;
 
-/// Maximum number of ingress addresses, to keep the object small. Further nodes also accept traffic.
+/// Maximum number of ingress addresses in a Service's status, to keep it small. Unlisted nodes also
+/// accept its traffic.
 const ADDRESSES_MAX: usize = 64;
-/// Nodes with this label are excluded, unless its value is one of [`FALSE_VALUES`].
+/// A node with this label is not published as an ingress address, unless the value is one of
+/// [`FALSE_VALUES`].
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The strings that Go's `ParseBool` reads as false.
 const FALSE_VALUES: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
@@ -47,7 +49,7 @@ struct IngressNode {
     name: String,
     address: String,
     ready: bool,
-    /// The port of its kubelet.
+    /// The node's kubelet port, which no LoadBalancer Service may use.
     kubelet: Option<i32>,
 }
 
@@ -71,7 +73,7 @@ fn to_ingress_node(node: &Node) -> Option<IngressNode> {
     })
 }
 
-/// Whether the Service is a LoadBalancer without a class.
+/// Whether the Service has type LoadBalancer and no `loadBalancerClass`.
 fn is_managed(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
@@ -84,7 +86,7 @@ fn ports(service: &Service) -> BTreeSet<Port> {
     ports.map(|port| (protocol(&port.protocol), port.port)).collect()
 }
 
-/// The nodes with a ready endpoint.
+/// The names of the nodes that host a ready endpoint in these EndpointSlices.
 fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
     let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
@@ -93,7 +95,7 @@ fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
 }
 
-/// The planning inputs for one Service.
+/// The cluster state from which one Service's ingress addresses are computed.
 struct PlanInput<'a> {
     service: &'a Service,
     /// All Services that this controller manages.
@@ -115,8 +117,8 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
             return Err(format!("port {port}/TCP is reserved by the nodes; use another port"));
         }
     }
-    // A Service that also has unreserved ports is accepted, and the proxy skips the reserved ones. For
-    // example, a Git server exposes port 22 along with 80 and 443.
+    // Reject the Service only if all of its ports are reserved for the nodes; otherwise the proxy skips
+    // the reserved ones. For example, a Git server exposes port 22 along with 80 and 443.
     let reserved = RESERVED_PORTS.map(|(protocol, port)| (protocol.to_owned(), i32::from(port)));
     if let Some((protocol, port)) =
         wanted.first().filter(|_| wanted.iter().all(|one| reserved.contains(one)))

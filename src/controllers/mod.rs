@@ -52,13 +52,14 @@ pub struct ServedKind {
     pub gvr: Gvr,
     /// The kind, such as "Deployment".
     pub kind: String,
-    /// Whether its objects are namespaced.
+    /// Whether objects of this kind are namespaced.
     pub namespaced: bool,
-    /// Whether it can be listed, watched and deleted.
+    /// Whether the resource supports the list, watch and delete verbs.
     pub deletable: bool,
 }
 
-/// The kinds that the API serves now, custom ones included; each resource in one version.
+/// An API discovery callback: returns the currently served kinds, including custom resources, with one
+/// version per resource.
 pub type Kinds = Arc<dyn Fn() -> Vec<ServedKind> + Send + Sync>;
 
 pub(crate) use certificates::serving as kubelet_serving;
@@ -109,11 +110,11 @@ pub struct ControllerContext {
     pub sign: Sign,
 }
 
-/// A registered controller and its identity.
+/// A registered controller, with the user and event source that it acts as.
 pub struct Entry {
-    /// The user that its client is authenticated as.
+    /// The user that the controller's API client authenticates as.
     pub user: String,
-    /// The source component of its Events.
+    /// The `source.component` of the Events that the controller records.
     pub component: &'static str,
     /// The control loop.
     pub controller: Arc<dyn Controller>,
@@ -129,7 +130,7 @@ fn entry(account: &'static str, component: &'static str, controller: impl Contro
 
 /// The user name prefix of the controllers' service accounts.
 const ACCOUNTS: &str = "system:serviceaccount:kube-system:";
-/// The API server's own user.
+/// The user name of the API server's loopback client.
 const API_SERVER: &str = "system:apiserver";
 const COLLECTOR: &str = "generic-garbage-collector";
 const MIRRORING: &str = "endpointslicemirroring-controller";

@@ -32,10 +32,11 @@ const FINALIZERS_SECONDS: i64 = 15;
 /// Seconds before a deleted namespace is emptied, as upstream. `kubectl delete -f` deletes the objects in
 /// it next, and fails if they are already gone.
 const GRACE_SECONDS: i64 = 5;
-/// The page size of lists.
+/// The page size when listing the objects in a terminating namespace.
 const PAGE_OBJECTS: u64 = 500;
 
-/// Each condition type with its reason and message for the False (healthy) status.
+/// Each namespace deletion condition type, with the reason and message used when it is False (no
+/// problem).
 const CONDITIONS: &[(&str, &str, &str)] = &[
     (
         "NamespaceDeletionDiscoveryFailure",
@@ -97,14 +98,14 @@ impl RemainingContent {
         self.estimate = self.estimate.max(estimate);
     }
 
-    /// Combines all errors into one, which is transient only if each of them is.
+    /// Combines all content deletion errors into one, which is transient only if each of them is.
     fn combined_error(&self) -> Option<Status> {
         let worst = self.errors.iter().find(|it| !is_transient(it)).or(self.errors.first())?;
         let messages: Vec<&str> = self.errors.iter().map(|it| it.message.as_str()).collect();
         Some(Status { message: messages.join(", "), ..worst.clone() })
     }
 
-    /// The reason and message of each condition that is True, by type.
+    /// The reason and message of each namespace deletion condition that is True, by condition type.
     fn true_conditions(&self) -> BTreeMap<&'static str, (&'static str, String)> {
         let mut by_type = BTreeMap::new();
         let count =
@@ -188,13 +189,14 @@ pub struct NamespaceController {
 }
 
 impl NamespaceController {
-    /// `kinds` lists the resources to delete from a namespace.
+    /// Creates the controller. `kinds` provides API discovery, to find the resources to delete from a
+    /// namespace.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { namespaces: informers.of(), pods: informers.of(), kinds, clock }
     }
 
-    /// The longest grace period of the running pods, or 0 if that has elapsed since the namespace was
-    /// deleted.
+    /// The longest termination grace period of the namespace's non-terminal pods, or 0 if that much time
+    /// has passed since the namespace was deleted.
     fn pod_grace_period_seconds(&self, namespace: &Namespace) -> i64 {
         let pods = self.pods.list(namespace.name());
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
@@ -250,7 +252,7 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
     loop {
         let page = match pass.client().list(target, &options).await {
             Ok(page) => page,
-            // The resource was removed in the meantime.
+            // The resource type is no longer served, for example because its CRD was deleted.
             Err(status) if status.is_not_found() => return Ok(items),
             Err(status) => return Err(status),
         };

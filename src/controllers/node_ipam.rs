@@ -34,7 +34,7 @@ pub struct NodeIpam {
 }
 
 impl NodeIpam {
-    /// Allocates pod CIDRs from `cluster`.
+    /// Creates the controller, which allocates pod CIDRs from the cluster CIDR `cluster`.
     pub fn new(informers: &Informers, cluster: Cidr) -> Self {
         Self { nodes: informers.of(), cluster, last: Mutex::default() }
     }
@@ -121,7 +121,8 @@ impl Controller for NodeIpam {
                            allocate in the accepted range";
             return Err(Status::internal(message));
         };
-        // Advance before the write, so that a rejected CIDR is not chosen again at once.
+        // Advance the allocation cursor before updating the Node, so that a CIDR that the API server
+        // rejects is not chosen again at once.
         *self.last.lock() = Some(number);
         let cidr = cidr.to_string();
         let body = json!({"spec": {"podCIDR": cidr, "podCIDRs": [cidr]}});

@@ -44,7 +44,7 @@ impl NodeTaintController {
     }
 }
 
-/// The keys of the managed taints that the node should have.
+/// The keys of the `NoSchedule` taints that the node's conditions and `spec.unschedulable` call for.
 fn desired_taint_keys(node: &Node) -> Vec<&'static str> {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
     let conditions = conditions.unwrap_or_default();
@@ -53,7 +53,7 @@ fn desired_taint_keys(node: &Node) -> Vec<&'static str> {
     };
     let of_conditions = CONDITIONS.iter().filter(|(kind, status, _)| has_condition(kind, status));
     let mut keys: Vec<&str> = of_conditions.map(|(_, _, key)| *key).collect();
-    // Before its first status a node is not ready.
+    // A node that has not yet reported a Ready condition gets the `not-ready` taint.
     if !conditions.iter().any(|one| one.type_ == "Ready") {
         keys.push(CONDITIONS[0].2);
     }

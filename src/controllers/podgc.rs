@@ -26,7 +26,7 @@ use crate::stdx::clock::SharedClock;
 
 /// The number of terminated pods to retain (upstream's `--terminated-pod-gc-threshold`).
 const TERMINATED_PODS_MAX: usize = 12_500;
-/// The scan period.
+/// How often all pods are scanned for garbage collection.
 const PERIOD: Duration = Duration::from_secs(20);
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -97,7 +97,8 @@ impl PodGc {
         Self { pods, nodes, clock, missing: Mutex::default() }
     }
 
-    /// The nodes that have been missing for [`QUARANTINE`], confirmed by a live read.
+    /// The nodes that have been missing for [`QUARANTINE`], confirmed by a GET that bypasses the informer
+    /// cache.
     async fn deleted_nodes(&self, pass: &Pass, pods: &[Arc<Pod>]) -> BTreeSet<String> {
         let now = self.clock.monotonic();
         let named: BTreeSet<&str> = pods.iter().map(|pod| node_name(pod)).collect();

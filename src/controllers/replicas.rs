@@ -52,21 +52,21 @@ pub struct ReplicaStatus {
     conditions: Vec<Condition>,
 }
 
-/// ReplicaSet or ReplicationController.
+/// The fields common to ReplicaSet and ReplicationController, so that one controller can serve both.
 pub trait ReplicatedWorkload: Object {
     /// The controller's name.
     const CONTROLLER: &'static str;
-    /// `spec.replicas`.
+    /// Returns the workload's `spec.replicas`.
     fn replicas(&self) -> i32;
-    /// `spec.selector`; an empty one matches nothing.
+    /// Returns the workload's `spec.selector`. An empty selector matches no pods.
     fn selector(&self) -> Selector;
-    /// `spec.template`.
+    /// Returns the workload's pod template.
     fn template(&self) -> Option<&PodTemplateSpec>;
-    /// `spec.minReadySeconds`.
+    /// Returns the workload's `spec.minReadySeconds`.
     fn min_ready_seconds(&self) -> i32;
-    /// `status`.
+    /// Returns the replica counts and conditions in the workload's status.
     fn counts(&self) -> ReplicaStatus;
-    /// Returns a copy with this status.
+    /// Returns a copy of the workload with its status set to `counts`.
     fn with_counts(&self, counts: &ReplicaStatus) -> Self;
 }
 
@@ -99,7 +99,7 @@ macro_rules! fill_status {
     ($object:expr, $counts:expr, $condition:ident) => {{
         let (mut object, counts) = ($object.clone(), $counts);
         let status = object.status.get_or_insert_default();
-        // Upstream omits zero counts.
+        // Upstream omits zero replica counts from the status.
         let some = |number: i32| (number != 0).then_some(number);
         status.replicas = counts.replicas;
         status.fully_labeled_replicas = some(counts.fully_labeled);
@@ -194,7 +194,8 @@ fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Times
     Plan::Delete(active)
 }
 
-/// Computes the status. `failure` is the error from creating or deleting pods, if any.
+/// Computes the status of a ReplicaSet or ReplicationController. `failure` is the error from creating or
+/// deleting pods, if any.
 fn compute_status<T: ReplicatedWorkload>(
     set: &T,
     active: &[Arc<Pod>],
@@ -250,7 +251,7 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
         }
     }
 
-    /// The pods of all ReplicaSets that have the same controller as this one.
+    /// The pods of all ReplicaSets with the same controlling owner, usually a Deployment, as `set`.
     fn pods_of_related_sets(&self, set: &T) -> Vec<Arc<Pod>> {
         let siblings = match set.controller() {
             Some(owner) => self.sets.owned_by(&owner.uid),

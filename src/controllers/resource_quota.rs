@@ -1,9 +1,9 @@
 //! The ResourceQuota controller: recalculates a namespace's usage when a quota is created or its limits
 //! change.
 //!
-//! Once a resource is in `status.hard`, the API server charges every write in its own transaction
-//! (`api::quota`). A second count shortly afterwards catches the writes between the first count and that
-//! update, and a periodic resync repairs any drift.
+//! Once a resource is in `status.hard`, the API server updates `status.used` in the same transaction as
+//! each write (`api::quota`). Usage is recalculated shortly after `status.hard` is set, to catch objects
+//! created just before that, and a periodic resync repairs any drift.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// The resync period (upstream's `ResourceQuotaSyncPeriod`).
+/// How often quota usage is fully recalculated (upstream's `ResourceQuotaSyncPeriod`).
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 /// The delay before usage is recalculated a second time, to catch writes made before `status.hard` was
 /// updated.
 const SECOND_COUNT_DELAY: Duration = Duration::from_secs(1);
-/// The delay after a resource could not be listed.
+/// The delay before usage is recalculated after listing a resource failed.
 const LIST_RETRY: Duration = Duration::from_secs(30);
 
 type Hard = BTreeMap<String, ApiQuantity>;
@@ -57,7 +57,8 @@ fn has_current_limits(quota: &ResourceQuota) -> bool {
 }
 
 impl ResourceQuotaController {
-    /// `kinds` lists the resources that can be counted.
+    /// Creates the controller. `kinds` provides API discovery, to find the resources that a quota can
+    /// count.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { quotas: informers.of(), kinds, clock, counted: Mutex::default() }
     }

@@ -1,7 +1,7 @@
 //! Ensures that every active namespace has the `default` ServiceAccount and the `kube-root-ca.crt`
 //! ConfigMap.
 //!
-//! Both use one generic controller, with a different object and user.
+//! Each is maintained by its own instance of one generic controller, running as its own user.
 
 use std::sync::Arc;
 

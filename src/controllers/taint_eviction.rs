@@ -1,9 +1,9 @@
 //! Deletes pods that do not tolerate a `NoExecute` taint of their node, or whose `tolerationSeconds` have
 //! elapsed.
 //!
-//! The time counts from when this controller first saw the pod under the taint, not from `timeAdded`.
-//! After a control plane outage every pod gets its full time again, and its node may recover within it
-//! (upstream's `taint_eviction.go`).
+//! `tolerationSeconds` counts from when this controller first saw the pod on the tainted node, not from
+//! `timeAdded`. After a control plane outage the timers therefore restart, which gives nodes time to
+//! recover (upstream's `taint_eviction.go`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -104,7 +104,8 @@ impl Session {
 
     /// Creates a session from loaded credentials. `namespace` is the value of `--namespace`.
     pub fn new(access: &Access, namespace: Option<&str>) -> anyhow::Result<Self> {
-        // Treat an empty value (`-n "$NS"` with NS unset) as absent. It must not mean all namespaces.
+        // Treat an empty `--namespace` (`-n "$NS"` with NS unset) as absent. It must not mean all
+        // namespaces.
         let explicit = namespace.filter(|name| !name.is_empty());
         let agent = concat!("clusterd-ctl/", env!("CARGO_PKG_VERSION"));
         Ok(Self {

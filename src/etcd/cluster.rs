@@ -30,7 +30,8 @@ fn member_record_key(prefix: &str, id: u64) -> String {
 pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Result<(), Error> {
     loop {
         match write_member_record(store, options).await {
-            // No backoff is needed because the store already waited, and the write is idempotent.
+            // Retry without backoff: the store already waited for a quorum, and the member record write
+            // is idempotent.
             Err(error @ (Error::Timeout | Error::Unknown)) => {
                 tracing::info!(%error, "etcd endpoint is waiting for quorum");
             }
@@ -42,7 +43,8 @@ pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Resu
 async fn write_member_record(store: &Store, options: &Options) -> Result<(), Error> {
     let key = Bytes::from(member_record_key(ENDPOINTS_PREFIX, store.member_id()));
     let record = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
-    // Read first: a nearly full disk rejects writes, which must not prevent a master from starting.
+    // Skip the write if the member record is unchanged: a nearly full disk rejects writes, which must not
+    // prevent a master from starting.
     let view = store.linearizable_view(Keyspace::Internal).await?;
     if view.get(&key).is_some_and(|entry| entry.value == record) {
         return Ok(());

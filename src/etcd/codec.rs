@@ -17,15 +17,15 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 
-/// Maximum gRPC message size: the request size limit plus overhead. A request between the two limits gets
-/// etcd's "request is too large" error.
+/// Maximum gRPC message size: etcd's request size limit plus 512 KiB. A request that exceeds only the
+/// request size limit gets etcd's "request is too large" error.
 pub(super) const MESSAGE_BYTES_MAX: usize = OBJECT_BYTES_MAX + 512 * 1024;
 /// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 /// Initial size of the encode and decode buffers. Each stream allocates both, and most messages are
 /// small.
 const BUFFER_BYTES: usize = 512;
-/// A stream's buffer is flushed at this size, even if more messages are ready.
+/// A gRPC stream's send buffer is flushed at this size, even if more messages are ready.
 const FLUSH_BYTES: usize = 64 * 1024;
 
 /// A tonic codec that encodes `E` and decodes `D` with prost.

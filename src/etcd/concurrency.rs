@@ -93,7 +93,7 @@ pub(super) async fn leader(
     Ok(leader_response(&etcd, view.revision(), &leader))
 }
 
-/// Streams the leader's value, starting with the current one.
+/// Serves the Observe RPC: streams the election leader's value, starting with the current one.
 pub(super) fn observe(
     etcd: Arc<EtcdServerState>,
     request: LeaderRequest,
@@ -151,7 +151,7 @@ async fn acquire(
                 first = wait_for_turn(&server, &queue, &own_key) => first.map(|()| own_key),
                 () = server.stop.cancelled() => Err(Status::unavailable(status::STOPPED)),
                 () = sender.closed() => {
-                    // If this fails, the key is still deleted when its lease expires.
+                    // If this delete fails, the waiter's key is still removed when its lease expires.
                     let txn = delete_if_created_at(own_key.key.clone(), own_key.create_revision);
                     let _ = server.store.txn(txn).await;
                     return;
@@ -165,7 +165,8 @@ async fn acquire(
     receiver.await.unwrap_or_else(|_| Err(Status::unavailable(status::STOPPED)))
 }
 
-/// Creates the waiter key for `lease`, or updates its value if it already exists.
+/// Creates the key that queues the holder of `lease` for a lock or election, or updates the key's value
+/// if it exists.
 async fn put_waiter_key(
     etcd: &EtcdServerState,
     queue: &KeyRange,
@@ -206,7 +207,8 @@ async fn wait_for_turn(
             return Ok(());
         };
         let (key, revision) = (KeyRange::key(predecessor.key.clone()), view.revision());
-        // The wait may be long, so do not pin an old revision in memory.
+        // Waiting for the lock may take long, so release the store snapshot, which pins an old revision
+        // in memory.
         drop((predecessor, view));
         wait_for_change(etcd, key, revision).await?;
     }
@@ -302,7 +304,8 @@ impl ElectionObserver {
             return wait_for_change(&self.etcd, self.queue.clone(), revision).await;
         };
         let key = KeyRange::key(leader.key.clone());
-        // If the revision was already compacted, the next call tries again.
+        // If the watch's start revision was already compacted, the next call rereads the leader and
+        // retries.
         if let Ok(watcher) = self.etcd.store.watch(KEYSPACE, key, revision) {
             self.leader = Some(watcher);
             self.ready.push_back(leader_response(&self.etcd, revision, &leader));

@@ -102,7 +102,8 @@ pub(super) async fn range(
     Ok(RangeResponse { header: etcd.response_header(current), ..range_response(&view, &request)? })
 }
 
-/// Returns a view at `revision`, or etcd's error if that is compacted or in the future.
+/// Returns a read-only view of the keyspace at `revision`, or etcd's error if that revision is compacted
+/// or in the future.
 pub(super) fn view_at(store: &Store, revision: u64) -> Result<View, Status> {
     if revision < compact_revision(store) {
         return Err(status::compacted_revision_error());
@@ -110,7 +111,7 @@ pub(super) fn view_at(store: &Store, revision: u64) -> Result<View, Status> {
     store.view_at(KEYSPACE, revision).map_err(status::from_store_error)
 }
 
-/// Evaluates a range request against a view. The response has no header.
+/// Evaluates a Range request against a snapshot of the keyspace. The caller adds the response header.
 pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let range = key_range(&request.key, &request.range_end);
     if request.count_only {
@@ -199,7 +200,7 @@ pub(super) fn put_op(request: &PutRequest) -> Op {
     Op::PutLeased { key, value, lease }
 }
 
-/// Builds a put response without a header.
+/// Builds a PutResponse. The caller adds the response header.
 pub(super) fn put_response(request: &PutRequest, result: Option<&OpResult>) -> PutResponse {
     let prev_kv = match result {
         Some(OpResult::Put { prev: Some(prev), .. }) if request.prev_kv => Some(key_value(prev)),
@@ -228,7 +229,7 @@ pub(super) fn delete_op(request: &DeleteRangeRequest) -> Op {
     }
 }
 
-/// Builds a delete response without a header.
+/// Builds a DeleteRangeResponse. The caller adds the response header.
 pub(super) fn delete_response(
     request: &DeleteRangeRequest,
     result: Option<&OpResult>,
@@ -273,7 +274,7 @@ pub(super) async fn compact(
     if revision > view.revision() {
         return Err(status::future_revision_error());
     }
-    // There is no history to drop yet.
+    // Compacting at one of the first two revisions would drop no history.
     if revision <= FIRST_REVISION + 1 {
         return Ok(CompactionResponse { header: etcd.response_header(view.revision()) });
     }

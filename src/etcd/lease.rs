@@ -22,10 +22,11 @@ use crate::store::{Lease, LeaseOp, Op, OpResult, Txn};
 const TTL_MIN: i64 = 2;
 /// Maximum lease TTL in seconds, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Maximum number of in-flight renewals per stream.
+/// Maximum number of in-flight lease renewals per LeaseKeepAlive stream.
 const RENEWALS_MAX: usize = 256;
 
-/// Applies a lease operation. Returns the affected lease, if any, and the revision.
+/// Commits a lease grant, renewal or revocation. Returns the affected lease, if any, and the store
+/// revision.
 async fn apply_lease_op(
     etcd: &EtcdServerState,
     op: LeaseOp,

@@ -43,14 +43,16 @@ pub type ClientVerifier = Arc<dyn Fn(&[CertificateDer<'_>]) -> Result<(), String
 pub struct Listener {
     /// The socket, bound by the caller so that a port conflict is reported early.
     pub socket: TcpListener,
-    /// If `None`, clients are not authenticated and have full access. Use that only on loopback.
+    /// The TLS settings. If `None`, clients are not authenticated and have full access, so use that only
+    /// on loopback.
     pub tls: Option<Tls>,
 }
 
 /// TLS settings of the etcd endpoint.
 #[derive(Clone)]
 pub struct Tls {
-    /// The rustls configuration. It must request client certificates but leave verification to `judge`.
+    /// The rustls configuration. It must request client certificates but leave their verification to the
+    /// [`ClientVerifier`].
     pub config: Arc<rustls::ServerConfig>,
     /// Verifies the client's certificate chain after the handshake.
     pub judge: ClientVerifier,

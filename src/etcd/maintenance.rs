@@ -25,7 +25,7 @@ use super::rpc::{
 use super::{EtcdServerState, KEYSPACE, VERSION, bolt, status as etcd_error, to_i64};
 use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
-/// The size at which a snapshot chunk is sent.
+/// The number of snapshot bytes that are buffered before a SnapshotResponse is sent.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of snapshot chunks buffered for a slow client.
 const BUFFERED_CHUNKS_MAX: usize = 16;
@@ -180,7 +180,7 @@ pub(super) async fn snapshot(
     Ok(ReceiverStream::new(receiver).take_until(stopped))
 }
 
-/// Splits the written bytes into snapshot responses and hashes them.
+/// Splits the database file into SnapshotResponse chunks and computes its SHA-256.
 struct ChunkWriter {
     sender: Sender<Result<SnapshotResponse, Status>>,
     blob: Vec<u8>,
@@ -219,7 +219,7 @@ fn write_snapshot(view: &View, leases: Vec<Lease>, out: &mut ChunkWriter) -> io:
     out.remaining = file.size();
     file.write(&buckets, out)?;
     out.flush()?;
-    // etcd's tools expect the digest after the file.
+    // etcd's tools expect the SHA-256 digest after the database file.
     out.blob = out.digest.clone().finalize().to_vec();
     out.send_chunk()
 }

@@ -65,7 +65,7 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The etcd version reported to clients. The API's fields and semantics are those of 3.5.
 const VERSION: &str = "3.5.21";
 
-/// The member details that the endpoint reports.
+/// This member's name, client URL and data directory, as reported to etcd clients.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The member name.
@@ -126,7 +126,7 @@ impl EtcdServerState {
     }
 }
 
-/// Serves etcd's API on `listener` until the tasks stop.
+/// Serves etcd's API on `listener` until shutdown.
 pub async fn serve(
     store: Store,
     options: Options,

@@ -103,7 +103,7 @@ async fn handle_other_unary_rpc(
             serve_unary_call(etcd, body, lease::time_to_live).await
         }
         "/etcdserverpb.Lease/LeaseLeases" => serve_unary_call(etcd, body, lease::list_leases).await,
-        // The method's path before etcd 3.3.
+        // Before etcd 3.3, LeaseRevoke was served under this path.
         "/etcdserverpb.KV/LeaseRevoke" => serve_unary_call(etcd, body, lease::revoke).await,
         "/etcdserverpb.Cluster/MemberList" => {
             serve_unary_call(etcd, body, cluster::list_members).await

@@ -115,8 +115,8 @@ impl DeletedRanges {
         self.0.insert(start, end);
     }
 
-    /// Adds a delete request's range. As in etcd's check, `range_end` is taken literally: an open-ended
-    /// delete (`\0`) counts as empty and conflicts with no put.
+    /// Adds a DeleteRange request's key range. As in etcd's duplicate key check, `range_end` is taken
+    /// literally: an open-ended delete (`\0`) counts as empty and conflicts with no put.
     fn add_request(&mut self, request: &DeleteRangeRequest) {
         let end: Bytes = match &request.range_end[..] {
             [] => [&request.key[..], &[0]].concat().into(),
@@ -230,8 +230,8 @@ impl PinnedViews {
                     let revision = range.revision.unsigned_abs();
                     match kv::view_at(&etcd.store, revision) {
                         Ok(view) => drop(self.views.insert(revision, view)),
-                        // A future revision may exist by the time the transaction is applied, so leave
-                        // that check to the store.
+                        // Only a compacted revision is an error here. A future revision may exist by the
+                        // time the transaction is applied.
                         Err(error) => self.has_compacted |= error.message() == status::COMPACTED,
                     }
                 }

@@ -34,10 +34,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(HISTORY_AGE_MAX.as_secs(
 /// Maximum number of attempts to bring all watches to the same revision for a progress request. If
 /// concurrent writes make every attempt fail, no response is sent and the client must retry.
 const PROGRESS_ATTEMPTS_MAX: usize = 16;
-/// The size at which a response is split: at a revision boundary, or anywhere if fragments are enabled.
+/// The size at which a WatchResponse is split: at a revision boundary, or between any two events if the
+/// watch allows fragments.
 const RESPONSE_BYTES: usize = 1024 * 1024;
-/// Cancelled watches leave their futures in `WatchStream::wakeups`. These are purged once the number of
-/// futures exceeds twice the number of watches plus this margin.
+/// The change notification futures of cancelled watches are purged once a stream has more futures than
+/// twice its number of watches plus this margin.
 const STALE_WAKEUPS_SLACK: usize = 64;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -74,7 +75,7 @@ struct Watch {
     prev_kv: bool,
     fragment: bool,
     progress_notify: bool,
-    /// Whether no events were sent since the last progress interval.
+    /// Whether this watch has sent no events during the current progress notification interval.
     idle: bool,
     /// The token of this watch's future in `WatchStream::wakeups`, if any. Watch IDs can be reused, so
     /// the token identifies futures left by a cancelled watch with the same ID.
@@ -93,7 +94,7 @@ struct WatchStream {
     next_token: u64,
     /// Each future resolves with a watch ID and wakeup token when that watch's range changes.
     wakeups: FuturesUnordered<BoxFuture<'static, (i64, u64)>>,
-    /// Watches to poll once the client has consumed the `ready` responses.
+    /// The IDs of the watches to check for events once the client has consumed the pending responses.
     poll_queue: VecDeque<i64>,
     ready: VecDeque<WatchResponse>,
     /// The timer for the next progress notifications, if any watch requested them.
@@ -168,7 +169,7 @@ impl WatchStream {
         let Ok(start) = u64::try_from(request.start_revision) else {
             return self.reject_create(status::COMPACTED);
         };
-        // An empty key means the smallest key.
+        // As in etcd, a watch on an empty key starts at the smallest key, `\0`.
         let key = if request.key.is_empty() { vec![0].into() } else { request.key };
         let range = key_range(&key, &request.range_end);
         if range.is_empty() {
@@ -179,7 +180,8 @@ impl WatchStream {
         }
         let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
         let now = self.etcd.store.view(KEYSPACE).revision();
-        // The store's watch starts after a revision, and there is none before revision 1.
+        // etcd's `start_revision` is inclusive, but the store's watch starts after the given revision,
+        // which must be at least 1.
         let after = if start == 0 { now } else { (start - 1).max(1) };
         let header = self.etcd.response_header(now);
         self.enqueue(WatchResponse { header, created: true, ..self.empty_response(id) });

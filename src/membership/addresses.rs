@@ -1,9 +1,10 @@
-//! Tracks the masters' addresses from three sources: replicated records in the store, a cache file for
-//! startup, and the peer handshake.
+//! Tracks the masters' addresses from three sources: replicated member records in the store, a cache file
+//! for startup, and the peer handshake.
 //!
-//! The store alone is not enough, because it needs the addresses to reach a quorum. A master whose
-//! address has changed announces it in the handshake and updates its record once the store is available.
-//! The receiving peer updates the record too, because the master that moved may be the leader.
+//! The store alone is not enough, because Raft needs the addresses to reach a quorum. A master whose
+//! address has changed announces it in the handshake and updates its member record once the store is
+//! available. The receiving peer updates that record too, because the master that moved may be the
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ use crate::api::masters::records::{self, MemberRecord, MemberRecords};
 
 /// This master's view of the addresses of all masters.
 pub struct AddressBook {
-    /// The cache file. The lock serializes writes caused by concurrent handshakes.
+    /// The path of the address cache file. The lock serializes writes caused by concurrent peer
+    /// handshakes.
     file: Mutex<PathBuf>,
     known: watch::Sender<MemberRecords>,
 }
@@ -75,7 +77,7 @@ impl AddressBook {
         }
     }
 
-    /// Keeps the address book in sync with the records in the store.
+    /// Keeps the masters' addresses in sync with the member records in the store.
     pub fn follow(self: &Arc<Self>, store: &Store, tasks: &Tasks) {
         let (book, store) = (self.clone(), store.clone());
         tasks.spawn_loop("address book", RESTART, move || {
@@ -98,7 +100,8 @@ impl AddressBook {
     }
 }
 
-/// Returns the members with this name. There is more than one only after a misconfiguration.
+/// Returns the Raft IDs of the masters with this node name. There is more than one only after a
+/// misconfiguration.
 pub fn find_by_name(store: &Store, name: &str) -> Vec<u64> {
     // Check the Raft membership too, because a removed member's record may briefly remain.
     let members = store.members();
@@ -133,15 +136,16 @@ pub async fn store_peer_url(store: &Store, id: u64, url: &str) -> Result<(), sto
     let Some(entry) = view.get(records::key(id).as_bytes()) else { return Ok(()) };
     let known = records::decode(&entry).filter(|(_, known)| !known.removed && known.url != url);
     let Some((_, known)) = known else { return Ok(()) };
-    // A concurrent writer either stores the same URL or marks the member as removed.
+    // Losing this compare-and-swap is harmless: a concurrent writer either stores the same URL or marks
+    // the member as removed.
     let unchanged = Compare::ModRevision { key: entry.key.clone(), equals: entry.mod_revision };
     let moved = MemberRecord { url: url.to_owned(), ..known };
     store.txn(records::put_member_txn(id, &moved).when(unchanged)).await.map(drop)
 }
 
-/// While this master is the leader, marks the records of masters that have left the Raft membership as
-/// removed. The process that removed a member or recovered from quorum loss may have exited before doing
-/// so.
+/// While this master is the Raft leader, sets the `removed` flag in the member records of masters that
+/// are no longer Raft members. A member removal or quorum loss recovery may have been interrupted before
+/// setting it.
 pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
     let store = store.clone();
     tasks.spawn_loop("member record pruner", RESTART, move || {

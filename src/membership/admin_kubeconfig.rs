@@ -19,7 +19,7 @@ pub struct AdminKubeconfig {
     pub path: PathBuf,
     /// The URL at which local clients reach this master.
     pub url: String,
-    /// Issues the client certificate.
+    /// The cluster PKI, which issues the administrator's client certificate.
     pub pki: Arc<Pki>,
 }
 
@@ -35,7 +35,7 @@ impl AdminKubeconfig {
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// Rewrites the file whenever the set of masters changes or the certificate is renewed.
+    /// Rewrites the admin kubeconfig whenever the set of masters changes or its certificate is renewed.
     pub fn spawn_updater(self, known: MasterUrls, tasks: &Tasks) {
         let this = Arc::new(self);
         tasks.spawn("administrator's kubeconfig", RESTART, move |stop| {
@@ -45,7 +45,7 @@ impl AdminKubeconfig {
                 loop {
                     let masters = known.borrow_and_update().clone();
                     let kubeconfig = this.pki.admin_kubeconfig(&this.url, &masters)?;
-                    // Manual edits are preserved until the generated content changes.
+                    // Manual edits to the kubeconfig are preserved until the generated content changes.
                     let text = kubeconfig.to_yaml();
                     if !masters.is_empty() && text != written {
                         this.write_file(&kubeconfig)?;

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::sets::{self, MAX_REPLICAS, size};
 use crate::controllers::common::int_or_percent::resolve_against_total;
 
-/// `spec.replicas`.
+/// Returns the Deployment's `spec.replicas`.
 pub fn replicas(deployment: &Deployment) -> i32 {
     deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
@@ -25,7 +25,7 @@ fn rolling_update_params(deployment: &Deployment) -> Option<RollingUpdateDeploym
     })
 }
 
-/// Whether the strategy is RollingUpdate.
+/// Whether the Deployment's strategy is RollingUpdate.
 pub fn is_rolling(deployment: &Deployment) -> bool {
     rolling_update_params(deployment).is_some()
 }
@@ -47,13 +47,13 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     }
     let surge = resolve_against_total(rolling.max_surge.as_ref(), replicas, true);
     let unavailable = resolve_against_total(rolling.max_unavailable.as_ref(), replicas, false);
-    // Both may round to 0, in which case the rollout could never progress.
+    // `maxSurge` and `maxUnavailable` may both round to 0, which would block the rollout forever.
     let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
     unavailable.min(replicas)
 }
 
-/// The size that the new ReplicaSet may be scaled up to. `total` is the size of all ReplicaSets,
-/// including it.
+/// The replica count that the new ReplicaSet may be scaled up to. `total` is the replica count of all of
+/// the Deployment's ReplicaSets, including the new one.
 pub fn new_replica_set_size(deployment: &Deployment, total: i32, present: i32) -> i32 {
     let wanted = replicas(deployment);
     if !is_rolling(deployment) {
@@ -66,7 +66,8 @@ pub fn new_replica_set_size(deployment: &Deployment, total: i32, present: i32) -
     present + (max_total - total).min(wanted - present)
 }
 
-/// One ReplicaSet's share of `to_add` replicas, of which `added` are already distributed.
+/// Returns how many replicas proportional scaling adds to or removes from one ReplicaSet. `to_add` is the
+/// Deployment's total change, and `added` the part already given to other ReplicaSets.
 pub fn proportional_replica_delta(
     deployment: &Deployment,
     set: &ReplicaSet,

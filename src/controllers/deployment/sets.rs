@@ -14,9 +14,9 @@ use crate::object::schema;
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
-/// The label that distinguishes the pods of different templates.
+/// The label that distinguishes the pods of a Deployment's different ReplicaSets.
 pub const HASH: &str = "pod-template-hash";
-/// The annotation with the revision number.
+/// The annotation with the rollout revision of a Deployment or ReplicaSet.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 /// The annotation with a ReplicaSet's earlier revisions, set by rollbacks to it.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
@@ -104,7 +104,8 @@ pub fn revision(set: &ReplicaSet) -> i64 {
     set.annotation(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// FNV-1a of the template's JSON and the collision count, encoded for use in a name.
+/// Computes the `pod-template-hash`: FNV-1a of the pod template's JSON and the collision count, encoded
+/// for use in a ReplicaSet name.
 fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let json = serde_json::to_vec(template).unwrap_or_default();
     let collisions = collisions.map(i32::to_le_bytes).unwrap_or_default();
@@ -144,7 +145,8 @@ pub fn new_replica_set(deployment: &Deployment, spec: &DeploymentSpec) -> Replic
     }
 }
 
-/// Sets the copied annotations, the revision and the revision history of the new ReplicaSet.
+/// Copies the Deployment's annotations to the new ReplicaSet, and sets its revision and revision history
+/// annotations.
 pub fn annotate_new_replica_set(
     deployment: &Deployment,
     set: &mut ReplicaSet,
@@ -187,7 +189,7 @@ fn append_revision_history(history: &str, revision: &str) -> String {
     joined
 }
 
-/// Sets the desired and max replicas annotations. Returns whether they changed.
+/// Sets a ReplicaSet's `desired-replicas` and `max-replicas` annotations. Returns whether they changed.
 pub fn set_replicas_annotations(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
     let replicas = super::scale::replicas(deployment);
     let annotations = set.metadata.annotations.get_or_insert_default();

@@ -38,7 +38,8 @@ use crate::stdx::clock::SharedClock;
 use scale::ScaleFinder;
 pub use stale::StaleDisruptionController;
 
-/// How long an evicted pod may take to get its deletion timestamp.
+/// How long a pod in `disruptedPods` may take to get its deletion timestamp before the eviction is
+/// assumed to have failed.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 const ALLOWED: &str = "DisruptionAllowed";
 
@@ -55,7 +56,7 @@ fn selector(budget: &PodDisruptionBudget) -> Selector {
     selector.map_or_else(Selector::nothing, selector_of)
 }
 
-/// The budgets that select a pod.
+/// Returns the PodDisruptionBudgets whose selector matches a pod.
 fn budgets_selecting_pod(
     budgets: &Informer<PodDisruptionBudget>,
     pod: &Pod,
@@ -65,7 +66,7 @@ fn budgets_selecting_pod(
     matching
 }
 
-/// Formats a selector as Go does, for an upstream event message.
+/// Formats a label selector as Go does, so that the event message matches upstream's.
 fn format_selector(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return "nil".to_owned() };
     let labels = selector.match_labels.iter().flatten();
@@ -84,7 +85,7 @@ fn format_selector(selector: Option<&LabelSelector>) -> String {
     )
 }
 
-/// The number of healthy pods that a budget requires out of `expected`.
+/// The number of pods that a PodDisruptionBudget requires to be healthy, out of `expected` pods.
 fn desired_healthy_count(spec: &PodDisruptionBudgetSpec, expected: i32) -> i32 {
     match (&spec.max_unavailable, &spec.min_available) {
         (Some(max_unavailable), _) => {
@@ -94,10 +95,12 @@ fn desired_healthy_count(spec: &PodDisruptionBudgetSpec, expected: i32) -> i32 {
     }
 }
 
-/// The expected and desired healthy counts, for budgets that do not depend on a controller's scale.
+/// Returns `expectedPods` and `desiredHealthy` of a PodDisruptionBudget, or `None` if they depend on the
+/// replica counts of the pods' controllers.
 fn counts_without_scale(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(i32, i32)> {
     match (&spec.max_unavailable, &spec.min_available) {
-        // Without either limit, zero pods are expected, so no disruption is allowed.
+        // Without `minAvailable` or `maxUnavailable`, zero pods are expected, so no disruption is
+        // allowed.
         (None, None) => Some((0, 0)),
         (None, Some(IntOrString::Int(min_available))) => {
             Some((i32::try_from(pods).unwrap_or(i32::MAX), *min_available))
@@ -106,7 +109,8 @@ fn counts_without_scale(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(
     }
 }
 
-/// Splits `disruptedPods` into the entries that are still pending and the pods whose deletion timed out.
+/// Splits `status.disruptedPods` into evicted pods that still await deletion and those whose deletion
+/// timed out.
 fn partition_disrupted_pods(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -125,7 +129,8 @@ fn partition_disrupted_pods(
     (waiting, timed_out)
 }
 
-/// Sets a condition. The transition time changes only with the status.
+/// Sets a PodDisruptionBudget condition. `lastTransitionTime` changes only if the condition's status
+/// does.
 fn set_condition(status: &mut PodDisruptionBudgetStatus, mut condition: Condition) {
     let conditions = status.conditions.get_or_insert_default();
     match conditions.iter_mut().find(|it| it.type_ == condition.type_) {
@@ -156,7 +161,7 @@ fn new_condition(
     }
 }
 
-/// Computes the budget's status from the expected and desired healthy counts.
+/// Computes a PodDisruptionBudget's status, given its `expectedPods` and `desiredHealthy` counts.
 fn compute_budget_status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -193,7 +198,8 @@ impl DisruptionController {
         Self { budgets, pods, scales: ScaleFinder::new(informers, kinds), clock }
     }
 
-    /// Records a warning on pods with several budgets, which the Eviction API rejects.
+    /// Records a warning event for pods that several PodDisruptionBudgets select, because the Eviction
+    /// API refuses to evict such pods.
     fn warn_of_multiple_budgets(
         &self,
         pass: &Pass,
@@ -217,7 +223,7 @@ impl DisruptionController {
         }
     }
 
-    /// Returns the expected and desired healthy counts.
+    /// Returns `expectedPods` and `desiredHealthy` for a PodDisruptionBudget's status.
     async fn expected_counts(
         &self,
         pass: &Pass,
@@ -335,7 +341,7 @@ impl Controller for DisruptionController {
         )
         .await?;
         let wait = next.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
-        // Add a second so that the timeout has certainly passed.
+        // Requeue a second late, so that the evicted pod's deletion timeout has certainly expired.
         Ok(wait.map_or(Action::Await, |wait| Action::After(wait + Duration::from_secs(1))))
     }
 }

@@ -1,6 +1,8 @@
-//! Computes a budget's expected pod count from the scale of the pods' controllers.
+//! Computes a PodDisruptionBudget's expected pod count from the desired replicas of the pods'
+//! controllers.
 //!
-//! Counting the pods would not work: a percentage budget must not shrink with each pod that is lost.
+//! Counting existing pods would not work: the base of a percentage must not shrink with each pod that is
+//! lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use crate::object::status::{Result, Status};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object};
 
-/// Finds the scale of a controller: in the caches for built-in kinds, otherwise through the scale
-/// subresource.
+/// Finds the desired replicas of a pod's controller: in the informer caches for built-in kinds, otherwise
+/// through the scale subresource.
 pub struct ScaleFinder {
     replications: Informer<ReplicationController>,
     sets: Informer<ReplicaSet>,
@@ -41,7 +43,7 @@ impl ScaleFinder {
         }
     }
 
-    /// The caches that must have synced.
+    /// The informer caches that must have synced before replica counts are looked up.
     pub fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.replications.clone()),
@@ -51,7 +53,8 @@ impl ScaleFinder {
         ]
     }
 
-    /// Returns the total scale of the controllers of `pods`, and the names of unmanaged pods.
+    /// Returns the total desired replicas of the controllers of `pods`, and the names of pods that have
+    /// no controller.
     pub async fn expected(
         &self,
         client: &SharedClient,

@@ -1,7 +1,7 @@
-//! Resets the DisruptionTarget condition of pods that were not deleted after all.
+//! Resets the DisruptionTarget condition of pods whose planned deletion never happened.
 //!
-//! A Job's pod failure policy may ignore disrupted pods, so a stale condition must not remain (upstream's
-//! `syncStalePodDisruption`).
+//! A Job's pod failure policy may ignore failures of pods with this condition, so a stale one must not
+//! remain (upstream's `syncStalePodDisruption`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// How long a pod may have the condition without being deleted.
+/// How long a pod may have the DisruptionTarget condition without being deleted before the condition is
+/// reset.
 const TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The controller for stale DisruptionTarget conditions.

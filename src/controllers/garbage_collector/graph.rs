@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use crate::object::Gvr;
 
-/// The finalizer of an owner whose dependents are deleted first.
+/// The finalizer that keeps an owner until its blocking dependents are deleted (foreground deletion).
 pub const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer of an owner whose dependents are orphaned.
 pub const ORPHAN: &str = "orphan";
@@ -38,7 +38,7 @@ pub struct PartialMeta {
     pub owner_references: Vec<OwnerReference>,
 }
 
-/// How to address an object in the API.
+/// The resource or kind, namespace and name by which a graph node's object is read from the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// An object that was observed in a watch.
@@ -53,12 +53,12 @@ pub enum Identity {
         api_version: String,
         kind: String,
         name: String,
-        /// The namespace of the dependent.
+        /// The namespace of the dependent that references this owner.
         namespace: String,
     },
 }
 
-/// An edge to an owner.
+/// An owner reference, as an edge of the dependency graph.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct OwnerEdge {
     owner: Uid,
@@ -103,7 +103,8 @@ impl Graph {
         dependents
     }
 
-    /// Adds or updates an object. Returns the uids to enqueue.
+    /// Adds or updates an object in the dependency graph. Returns the uids of objects that the garbage
+    /// collector must recheck.
     pub fn upsert(&mut self, gvr: &Arc<Gvr>, metadata: &PartialMeta) -> Vec<Uid> {
         let uid: Uid = metadata.uid.as_str().into();
         let mut to_enqueue = Vec::new();
@@ -170,7 +171,8 @@ impl Graph {
             if retained.is_none() {
                 self.remove_owner_edge(uid, &edge.owner);
             }
-            // An owner in foreground deletion has one blocking dependent less.
+            // An owner in foreground deletion may be able to finish once this dependent stops blocking
+            // it.
             let unblocked = edge.blocks && retained.is_none_or(|it| !it.blocks);
             if unblocked && self.nodes.get(&edge.owner).is_some_and(|owner| owner.foreground) {
                 to_enqueue.push(edge.owner.clone());
@@ -182,8 +184,8 @@ impl Graph {
             match self.nodes.get_mut(&owner) {
                 Some(node) => {
                     node.dependents.insert(uid.clone());
-                    // The reference may not match the object with this uid, or the owner may be in
-                    // foreground deletion. The worker checks this against the API.
+                    // Recheck a new dependent against the API server if its owner reference does not
+                    // match the owner's name or namespace, or the owner is in foreground deletion.
                     let matches = match &node.identity {
                         Identity::Observed { name, namespace, .. } => {
                             *name == reference.name
@@ -219,13 +221,14 @@ impl Graph {
     fn remove_owner_edge(&mut self, uid: &Uid, owner: &Uid) {
         let Some(node) = self.nodes.get_mut(owner) else { return };
         node.dependents.remove(uid);
-        // Drop a virtual owner that has no dependents left.
+        // Drop a virtual node (an owner that was never observed) once it has no dependents.
         if node.dependents.is_empty() && matches!(node.identity, Identity::Virtual { .. }) {
             self.nodes.remove(owner);
         }
     }
 
-    /// Removes a deleted object. Returns the uids to enqueue.
+    /// Removes a deleted object from the dependency graph. Returns the uids of objects that the garbage
+    /// collector must recheck.
     pub fn remove(&mut self, uid: &str) -> Vec<Uid> {
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return Vec::new() };
         let mut to_enqueue: Vec<Uid> = node.dependents.into_iter().collect();
@@ -238,9 +241,9 @@ impl Graph {
         to_enqueue
     }
 
-    /// The uids to enqueue at startup: objects in foreground or orphan deletion, virtual owners, and
-    /// dependents of owners that were deleted before the queue existed. The last two are rare, because
-    /// the queue is created after all monitors have synced.
+    /// The uids to enqueue when the garbage collector starts: objects in foreground or orphan deletion,
+    /// unobserved (virtual) owners, and dependents of already deleted owners. The last two are rare,
+    /// because the work queue is created after all resource watches have synced.
     pub fn uids_to_enqueue_at_start(&self) -> Vec<Uid> {
         let mut pending = Vec::new();
         let real = self

@@ -41,11 +41,11 @@ const KINDS_KEY: &str = "kinds";
 const WORKERS: usize = 20;
 /// The timeout for reading an object of a custom or aggregated resource.
 const EXTENSION_READ_MAX: Duration = Duration::from_secs(5);
-/// The minimum number of deleted owners that are cached.
+/// How many recently deleted owner uids are remembered, at minimum, before older ones are evicted.
 const DELETED_OWNERS: usize = 4096;
 
-/// Owners of custom and aggregated kinds whose deletion was observed. The API cannot confirm the deletion
-/// once their kind is removed too.
+/// A cache of the uids of custom and aggregated API owners whose deletion was observed. The API server
+/// cannot confirm such a deletion once the CRD or APIService is gone too.
 #[derive(Default)]
 struct DeletedOwners {
     recent: HashSet<Uid>,
@@ -89,10 +89,11 @@ impl SharedCollectorState {
     }
 }
 
-/// The kinds that the API server serves, keyed by group and resource (see [`unversioned`]).
+/// The kinds that the API server serves, keyed by group and resource (see [`gvr_without_version`]).
 type Served = HashMap<Gvr, ServedKind>;
 
-/// The error for a kind that is not served or does not respond. It must not be taken as a deletion.
+/// The error for an owner whose kind is not served or whose API does not respond. It does not mean that
+/// the owner was deleted.
 fn no_match_error(text: String) -> Status {
     Status::failure(503, "NoMatch", text)
 }
@@ -101,7 +102,7 @@ fn no_match_error(text: String) -> Status {
 pub struct GarbageCollector {
     shared: Arc<SharedCollectorState>,
     kinds: Kinds,
-    /// The last result of `kinds`, cached because every owner reference is resolved against it.
+    /// The last API discovery result, cached because every owner reference is resolved against it.
     served: ArcSwap<Served>,
     monitors: Mutex<Monitors>,
     /// When a read of each resource last timed out, so that an unresponsive aggregated API or webhook
@@ -132,7 +133,8 @@ impl GarbageCollector {
         collector
     }
 
-    /// Resyncs the monitors with discovery. Returns the delay until the next resync.
+    /// Starts and stops the per-resource watches to match API discovery. Returns the delay until the next
+    /// resync.
     fn resync_monitors(&self) -> Duration {
         let mut monitors = self.monitors.lock();
         let kinds = (self.kinds)();
@@ -268,7 +270,7 @@ impl GarbageCollector {
             Err(status) => return Err(status),
         };
         if matches!(node.identity, Identity::Virtual { .. }) {
-            // The owner exists, so its monitor will replace the virtual node.
+            // The owner exists, so a watch event will replace its virtual node in the dependency graph.
             return Ok(());
         }
         if node.foreground {
@@ -432,7 +434,7 @@ impl Controller for GarbageCollector {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         *self.shared.queue.lock() = Some(queue.clone());
-        // Enqueue the work that the monitors found before the queue existed.
+        // Enqueue the objects that the resource watches reported before the work queue existed.
         let uids = self.shared.graph.lock().uids_to_enqueue_at_start();
         self.shared.enqueue(uids);
         Vec::new()

@@ -66,8 +66,8 @@ impl Monitor {
 
 impl Sink for Monitor {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        // `is_late` marks an initial list that arrives after the collector has started. An earlier
-        // initial list cannot reveal deleted objects, so it skips the scan of the whole graph.
+        // An initial list that arrives before the garbage collector starts cannot reveal deleted objects,
+        // so only a late one needs the scan of the whole dependency graph.
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
         let known = || self.shared.graph.lock().uids_of_resource(&self.gvr);
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
@@ -156,7 +156,7 @@ struct RunningMonitor {
     unserved_since: Option<Instant>,
 }
 
-/// The running monitors.
+/// The running monitors: one watch per API resource, feeding the dependency graph.
 pub(super) struct Monitors {
     shared: Arc<SharedCollectorState>,
     client: SharedClient,

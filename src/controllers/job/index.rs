@@ -8,23 +8,24 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::reconcile::Object;
 
-/// The annotation and label with a pod's index.
+/// The annotation and label with the completion index of an Indexed Job's pod.
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
-/// The index of a pod, if it has one.
+/// The completion index of a pod, if it has one.
 pub fn pod_completion_index(pod: &Pod) -> Option<i32> {
     pod.annotation(INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
 
-/// A set of indexes.
+/// A set of completion indexes of an Indexed Job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompletionIndexSet {
-    /// Inclusive bounds, sorted, neither overlapping nor adjacent.
+    /// Inclusive index ranges, sorted, neither overlapping nor adjacent.
     intervals: Vec<(i32, i32)>,
 }
 
 impl CompletionIndexSet {
-    /// Parses the status format. Invalid parts and indexes of `completions` or more are ignored.
+    /// Parses the format of `status.completedIndexes`, such as "0,2-5". Invalid parts and indexes not
+    /// below `spec.completions` are ignored.
     pub fn parse(text: &str, completions: i32) -> Self {
         let mut all = Self::default();
         for part in text.split(',') {
@@ -65,12 +66,12 @@ impl CompletionIndexSet {
         self.intervals.get(at).is_some_and(|it| it.0 <= index)
     }
 
-    /// The number of indexes.
+    /// The number of completion indexes in the set.
     pub fn len(&self) -> i32 {
         self.intervals.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// The size of the intersection.
+    /// The number of completion indexes that are in both sets.
     pub fn intersection_len(&self, other: &Self) -> i32 {
         let mut total = 0;
         for (first, last) in &self.intervals {

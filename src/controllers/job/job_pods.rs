@@ -14,7 +14,7 @@ use super::policy;
 use crate::controllers::common::pods;
 use crate::reconcile::Object;
 
-/// The finalizer that keeps a pod until it has been counted.
+/// The Job tracking finalizer, which keeps a pod until it has been counted in the Job's status.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -90,7 +90,7 @@ pub fn finished_at(pod: &Pod) -> Timestamp {
     let deleted = || {
         let at = pod.metadata.deletion_timestamp.as_ref()?.0;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
-        // If the grace period is so large that this overflows, fall back to the creation time.
+        // If subtracting the deletion grace period overflows, use the pod's creation time.
         at.checked_sub(SignedDuration::from_secs(grace)).ok()
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);

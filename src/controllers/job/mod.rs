@@ -43,8 +43,8 @@ const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 pub struct JobController {
     jobs: Informer<Job>,
     pods: Informer<Pod>,
-    /// The backoff for replacing evicted pods. They are deleted, so the Job's regular backoff, which
-    /// counts existing failed pods, misses them.
+    /// The backoff for replacing evicted pods. The Job's regular backoff counts only failed pods that
+    /// still exist, so it misses evicted ones.
     evictions: FailureBackoff,
     clock: SharedClock,
 }
@@ -71,7 +71,7 @@ impl JobController {
                 None => pod.label(JOB_NAME) == Some(key.name.as_str()),
             };
             let counted = owner.is_some_and(|owner| Some(owner.uid.as_str()) == live);
-            // An orphan that matches a running Job will be adopted.
+            // An orphaned pod that matches a running Job will be adopted and counted.
             let adopted = owner.is_none() && live.is_some();
             ours && has_tracking_finalizer(pod) && !counted && !adopted
         });
@@ -83,8 +83,8 @@ impl JobController {
         if plan.uncounted_delete {
             failure = remove_finalizers(pass, &plan.delete).await;
         }
-        // If this fails, skip the status update, which assumes that these pods were deleted. The next
-        // reconcile counts them again.
+        // If deleting the pods fails, skip the Job status update, which assumes that they are gone. The
+        // next reconcile counts them again.
         failure.and(pods::delete(pass, job, &plan.delete).await)?;
         let planned = plan.create.len();
         let results = pods::create(pass, job, plan.create).await;

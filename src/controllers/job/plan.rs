@@ -26,7 +26,7 @@ const BURST_PODS: usize = 500;
 const POD_BACKOFF: Backoff =
     Backoff { base: Duration::from_secs(10), max: Duration::from_secs(600), jitter: 0.0 };
 
-/// The changes of one reconcile, in the order in which they are applied.
+/// The pod and Job status writes of one reconcile, in the order in which they are applied.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Pods to delete.
@@ -36,17 +36,17 @@ pub struct Plan {
     pub uncounted_delete: bool,
     /// Pods to create.
     pub create: Vec<Pod>,
-    /// The new status.
+    /// The Job's new status.
     pub status: JobStatus,
     /// Events to record once the status is written: type, reason and message.
     pub events: Vec<(EventType, String, String)>,
     /// Pods whose finalizer can be removed once the status is written.
     pub release: Vec<Arc<Pod>>,
-    /// The delay after which to requeue, for a deadline or a backoff.
+    /// The delay after which to requeue the Job, for `activeDeadlineSeconds` or a failure backoff.
     pub requeue_after: Option<Duration>,
 }
 
-/// Builds a condition with both times set to `now`.
+/// Builds a Job condition with `lastProbeTime` and `lastTransitionTime` set to `now`.
 pub fn new_job_condition(
     kind: &str,
     status: &str,
@@ -82,7 +82,8 @@ pub fn has_tracking_finalizer(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|name| name == FINALIZER)
 }
 
-/// Plans the next step. `pods` are all pods of the Job.
+/// Plans the pod creations, pod deletions and status update of one Job reconcile, given all of the Job's
+/// pods.
 pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut planner = Planner::new(job, spec, pods, now);
     planner.count_finished_pods();
@@ -97,7 +98,8 @@ pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>], now: Timestamp) -> Pla
     planner.plan
 }
 
-/// How a Job finishes. It first gets SuccessCriteriaMet or FailureTarget, and later Complete or Failed.
+/// Whether and why a Job succeeds or fails. The Job first gets the SuccessCriteriaMet or FailureTarget
+/// condition, and later Complete or Failed.
 #[derive(Clone, Debug)]
 pub(super) struct JobOutcome {
     pub(super) success: bool,
@@ -115,11 +117,12 @@ pub(super) struct Planner<'a> {
     pub(super) terminating: usize,
     pub(super) succeeded: i32,
     pub(super) failed: i32,
-    /// The completed indexes in the status. `succeeded_indexes` also has those of uncounted pods.
+    /// The indexes in `status.completedIndexes`. Unlike `succeeded_indexes`, this excludes succeeded pods
+    /// that are not yet recorded in the status.
     pub(super) counted_indexes: CompletionIndexSet,
     pub(super) succeeded_indexes: CompletionIndexSet,
     pub(super) failed_indexes: Option<CompletionIndexSet>,
-    /// For each index that will be retried, the failed pod to replace.
+    /// For each completion index that will be retried, the failed pod to replace.
     pub(super) replaced: BTreeMap<i32, Arc<Pod>>,
     pub(super) outcome: Option<JobOutcome>,
 }
@@ -168,7 +171,7 @@ impl<'a> Planner<'a> {
         (set(uncounted.succeeded), set(uncounted.failed))
     }
 
-    /// Whether the pod's index is in range. Always true for a non-indexed Job.
+    /// Whether the pod's completion index is below `spec.completions`. Always true for a non-indexed Job.
     pub(super) fn has_valid_index(&self, pod: &Pod) -> bool {
         !self.is_indexed()
             || pod_completion_index(pod).is_some_and(|index| index < self.completions())
@@ -205,7 +208,7 @@ impl<'a> Planner<'a> {
     }
 
     fn backoff_limit(&self) -> i32 {
-        // With `backoffLimitPerIndex`, the overall limit defaults to unlimited.
+        // With `backoffLimitPerIndex`, `backoffLimit` defaults to unlimited.
         let default = if self.spec.backoff_limit_per_index.is_some() { i32::MAX } else { 6 };
         self.spec.backoff_limit.unwrap_or(default)
     }
@@ -450,7 +453,7 @@ impl<'a> Planner<'a> {
         surplus
     }
 
-    /// The remaining backoff for the failures since the last success.
+    /// How long to wait before creating pods, based on the pod failures since the last pod succeeded.
     fn remaining_backoff(&self) -> Duration {
         let finished = |pod: &Arc<Pod>| job_pods::finished_at(pod);
         let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
@@ -528,7 +531,7 @@ pub(super) fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// Omits a zero count, as upstream does.
+/// Maps a zero pod count to `None`, so that the Job status omits it, as upstream does.
 pub(super) fn non_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }

@@ -13,20 +13,21 @@ pub enum PolicyAction {
     Count,
     /// The failure is not counted.
     Ignore,
-    /// The pod's index fails without a retry.
+    /// The pod's completion index is marked as failed and is not retried.
     FailIndex,
     /// The whole Job fails, with this message.
     FailJob(String),
 }
 
 impl PolicyAction {
-    /// Whether the failure is counted.
+    /// Whether the pod's failure counts towards the Job's failed pods.
     pub fn counts_as_failure(&self) -> bool {
         *self != Self::Ignore
     }
 }
 
-/// Matches a failed pod against the Job's policy. Without a policy, every failure counts.
+/// Matches a failed pod against the Job's `podFailurePolicy`. Without one, every failure counts towards
+/// the backoff limit.
 pub fn match_policy(job: &Job, pod: &Pod) -> PolicyAction {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
     policy.map_or(PolicyAction::Count, |policy| match_rules(policy, pod))

@@ -32,7 +32,8 @@ fn job(spec: Value, status: Value) -> Job {
         .unwrap()
 }
 
-/// A pod that was created, and finished if its phase is terminal, at `minute` of the hour before `now`.
+/// Builds a test pod. `minute`, within the hour before the test's current time, is its creation time and,
+/// in a terminal phase, its finish time.
 fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<Pod> {
     let at = format!("2026-01-01T00:{minute:02}:00Z");
     let annotations = index.map(|index| json!({index::INDEX: index.to_string()}));
@@ -210,7 +211,7 @@ async fn a_failed_pod_creation_does_not_block_the_status() {
     let (clock, tasks) = (SystemClock::shared(), Tasks::new());
     let server = FakeServer::new(clock.clone());
     let client = server.client();
-    // A quota of one pod.
+    // Simulate a ResourceQuota that allows one pod.
     let full = AtomicBool::new(false);
     server.set_gate(move |request, _| {
         let creates_pod = request.verb == "create" && request.target.gvr == Pod::gvr();
@@ -222,7 +223,7 @@ async fn a_failed_pod_creation_does_not_block_the_status() {
     driver::start(&tasks, controller, Executor::new(client.clone(), informers, recorder));
     let (target, body) = (Target::all(&Job::gvr(), "ns"), job(json!({}), Value::Null).to_value());
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
-    // In virtual time this covers many reconciles.
+    // The clock is simulated, so this sleep lets many reconciles run.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let status = || {
         let job = Job::from_value(server.all(&Job::gvr()).remove(0)).unwrap();

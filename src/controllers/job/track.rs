@@ -17,7 +17,8 @@ use super::policy;
 use crate::controllers::common::pods::{is_ready, phase};
 use crate::reconcile::{EventType, Object};
 
-/// Maximum number of uncounted uids in the status. Further pods wait for the next reconcile.
+/// Maximum number of pod uids in `status.uncountedTerminatedPods`. Further pods wait for the next
+/// reconcile.
 const UNCOUNTED_PODS_MAX: usize = 500;
 
 impl Planner<'_> {
@@ -71,7 +72,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds finished pods to `uncountedTerminatedPods`. Returns whether the limit was reached.
+    /// Adds finished pods to `uncountedTerminatedPods`. Returns whether that list reached its size limit.
     fn record_finished(&mut self) -> bool {
         let (mut succeeded, mut failed) = self.uncounted_pod_uids();
         let mut new_indexes = 0;

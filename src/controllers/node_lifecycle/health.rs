@@ -62,7 +62,7 @@ impl Health {
         }
     }
 
-    /// Drops the state of deleted nodes.
+    /// Forgets the heartbeats of deleted nodes.
     pub fn retain(&mut self, exists: impl Fn(&str) -> bool) {
         self.nodes.retain(|name, _| exists(name));
     }

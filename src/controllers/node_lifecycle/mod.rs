@@ -43,25 +43,27 @@ const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const EFFECT: &str = "NoExecute";
 
-/// In-memory state between reconciles. Losing it only delays evictions.
+/// The node heartbeats and eviction rate limiters, kept in memory between reconciles. Losing them only
+/// delays evictions.
 #[derive(Default)]
 struct MonitorState {
     health: Health,
     zones: ZoneRateLimiters,
-    /// Name and uid of the nodes for which RegisteredNode was recorded.
+    /// Name and uid of the nodes for which a RegisteredNode event was recorded.
     known: BTreeMap<String, String>,
 }
 
 /// The events, Node status updates and taint changes planned by one reconcile.
 #[derive(Default)]
 struct Plan {
-    /// Node name, node uid, reason and message.
+    /// The events to record, each as node name, node uid, reason and message.
     events: Vec<(String, String, &'static str, String)>,
     /// Nodes that have just become unresponsive, with their new conditions.
     newly_unknown: Vec<(Arc<Node>, Vec<NodeCondition>)>,
     /// All unresponsive nodes, whose pods are marked not ready.
     unresponsive: Vec<String>,
-    /// Nodes with their new taints, and the zone whose rate limit was charged.
+    /// Nodes with their new taints and, if a rate limiter token was taken for the change, the token's
+    /// zone.
     taints: Vec<(Arc<Node>, Vec<Taint>, Option<ZoneKey>)>,
     /// The delay until the rate limit allows the next node to be tainted.
     requeue_after: Option<Duration>,
@@ -89,8 +91,8 @@ fn has_eviction_taint(node: &Node) -> bool {
     ours.any(|taint| taint.effect == EFFECT)
 }
 
-/// The `NoExecute` taint key that the Ready condition requires, if any. The outer `None` means that there
-/// is no Ready condition.
+/// The `NoExecute` taint key that a node's Ready condition calls for: `Some(None)` if the node is ready,
+/// and `None` if it has no Ready condition.
 fn required_taint(node: &Node) -> Option<Option<&'static str>> {
     match find_node_condition(node, "Ready")?.status.as_str() {
         "True" => Some(None),
@@ -129,7 +131,7 @@ impl MonitorState {
             if unresponsive {
                 plan.unresponsive.push(node.name().to_owned());
                 if let Some(conditions) = unknown_conditions(node, time) {
-                    // The next reconcile taints the node, once these conditions are written.
+                    // The next reconcile taints the node, once its `Unknown` conditions are written.
                     plan.newly_unknown.push((node.clone(), conditions));
                     continue;
                 }
@@ -210,7 +212,8 @@ impl NodeLifecycle {
         Self { nodes, leases, pods, clock, state: Mutex::default() }
     }
 
-    /// Writes the `Unknown` conditions of unresponsive nodes. Tries all and returns the first error.
+    /// Writes the `Unknown` conditions of unresponsive nodes. Continues after a failed update and returns
+    /// the first error.
     async fn mark_unknown(
         &self,
         pass: &Pass,

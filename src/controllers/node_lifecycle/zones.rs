@@ -13,7 +13,8 @@ use crate::reconcile::Object;
 
 /// Nodes per second that are tainted in a zone (upstream's `--node-eviction-rate`).
 const RATE: f64 = 0.1;
-/// The rate in a large, partially disrupted zone (`--secondary-node-eviction-rate`).
+/// Nodes per second that are tainted in a large, partially disrupted zone
+/// (`--secondary-node-eviction-rate`).
 const SECONDARY_RATE: f64 = 0.01;
 /// A zone with more nodes than this is large (`--large-cluster-size-threshold`). Evictions stop in a
 /// smaller zone that is partially disrupted.
@@ -22,9 +23,9 @@ const LARGE_ZONE_NODES: usize = 50;
 const UNHEALTHY_FRACTION: f64 = 0.55;
 /// The minimum number of unready nodes for a partial disruption.
 const UNHEALTHY_NODES_MIN: usize = 3;
-/// The token bucket size, in nodes.
+/// The burst size of a zone's eviction rate limiter, in nodes.
 const BURST: f64 = 1.0;
-/// Tolerance for the floating-point error of repeated refills.
+/// Tolerance for the floating-point error that accumulates when a token bucket is refilled.
 const ROUNDING: f64 = 1e-6;
 
 /// The label that excludes a node from zone health.
@@ -84,13 +85,14 @@ impl EvictionTokenBucket {
 pub enum ClusterOutage {
     /// At least one node is ready.
     None,
-    /// A node is ready again; returned once after a full outage.
+    /// A node is ready again after all nodes were unready. Reported only once per outage.
     Over,
     /// No node is ready.
     Full,
 }
 
-/// A token bucket for each zone. A restart refills them, which allows one extra eviction.
+/// A token bucket for each zone, limiting how fast nodes get `NoExecute` taints. A controller restart
+/// refills the buckets, which allows one extra node eviction.
 #[derive(Default)]
 pub struct ZoneRateLimiters {
     buckets: BTreeMap<ZoneKey, EvictionTokenBucket>,
@@ -122,13 +124,14 @@ impl ZoneRateLimiters {
         }
     }
 
-    /// The delay until the zone has a token, or `None` if its rate is zero.
+    /// The delay until the zone's rate limiter allows tainting another node, or `None` if evictions in
+    /// the zone are stopped.
     pub fn wait(&self, zone: &ZoneKey) -> Option<Duration> {
         let bucket = self.buckets.get(zone).filter(|bucket| bucket.rate > 0.0)?;
         Some(Duration::from_secs_f64((1.0 - bucket.tokens).max(0.0) / bucket.rate))
     }
 
-    /// Takes a token for tainting one node, if the zone has one.
+    /// Takes a token from the zone's rate limiter to taint one node. Returns whether one was available.
     pub fn take(&mut self, zone: &ZoneKey) -> bool {
         let Some(bucket) = self.buckets.get_mut(zone) else { return false };
         let available = bucket.rate > 0.0 && bucket.tokens >= 1.0 - ROUNDING;
@@ -138,7 +141,7 @@ impl ZoneRateLimiters {
         available
     }
 
-    /// Returns a token from [`Zones::take`] that was not used.
+    /// Gives an unused token from [`Self::take`] back to the zone's rate limiter.
     pub fn refund_token(&mut self, zone: &ZoneKey) {
         if let Some(bucket) = self.buckets.get_mut(zone) {
             bucket.tokens = (bucket.tokens + 1.0).min(BURST);

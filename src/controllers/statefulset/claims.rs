@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use super::identity::{is_in_range, ordinal};
 use crate::reconcile::Object;
 
-/// Whether `whenDeleted` and `whenScaled` are `Delete`.
+/// Whether the PVC retention policy's `whenDeleted` and `whenScaled` are each set to `Delete`.
 fn retention_delete_flags(set: &StatefulSet) -> (bool, bool) {
     let policy =
         set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
@@ -20,7 +20,7 @@ fn retention_delete_flags(set: &StatefulSet) -> (bool, bool) {
     })
 }
 
-/// Whether a reference has the kind and name of `object`, regardless of the uid.
+/// Whether an owner reference has the kind and name of `object`, regardless of the uid.
 fn refers_to<T: Object>(reference: &OwnerReference, object: &T) -> bool {
     reference.kind == T::KIND
         && reference.api_version == T::API_VERSION
@@ -50,7 +50,8 @@ pub fn has_other_controller(claim: &PersistentVolumeClaim, set: &StatefulSet, po
         })
 }
 
-/// The desired owners of a pod's claim, or `None` if it already has them.
+/// The owner references that the retention policy requires on a pod's PVC, or `None` if the PVC already
+/// has them.
 pub fn owners(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,

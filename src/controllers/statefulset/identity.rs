@@ -16,7 +16,7 @@ const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The label with the pod's ordinal.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// The ordinal in a pod's name, if the name belongs to the set.
+/// The ordinal in a pod's name, if the name has the form `<StatefulSet name>-<ordinal>`.
 pub fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     let (prefix, number) = pod.name().rsplit_once('-')?;
     let digits = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
@@ -26,23 +26,23 @@ pub fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     number.parse().ok()
 }
 
-/// `spec.ordinals.start`.
+/// Returns the StatefulSet's first pod ordinal, `spec.ordinals.start`.
 pub fn start(set: &StatefulSet) -> i32 {
     let ordinals = set.spec.as_ref().and_then(|spec| spec.ordinals.as_ref());
     ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0)
 }
 
-/// `spec.replicas`.
+/// Returns the StatefulSet's `spec.replicas`.
 pub fn replicas(set: &StatefulSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// Whether the ordinal is in the desired range.
+/// Whether a pod ordinal is one of the `spec.replicas` ordinals that begin at `spec.ordinals.start`.
 pub fn is_in_range(set: &StatefulSet, ordinal: i32) -> bool {
     ordinal >= start(set) && ordinal - start(set) < replicas(set)
 }
 
-/// The claims of the pod with this ordinal, each with its volume name.
+/// The PVCs of the pod with this ordinal, each with the name of the pod volume that uses it.
 pub fn volume_claims_for_ordinal(
     set: &StatefulSet,
     ordinal: i32,
@@ -62,7 +62,7 @@ pub fn volume_claims_for_ordinal(
         .collect()
 }
 
-/// Sets a pod's identity labels and claim volumes.
+/// Sets a pod's name and ordinal labels, and the volumes that refer to its PVCs.
 pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     let name = pod.name().to_owned();
     let labels = pod.metadata.labels.get_or_insert_default();
@@ -82,7 +82,7 @@ pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     volumes.splice(0..0, own);
 }
 
-/// Whether a pod has its name label and claim volumes.
+/// Whether a pod has its `pod-name` label and the volumes that refer to its PVCs.
 pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     pod.label(POD_NAME) == Some(pod.name())

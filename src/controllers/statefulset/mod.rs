@@ -46,14 +46,14 @@ pub struct StatefulSetController {
     clock: SharedClock,
 }
 
-/// The current revision, the update revision, and all revisions of a set.
+/// A StatefulSet's ControllerRevisions: the current revision, the update revision, and the full history.
 struct RevisionHistory {
     current: Arc<ControllerRevision>,
     update: Arc<ControllerRevision>,
     all: Vec<Arc<ControllerRevision>>,
 }
 
-/// Records upstream's event for an operation on a pod or claim.
+/// Records the success or failure event for an operation on a pod or PVC, worded as upstream.
 fn record_event(pass: &Pass, set: &StatefulSet, verb: &str, subject: &str, result: &Result<()>) {
     match result {
         Ok(()) => {
@@ -128,7 +128,7 @@ impl StatefulSetController {
         Err(Status::already_exists(&ControllerRevision::gvr(), revision.name()))
     }
 
-    /// Creates the missing claims of a pod.
+    /// Creates a pod's missing PVCs from the StatefulSet's `volumeClaimTemplates`.
     async fn create_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
         for (_, claim) in identity::volume_claims_for_ordinal(set, pod_ordinal) {
@@ -152,7 +152,7 @@ impl StatefulSetController {
         Ok(())
     }
 
-    /// The existing claims of a pod.
+    /// The existing PVCs of a StatefulSet pod.
     fn existing_pod_claims(&self, set: &StatefulSet, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
         let all = identity::volume_claims_for_ordinal(set, pod_ordinal);

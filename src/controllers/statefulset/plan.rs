@@ -19,20 +19,21 @@ use crate::reconcile::Object;
 /// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
 
-/// The existing pods in the desired range, by ordinal. It is a map because `spec.replicas` can be too
-/// large for a vector.
+/// The existing pods that the StatefulSet should keep, by ordinal. A map, because `spec.replicas` can be
+/// too large to allocate a vector for.
 type Replicas<'a> = BTreeMap<i32, &'a Arc<Pod>>;
 
 /// An operation on one pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Creates the pod's claims, then the pod.
+    /// Creates the pod's PVCs, then the pod.
     Create(Box<Pod>),
     /// Deletes the pod.
     Delete(Arc<Pod>),
-    /// Creates the claims of a pending or condemned pod and updates their owners.
+    /// Creates the missing PVCs of a pod that is pending or being scaled down, and updates their owner
+    /// references.
     Claims(Arc<Pod>),
-    /// Repairs the pod's identity and the owners of its claims.
+    /// Repairs the pod's identity labels and volumes, and the owner references of its PVCs.
     Update(Arc<Pod>),
 }
 
@@ -44,14 +45,14 @@ impl Step {
     }
 }
 
-/// The planning inputs of one StatefulSet.
+/// The state from which the pod operations of one StatefulSet are planned.
 pub struct Planner<'a> {
     pub set: &'a StatefulSet,
     /// The revision in `status.currentRevision`.
     pub current: &'a ControllerRevision,
-    /// The revision of the current template.
+    /// The update revision: the ControllerRevision that matches `spec.template`.
     pub update: &'a ControllerRevision,
-    /// Whether the owner references of a pod's claims are up to date.
+    /// Whether the owner references of a pod's PVCs match the retention policy.
     pub owned: &'a dyn Fn(&Pod) -> bool,
     /// Whether a pod must wait for the PVCs of the previous pod with its name to be deleted.
     pub stale: &'a dyn Fn(&Pod) -> bool,
@@ -92,8 +93,8 @@ impl Planner<'_> {
         policy == Some("Parallel")
     }
 
-    /// Builds a missing pod: from the update revision at or above the partition, otherwise from the
-    /// current one.
+    /// Builds a missing pod from the update revision if its ordinal is at or above the rolling update
+    /// partition, otherwise from the current revision.
     fn new_pod(&self, ordinal: i32) -> Pod {
         let old_replicas = match partition(self.set) {
             Some(None) => {
@@ -106,7 +107,7 @@ impl Planner<'_> {
         identity::new_pod(self.set, if old { self.current } else { self.update }, ordinal)
     }
 
-    /// Plans the steps for all pods of the set, which may be in any order.
+    /// Plans the pod creations, updates and deletions for a StatefulSet. `pods` need not be sorted.
     pub fn plan(&self, pods: &[Arc<Pod>]) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.set.is_deleting() {
@@ -134,7 +135,8 @@ impl Planner<'_> {
         steps
     }
 
-    /// Plans the steps for the desired replicas. Returns whether all later steps must wait.
+    /// Plans the creation or repair of the pods in the desired ordinal range. Returns whether scale-down
+    /// and rolling update must wait for one of them.
     fn process_replicas(&self, wanted: &Replicas<'_>, steps: &mut Vec<Step>) -> bool {
         let (first, mut created) = (start(self.set), 0);
         for ordinal in first..first.saturating_add(replicas(self.set)) {
@@ -177,7 +179,8 @@ impl Planner<'_> {
         !available
     }
 
-    /// Deletes condemned pods, highest ordinal first. Returns whether the update must wait.
+    /// Deletes the pods outside the desired ordinal range, highest ordinal first. Returns whether the
+    /// rolling update must wait.
     fn scale_down(
         &self,
         wanted: &Replicas<'_>,
@@ -219,7 +222,7 @@ impl Planner<'_> {
             let Some(pod) = wanted.get(&first.saturating_add(offset)) else { return };
             let updated = pod.label(HASH) == Some(self.update.name());
             if !updated && !pod.is_deleting() {
-                // A terminal pod may already have a delete step.
+                // The deletion of a Failed or Succeeded pod may already be planned.
                 let deletes_pod =
                     |step: &Step| matches!(step, Step::Delete(it) if it.uid() == pod.uid());
                 if !steps.iter().any(deletes_pod) {
@@ -233,7 +236,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Computes the status from the pods.
+    /// Computes the StatefulSet's status from its pods.
     pub fn status(&self, pods: &[Arc<Pod>]) -> StatefulSetStatus {
         let count = |predicate: &dyn Fn(&Pod) -> bool| {
             i32::try_from(pods.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)

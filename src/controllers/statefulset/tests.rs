@@ -15,7 +15,7 @@ fn test_stateful_set(spec: Value) -> StatefulSet {
     serde_json::from_value(set).unwrap()
 }
 
-/// `state` is a pod phase, "Ready" or "Terminating".
+/// Builds a test pod with ordinal `number`. `state` is a pod phase, "Ready" or "Terminating".
 fn pod(number: i32, revision: &str, state: &str) -> Arc<Pod> {
     let ready = if matches!(state, "Ready" | "Terminating") { "True" } else { "False" };
     let phase = if matches!(state, "Ready" | "Terminating") { "Running" } else { state };
@@ -35,7 +35,8 @@ fn revision(name: &str) -> ControllerRevision {
     serde_json::from_value(revision).unwrap()
 }
 
-/// Formats the planned steps, such as "+0 new" or "-2".
+/// Formats the planned pod operations: "+0 new" creates ordinal 0 at revision "new", and "-2" deletes
+/// ordinal 2.
 fn format_planned_steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
     let planner = Planner {
         set,

@@ -150,12 +150,13 @@ fn register_event_handlers(on: &mut EventHandlers) {
     );
 }
 
-/// Whether the attachment has a name that this controller generates. Others are ignored.
+/// Whether the VolumeAttachment has a name that this controller generates. Other VolumeAttachments are
+/// ignored.
 fn is_managed(attachment: &VolumeAttachment) -> bool {
     attachment.name().strip_prefix("csi-").is_some_and(|hash| hash.len() == 64)
 }
 
-/// The pods that need a volume on their node.
+/// The pods that need the PersistentVolume attached to their node.
 fn pods_using_volume(state: &VolumeControllerState, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
@@ -275,8 +276,8 @@ fn plan_node_volume_status(
             Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
                 attached.extend(unique_volume_name(&volume).map(|name| (name, volume)));
             }
-            // The attachment's PersistentVolume is deleted, so the `ATTACHMENTS` controller cannot find
-            // it. Delete it here once the node no longer uses the volume.
+            // The PersistentVolume is gone, so the per-volume reconcile cannot find this
+            // VolumeAttachment. Delete it here once the node no longer uses the volume.
             None if !in_use
                 .iter()
                 .any(|it| attachment_name(it, &key.name).as_deref() == Some(attachment.name())) =>

@@ -1,7 +1,7 @@
-//! Binds claims to volumes, or asks a provisioner for one (upstream's `syncClaim`).
+//! Binds PVCs to PVs, or requests dynamic provisioning (upstream's `syncClaim`).
 //!
-//! The volume is written first: its resourceVersion decides between claims that race for it, and
-//! a binding that was interrupted is found again through its `claimRef`.
+//! The PV is updated before the PVC: a resourceVersion conflict lets only one of several competing PVCs
+//! win, and an interrupted binding is resumed from the PV's `claimRef`.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
@@ -94,7 +94,7 @@ fn bind_or_provision(
     request_provisioning(claim, &class.provisioner)
 }
 
-/// Assigns the default class to a claim that was created before one existed.
+/// Assigns the default StorageClass to a PVC that was created before a default existed.
 fn assign_default_class(
     state: &VolumeControllerState,
     claim: &PersistentVolumeClaim,
@@ -127,7 +127,7 @@ fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Opt
         .then(|| normal_event(claim, "ExternalProvisioning", &message))
 }
 
-/// Binds a claim that has `spec.volumeName` set.
+/// Binds a PVC to the PV named in its `spec.volumeName`.
 fn bind_to_named_volume(
     state: &VolumeControllerState,
     claim: &PersistentVolumeClaim,
@@ -154,7 +154,7 @@ fn bind_to_named_volume(
     Some(warning_event(claim, "VolumeMismatch", &message))
 }
 
-/// Completes the status of a bound claim, or marks it as Lost.
+/// Updates the status of a bound PVC, or marks it as Lost if it no longer has its PV.
 fn sync_bound_claim(
     state: &VolumeControllerState,
     claim: &PersistentVolumeClaim,

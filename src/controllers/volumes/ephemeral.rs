@@ -1,4 +1,4 @@
-//! Creates the claims of generic ephemeral volumes. The pod owns them, so they are deleted with it.
+//! Creates the PVCs of generic ephemeral volumes. The pod owns its PVCs, so they are deleted with it.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

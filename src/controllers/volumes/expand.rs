@@ -1,4 +1,4 @@
-//! Expands local-path volumes whose claim has grown. CSI drivers bring their own resizer.
+//! Expands local-path PVs when their PVC requests more storage. CSI drivers bring their own resizer.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         });
     }
     let storage = json!({"storage": wanted.to_string()});
-    // This may also shrink the volume: a user can lower a request that the node had no space for.
+    // The PV's capacity may also shrink: a user can lower a PVC request that the node had no space for.
     if capacity(volume) != wanted {
         return Some(ReconcilePlan::from_changes([Change::merge_exact(
             volume,

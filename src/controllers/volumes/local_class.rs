@@ -12,8 +12,8 @@ use crate::client::{PatchKind, Target};
 use crate::object::storage_class::{BUILT_IN, IS_DEFAULT, PROVISIONER};
 use crate::reconcile::{Change, Object, ObjectKey};
 
-/// The delay before a deleted class is recreated, so that users can replace it and clients see the
-/// deletion.
+/// The delay before the deleted built-in StorageClass is recreated, so that users can replace it and
+/// clients see the deletion.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
@@ -58,8 +58,8 @@ fn plan_class_creation(is_default: bool) -> ReconcilePlan {
         "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    // Drop field ownership, so that a server-side apply of another class has no conflicts. One entry must
-    // stay: without any, an apply assigns all fields to `before-first-apply`.
+    // Clear `managedFields`, so that users can replace the StorageClass by server-side apply without
+    // conflicts. One entry must stay: without any, an apply assigns all fields to `before-first-apply`.
     let body = json!({"metadata": {"managedFields": [{
         "manager": "clusterd", "operation": "Update", "apiVersion": "storage.k8s.io/v1",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {}}},

@@ -68,7 +68,7 @@ fn csi_volume_handle(volume: &PersistentVolume) -> &str {
     csi_source(volume).map_or("", |source| &source.volume_handle)
 }
 
-/// Whether the data is deleted when the volume is released.
+/// Whether the PV's data on the node is deleted when the PV is released.
 fn deletes_data(volume: &PersistentVolume) -> bool {
     reclaim_policy(volume) == "Delete" && !claim_uid(volume).is_empty()
 }
@@ -110,7 +110,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         (deletion_request_states(&node), BTreeSet::new(), Map::new());
     for volume in released {
         let handle = csi_volume_handle(volume);
-        // Another volume refers to the same data, or the handle is invalid and so has no data.
+        // No data needs deleting if another PV has the same volume handle, or the handle is invalid.
         if remaining.contains(handle) || !is_valid_volume_handle(handle) {
             plan.changes.extend(remove(volume));
             continue;

@@ -43,7 +43,7 @@ pub(super) fn csi_volume_attribute<'a>(
     source.volume_attributes.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The node of a local-path volume.
+/// The name of the node that stores a local-path PV's data.
 pub(super) fn volume_node_name(volume: &PersistentVolume) -> Option<&str> {
     csi_volume_attribute(volume, NODE_ATTRIBUTE).filter(|node| !node.is_empty())
 }
@@ -116,8 +116,8 @@ fn create_volume_change(
     {
         attributes[ENFORCE_SIZE] = "true".into();
     }
-    // Tools expect node affinity on the hostname label, but only the node name is certain to be unique,
-    // so use the label only if it equals the name.
+    // Tools expect a PV's node affinity to use the hostname label, but only the node name is certain to
+    // be unique, so use the label only if it equals the node name.
     let (list, key) = match node.label(HOSTNAME) == Some(node.name()) {
         true => ("matchExpressions", HOSTNAME),
         false => ("matchFields", "metadata.name"),

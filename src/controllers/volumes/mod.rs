@@ -76,7 +76,7 @@ enum WritePrecondition {
     /// The target object does not exist, or has a uid other than this one. With an empty uid, it must not
     /// exist at all.
     Gone(Target, String),
-    /// No scheduled pod uses the claim.
+    /// No scheduled pod uses this PVC.
     Unused(Arc<PersistentVolumeClaim>),
 }
 
@@ -129,7 +129,7 @@ struct ControllerDefinition {
     keys: fn(&VolumeControllerState) -> Vec<ObjectKey>,
     /// Adds the informer indexes that the controller needs and registers its event handlers.
     watch: fn(&mut EventHandlers),
-    /// Plans the writes for one key. Returns `None` if there is nothing to do.
+    /// Plans the API writes for one work queue key. Returns `None` if there is nothing to do.
     plan: fn(&VolumeControllerState, &ObjectKey) -> Option<ReconcilePlan>,
 }
 
@@ -141,7 +141,7 @@ struct EventHandlers {
 }
 
 impl EventHandlers {
-    /// Enqueues the keys that `keys` returns for each informer event.
+    /// Registers an informer event handler that maps each event to work queue keys with `keys`.
     fn enqueue_on_event<T: Object>(
         &mut self,
         informer: fn(&VolumeControllerState) -> &Informer<T>,
@@ -153,7 +153,8 @@ impl EventHandlers {
         }));
     }
 
-    /// Enqueues the keys that `keys` returns for the old and the new object of each event.
+    /// Registers an informer event handler that maps both the old and the new object to work queue keys
+    /// with `keys`.
     fn enqueue_on_object_change<T: Object>(
         &mut self,
         informer: fn(&VolumeControllerState) -> &Informer<T>,

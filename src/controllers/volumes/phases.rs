@@ -30,7 +30,7 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     plan,
 };
 
-/// `spec.persistentVolumeReclaimPolicy`.
+/// Returns the PV's `spec.persistentVolumeReclaimPolicy`.
 pub(super) fn reclaim_policy(volume: &PersistentVolume) -> &str {
     let spec = volume.spec.as_ref();
     spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()).unwrap_or("Retain")
@@ -58,7 +58,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             Some(ReconcilePlan::from_changes([warning_event(&*claim, "VolumeMismatch", &message)]))
         }
         name if name == volume.name() => set_phase(state, volume, "Bound", None),
-        // The claim got another volume while this one was provisioned.
+        // The PVC was bound to another PV while this PV was being provisioned, so release this PV.
         _ if volume.annotation(PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" => {
             plan_volume_release(state, volume)
         }
@@ -105,7 +105,8 @@ fn plan_volume_release(
     Some(plan)
 }
 
-/// Frees a volume whose claim is bound elsewhere. A user's pre-binding is kept.
+/// Unbinds a PV whose PVC is bound to another PV. A `claimRef` that a user set to pre-bind the PV is
+/// kept.
 fn unbind(volume: &PersistentVolume) -> Option<ReconcilePlan> {
     let mut freed = volume.clone();
     let spec = freed.spec.as_mut()?;

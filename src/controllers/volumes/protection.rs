@@ -1,6 +1,8 @@
-//! Finalizers that keep claims, volumes and attributes classes while they are in use.
+//! Protection finalizers, which keep PVCs, PVs and VolumeAttributesClasses from being deleted while in
+//! use.
 //!
-//! Admission adds them to new objects; these controllers add them to older ones and remove them.
+//! Admission adds the finalizers to new objects. These controllers add missing ones, and remove them once
+//! a deleted object is unused.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
@@ -110,7 +112,7 @@ pub(super) fn json_blocks_deletion(pod: &[u8], claim: &PersistentVolumeClaim) ->
         && serde_json::from_slice::<Pod>(pod).is_ok_and(|pod| blocks_deletion(&pod, claim))
 }
 
-/// The requested, current and target attributes class of a claim.
+/// The names of a PVC's requested, current and target VolumeAttributesClass.
 fn attributes_classes(claim: &PersistentVolumeClaim) -> [&str; 3] {
     let status = claim.status.as_ref();
     let current = status.and_then(|it| it.current_volume_attributes_class_name.as_deref());

@@ -63,7 +63,7 @@ pub async fn attach(
     quiet: bool,
 ) -> anyhow::Result<()> {
     let has_tty = container_has_tty(pod, container);
-    // Raw mode is needed only when input is forwarded.
+    // Put the local terminal in raw mode only if stdin is forwarded.
     let raw = has_tty && stdin && terminal::stdin_is_terminal();
     if !quiet {
         eprintln!(

@@ -228,7 +228,8 @@ fn permission_rows(status: &Value) -> Vec<Vec<String>> {
             .for_each(|url| add(["", "", "", url], rule));
     }
     let mut lines: Vec<_> = lines.into_iter().map(|(key, verbs)| (verbs.join(" "), key)).collect();
-    // kubectl sorts the bracketed strings, in which `]` sorts after `/`.
+    // Match kubectl's row order: it sorts cells formatted as `[a b]`, so the closing `]` affects the
+    // comparison.
     lines.sort_by_key(|(verbs, [group, resource, name, url])| {
         [verbs, *group, *resource, *name, *url].map(|part| format!("{part}]"))
     });

@@ -1,6 +1,6 @@
 //! `ctl config`: views the kubeconfig and switches contexts.
 //!
-//! It runs without a `Session`, so that it still works when the current context is invalid.
+//! It creates no API client, so that it still works when the current context is invalid.
 
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -185,7 +185,7 @@ fn redact_credentials(config: &mut Value) {
     }
 }
 
-/// Replaces the file atomically. Its mode is preserved because it contains private keys.
+/// Replaces the kubeconfig atomically. The file mode is preserved because the file contains private keys.
 fn replace_kubeconfig_file(path: &Path, text: &str) -> anyhow::Result<()> {
     // Write to the target of a symlink instead of replacing the link.
     let path = std::fs::canonicalize(path)?;

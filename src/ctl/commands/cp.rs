@@ -16,7 +16,7 @@ use crate::ctl::streaming::remote_command;
 use crate::object::Value;
 use crate::stdx::progress::{self, StderrWriter};
 
-/// Size of the pipe between the tar task and the connection.
+/// Size of the in-memory pipe between the local tar task and the exec connection to the container.
 const BUFFER_BYTES: usize = 256 * 1024;
 /// Size of a tar header, and the unit to which file contents are padded.
 const TAR_BLOCK_BYTES: u64 = 512;

@@ -108,7 +108,7 @@ impl Delete {
         let mut code = 0;
         let mut deleted = Vec::new();
         let mut all = self.resolve_objects(session).await?;
-        // Delete CRDs last, because that also deletes their custom resources.
+        // Delete CRDs last, because deleting a CRD also deletes its custom resources.
         all.sort_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
         for info in all {
             let target = session.target(info.kind, &info.namespace, &info.name);

@@ -355,7 +355,7 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Opti
 /// The UIDs of the pods on a node, keyed by "namespace/name".
 type PodUids = HashMap<String, String>;
 
-/// Watches the pods on a node and publishes each change to `sender`.
+/// Watches the pods on a node and publishes their current UIDs to `sender` after each change.
 async fn watch_node_pods(
     session: &Session,
     node: &str,

@@ -155,7 +155,7 @@ impl Edit {
 struct ListFieldConflict {
     /// The current value of the modified lists, as YAML.
     theirs: String,
-    /// The live object.
+    /// The object as currently stored on the API server.
     current: Value,
     /// The live object with the user's edit applied.
     merged: Value,
@@ -204,7 +204,7 @@ fn replaced_list_paths<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
 async fn open_editor(path: &std::path::Path) -> anyhow::Result<()> {
     let set = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = set("KUBE_EDITOR").or_else(|| set("EDITOR")).unwrap_or_else(|| "vi".to_owned());
-    // Use a shell, because the variable may contain flags and quotes.
+    // Run the editor through a shell, because `$KUBE_EDITOR` or `$EDITOR` may contain flags and quotes.
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", &format!("{editor} \"$0\"")]).arg(path);
     let status = command.status().await?;

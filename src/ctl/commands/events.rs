@@ -1,6 +1,6 @@
-//! `ctl events`: lists events from the server's Table.
+//! `ctl events`: lists events, using the API server's Table format.
 //!
-//! The server orders them by name, so they are sorted here by time, oldest first.
+//! The server orders events by name, so they are sorted here by time, oldest first.
 
 use clap::Args;
 

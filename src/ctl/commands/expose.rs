@@ -57,8 +57,8 @@ pub struct Expose {
     mutation: MutationFlags,
 }
 
-/// The objects to expose. Unlike `Selection` it has no `--selector`, which here is the Service's
-/// selector.
+/// The objects to expose. Unlike other commands, `expose` cannot choose them with `--selector`, because
+/// that flag sets the Service's pod selector.
 #[derive(Args, Clone, Debug)]
 struct ObjectsToExpose {
     /// TYPE NAME, or TYPE/NAME

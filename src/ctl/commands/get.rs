@@ -61,7 +61,7 @@ pub struct Get {
     raw: Option<String>,
 }
 
-/// A requested kind and object names. `None` selects all objects.
+/// One resource type to get, and the requested object names. Without names, all objects are listed.
 struct ResourceQuery<'s> {
     kind: &'s Kind,
     names: Option<Vec<String>>,
@@ -132,8 +132,8 @@ impl Get {
         session.target(kind, namespace, name)
     }
 
-    /// Fetches the objects of one query in the media type `accept`. Errors are printed and set the exit
-    /// code `code`.
+    /// Fetches the requested objects of one resource type in the media type `accept`. On an error, prints
+    /// it and sets the command's exit code.
     async fn fetch(
         &self,
         session: &Session,

@@ -307,8 +307,8 @@ async fn copy_streams(
         _ = upload => {}
         () = download => {}
     }
-    // An aborted download leaves an unread stream, which would block the whole SPDY connection, including
-    // the error stream. Reset it before waiting for errors.
+    // An aborted download leaves an unread data stream, which would block the whole SPDY connection.
+    // Reset the data stream before reading the error stream.
     drop(receiver);
     sender.reset();
     let mut text = Vec::new();

@@ -246,7 +246,8 @@ async fn report_rollout_status(
     result.map_err(|_| anyhow::anyhow!("timed out waiting for the condition"))?
 }
 
-/// Returns whether the history is stored in ReplicaSets instead of ControllerRevisions.
+/// Returns whether the workload is a Deployment, whose rollout history is in ReplicaSets instead of
+/// ControllerRevisions.
 fn is_deployment(workload: &ObjectInfo<'_>) -> bool {
     workload.kind.qualified_name() == "deployment.apps"
 }

@@ -114,7 +114,8 @@ fn matches_wildcard(pattern: &str, name: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Builds a patch from the per-container changes that `update` returns, or `None` if there are none.
+/// Builds a strategic merge patch by calling `update` for each container. Returns `None` if no container
+/// changes.
 fn build_containers_patch(
     info: &ObjectInfo<'_>,
     mut update: impl FnMut(&str, &Value) -> Option<Value>,

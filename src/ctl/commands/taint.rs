@@ -1,7 +1,7 @@
 //! `ctl taint`: adds (`KEY=VALUE:EFFECT`) and removes (`KEY:EFFECT-`) node taints.
 //!
-//! The whole list is sent, conditional on the resource version that was read. Taints are identified by
-//! key and effect, so merging by key alone could drop one.
+//! The node's whole taint list is replaced, with its resourceVersion as a precondition. Taints are
+//! identified by key and effect, so merging by key alone could drop one.
 
 use clap::Args;
 use serde_json::json;
@@ -72,7 +72,8 @@ impl TaintSpec {
         Self { key: text("key"), value: text("value"), effect: text("effect") }
     }
 
-    /// Returns whether `other` has the same key and, if `self` has an effect, the same effect.
+    /// Returns whether the taint `other` has this taint's key and, if this taint specifies an effect, its
+    /// effect.
     fn matches(&self, other: &Self) -> bool {
         self.key == other.key && (self.effect.is_empty() || self.effect == other.effect)
     }
@@ -123,7 +124,8 @@ impl TaintChanges {
         Ok(changes)
     }
 
-    /// Returns the node's new taints and the operation to report. Unaffected taints are copied as is.
+    /// Returns the node's new taints and the verb for the result message, such as "tainted". Unaffected
+    /// taints are copied as is.
     fn apply(
         &self,
         node: &str,

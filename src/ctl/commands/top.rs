@@ -197,7 +197,7 @@ async fn print_node_usage(
             (percentage(usage.millis, available.millis), percentage(usage.bytes, available.bytes));
         rows.push(vec![meta::name(item).to_owned(), cpu, cpu_percent, memory, memory_percent]);
     }
-    // The remaining nodes have no metrics.
+    // Also list the nodes for which the Metrics API returned no usage.
     for node in &all {
         let unknown = std::iter::repeat_n("<unknown>".to_owned(), 4);
         rows.push([meta::name(node).to_owned()].into_iter().chain(unknown).collect());

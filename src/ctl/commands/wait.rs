@@ -51,7 +51,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The value of `--for`.
+/// The condition to wait for, parsed from `--for`.
 #[derive(Clone, Debug, PartialEq)]
 enum WaitCondition {
     Condition(String, String),
@@ -86,7 +86,8 @@ impl std::str::FromStr for WaitCondition {
     }
 }
 
-/// Returns whether the condition has the given status and has observed the current generation.
+/// Returns whether the object's status condition `name` has the status `value` and is not from an older
+/// generation.
 fn condition_met(object: &Value, name: &str, value: &str) -> bool {
     let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
     let mut conditions = conditions.into_iter().flatten();

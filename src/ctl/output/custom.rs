@@ -15,11 +15,11 @@ use crate::object::quantity::Quantity;
 pub enum Output {
     /// A format that all commands support.
     Standard(OutputFormat),
-    /// `jsonpath=TEMPLATE`
+    /// Prints the result of a JSONPath template: `-o jsonpath=TEMPLATE`.
     Path(Template),
-    /// `go-template=TEMPLATE`
+    /// Prints the result of a Go template: `-o go-template=TEMPLATE`.
     Go(GoTemplate),
-    /// `custom-columns=HEADER:PATH,…`
+    /// Prints a table with one JSONPath per column: `-o custom-columns=HEADER:PATH,…`.
     Columns(Vec<(String, Template)>),
 }
 

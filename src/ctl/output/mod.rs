@@ -41,7 +41,7 @@ pub enum OutputFormat {
     Wide,
     Json,
     Yaml,
-    /// `kind/name`.
+    /// Only the `kind/name` of each object.
     Name,
 }
 

@@ -44,7 +44,7 @@ pub enum ResourceRef<'s> {
 #[derive(Clone, Debug)]
 pub struct ObjectInfo<'s> {
     pub kind: &'s Kind,
-    /// Empty for cluster-scoped objects.
+    /// The object's namespace, or empty if it is cluster-scoped.
     pub namespace: String,
     pub name: String,
     /// The object as fetched from the server or read from the manifest.
@@ -221,7 +221,7 @@ pub async fn from_files<'s>(
         }
         found.push(info);
     }
-    // Custom resources go after the CRDs that define them.
+    // Order custom resources after the CRDs that define them.
     found.sort_by_key(|info| pending_crds::is_pending(info.kind));
     Ok(found)
 }

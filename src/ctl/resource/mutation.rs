@@ -1,7 +1,7 @@
 //! Flags and helpers shared by commands that modify objects.
 //!
-//! They keep `--dry-run` and `--output` consistent across commands. A client-side dry run applies the
-//! same patch locally.
+//! They keep `--dry-run` and `--output` consistent across commands. With `--dry-run=client`, the patch is
+//! applied locally instead of being sent.
 
 use clap::{Args, ValueEnum};
 

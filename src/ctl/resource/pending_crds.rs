@@ -13,7 +13,7 @@ use crate::object::{Gvr, Value, meta};
 const ATTEMPTS: usize = 100;
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the kinds that `object` defines if it is a CRD. Their `verbs` are empty.
+/// If `object` is a CRD, returns discovery entries for the kinds that it defines, with no verbs.
 pub(super) fn kinds_defined_by_crd(object: &Value) -> Vec<Kind> {
     if object["kind"] != "CustomResourceDefinition" {
         return Vec::new();

@@ -25,7 +25,7 @@ const RETRIES_MAX: u32 = 8;
 pub enum WatcherEvent {
     /// An object was listed, added or modified. Holds its current state.
     Applied(Value),
-    /// The list is complete. The following events come from the watch.
+    /// The initial list or a relist is complete. The following events come from the watch.
     InitDone,
     /// An object was deleted.
     Deleted(Value),
@@ -143,7 +143,8 @@ impl<'s> Watcher<'s> {
     }
 }
 
-/// Counts consecutive watch failures. Callers reset it when an event arrives.
+/// Counts consecutive watch failures, for the retry backoff. Callers reset the count when a watch event
+/// arrives.
 #[derive(Default)]
 pub struct WatchRetry(u32);
 

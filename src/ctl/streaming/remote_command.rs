@@ -40,7 +40,7 @@ pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// The local streams to connect to the remote process.
 pub struct Streams {
-    /// `None` if stdin is not forwarded.
+    /// The input to forward to the remote process, or `None` if stdin is not forwarded.
     pub stdin: Option<Box<dyn AsyncRead + Send + Unpin>>,
     pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
     pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
@@ -51,7 +51,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Uses the standard streams of this process.
+    /// Returns streams connected to this process's own stdin, stdout and stderr.
     pub fn stdio(stdin: bool, tty: bool) -> Self {
         Self {
             stdin: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
@@ -196,7 +196,7 @@ fn resize_message(extra: u16) -> Message {
     channel_message(RESIZE, size.as_bytes())
 }
 
-/// Extracts the exit code from the final status.
+/// Extracts the remote process's exit code from the Status that ends an exec or attach session.
 pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
     if status.status == "Success" {
         return Ok(0);

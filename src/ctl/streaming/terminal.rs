@@ -22,7 +22,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // This fails only if the terminal is gone.
+        // Restoring the terminal mode fails only if the terminal is gone.
         let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.original);
     }
 }

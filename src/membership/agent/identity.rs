@@ -24,9 +24,11 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 use super::join;
 
-/// Maximum interval between expiry checks, in case the clock is adjusted.
+/// Maximum interval between checks of the client certificate's expiry, in case the system clock is
+/// adjusted.
 pub(super) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// A certificate is renewed when less than 1/N of its lifetime remains.
+/// A certificate is renewed when its remaining lifetime falls below its total lifetime divided by this
+/// number.
 const RENEW_BELOW_FRACTION: i64 = 3;
 /// The fatal error for a certificate that expired before it could be renewed.
 const EXPIRED: &str = "the node's certificate expired before it could be renewed: restart the \
@@ -48,7 +50,7 @@ pub enum CertificateState {
 }
 
 impl Files {
-    /// Creates `dir` if necessary.
+    /// Opens the directory that holds the agent's key and certificates, creating it if necessary.
     pub fn open(dir: PathBuf) -> anyhow::Result<Self> {
         pki::make_dir(&dir)?;
         Ok(Self { dir })
@@ -73,7 +75,7 @@ impl Files {
         Ok(key)
     }
 
-    /// Checks for a valid certificate for `node`.
+    /// Checks whether the stored client certificate is valid and was issued to `node`.
     pub fn check_certificate(
         &self,
         node: &str,
@@ -108,7 +110,7 @@ impl Files {
     }
 }
 
-/// Returns the user name of a node.
+/// Returns the user name that a node authenticates as, `system:node:<name>`.
 pub fn node_user_name(node: &str) -> String {
     format!("system:node:{node}")
 }
@@ -130,7 +132,7 @@ impl CertificateInfo {
         Some(Self { user, start, end })
     }
 
-    /// Returns the time until renewal is due, or `None` if it is due now.
+    /// Returns the time until the certificate is due for renewal, or `None` if it is due now.
     pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
         let left = u64::try_from(due - now.as_second()).ok()?;
@@ -190,13 +192,14 @@ impl Identity {
         }
     }
 
-    /// Returns the key hash for the Node's identity annotation.
+    /// Returns the hash of the agent's key. An annotation on the Node holds it, to bind the node name to
+    /// this machine.
     pub fn key_id(&self) -> String {
         key_id(&self.key.subject_public_key_info())
     }
 
-    /// Renews the certificate in the last third of its lifetime, authenticating as the node, and switches
-    /// `http` to the new one.
+    /// Starts a task that renews the client certificate in the last third of its lifetime, authenticating
+    /// as the node, and switches the API client to the new certificate.
     pub fn spawn_renewal(self: &Arc<Self>, http: Http, clock: SharedClock, tasks: &Tasks) {
         let (this, all) = (self.clone(), tasks.clone());
         tasks.spawn_loop("certificate renewal", RESTART, move || {

@@ -46,7 +46,7 @@ const AGENT: &str = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
 enum JoinError {
     /// No master is available; a retry may succeed.
     Transient(anyhow::Error),
-    /// Retrying cannot help.
+    /// A join error that retrying cannot fix.
     Permanent(anyhow::Error),
 }
 
@@ -75,8 +75,9 @@ pub async fn join(
     Ok(BootstrapResult { certificate_pem, ca_pem })
 }
 
-/// Authenticates a master by the token's CA hash, then calls `what` with a client that uses the token.
-/// Retries while no master is reachable. Returns the result and the cluster CA.
+/// Verifies a master against the CA hash in the join token, then runs the callback with an API client
+/// that authenticates with the token. Retries while no master is reachable. Returns the callback's result
+/// and the cluster CA.
 pub async fn with_token_client<T>(
     servers: &[String],
     token: &JoinToken,
@@ -135,7 +136,7 @@ async fn attempt_with_pinned_ca<T>(
     }
 }
 
-/// Combines the errors from all servers. A permanent error takes precedence.
+/// Combines the join errors from all masters. A permanent error takes precedence over transient ones.
 fn combine_errors(errors: Vec<JoinError>) -> JoinError {
     let mut transient = Vec::new();
     for error in errors {
@@ -147,7 +148,8 @@ fn combine_errors(errors: Vec<JoinError>) -> JoinError {
     JoinError::Transient(anyhow::anyhow!(transient.join("; ")))
 }
 
-/// Returns the server's CA certificate if it has the hash `pin`. Sends no credentials.
+/// Fetches a master's CA certificate and checks it against `pin`, the hash in the join token. Sends no
+/// credentials.
 async fn fetch_pinned_ca(server: &str, pin: &str) -> Result<String, JoinError> {
     let master = Server::parse(server, None).context("--join")?;
     let transient =

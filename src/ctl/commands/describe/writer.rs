@@ -54,7 +54,7 @@ impl DescribeWriter {
         }
     }
 
-    /// Writes a string map, one entry per line.
+    /// Writes a string map such as labels, one key and value per line.
     pub fn write_string_map(&mut self, title: &str, map: Option<&Value>, separator: &str) {
         let entries = map.and_then(Value::as_object).into_iter().flatten();
         let lines: Vec<String> = entries
@@ -130,7 +130,7 @@ pub fn format_scalar(value: &Value) -> String {
     }
 }
 
-/// Returns `<none>` for an empty string.
+/// Returns `text`, or `<none>` if it is empty.
 pub fn none_placeholder_if_empty(text: &str) -> &str {
     if text.is_empty() { "<none>" } else { text }
 }

@@ -25,7 +25,7 @@ pub struct Foreground {
 }
 
 impl Foreground {
-    /// Attaches to the pod `name` until it ends. Its only container must have the same name.
+    /// Attaches to the pod `name` until it ends. The pod must have one container, named like the pod.
     pub async fn run(&self, session: &Session, name: &str) -> anyhow::Result<i32> {
         let result = self.attach(session, name).await;
         if self.remove {
