@@ -21,7 +21,7 @@ const LEGACY_COUNT_NAMES: [&str; 7] = [
     "secrets",
     "services",
 ];
-/// Resources that every container must specify if a quota limits them.
+/// Compute resources that every container must specify if a ResourceQuota limits them.
 const REQUIRED_IF_LIMITED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
@@ -77,13 +77,13 @@ fn pod_resources(spec: &Value, list_name: &str) -> Amounts {
     merge_max(&mut total, &peak);
     total.extend(amounts(meta::at(spec, &["resources", list_name])));
     let mut overhead = amounts(spec.get("overhead"));
-    // Overhead is added only to limits that are set.
+    // Pod overhead is added to every request, but only to the limits that are set.
     overhead.retain(|name, _| list_name == "requests" || total.contains_key(name));
     add_amounts(&mut total, &overhead);
     total
 }
 
-/// Converts requests and limits to quota resource names.
+/// Converts a pod's requests and limits to quota usage, keyed by names such as `requests.cpu`.
 fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
     let mut used = Amounts::new();
     for (name, amount) in requests {
@@ -259,8 +259,8 @@ pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> b
     })
 }
 
-/// Describes the `limited` requests and limits that a pod's containers fail to specify. Returns "" if
-/// none are missing.
+/// Returns a message listing the quota-limited requests and limits that a pod's containers omit, or "" if
+/// there are none.
 pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
     let spec = pod.get("spec").unwrap_or(&Value::Null);
     if meta::at(spec, &["resources"]).is_some_and(|level| level != &Value::Null) {

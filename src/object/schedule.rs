@@ -9,7 +9,7 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 
-/// The minimum, maximum and value names of the five fields.
+/// The minimum, maximum and value names (such as `jan`) of each of the five cron fields.
 const FIELDS: [(u32, u32, &[&str]); 5] = [
     (0, 59, &[]),
     (0, 23, &[]),
@@ -26,14 +26,14 @@ const DESCRIPTORS: &[(&str, &str)] = &[
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
-/// How many years to search ahead, because a date such as February 30 never occurs.
+/// How many years to search for the next run time. Some dates, such as February 30, never occur.
 const YEARS_MAX: i16 = 5;
 
 /// The matching values of one cron field, as a bit set.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct CronField {
     bits: u64,
-    /// Whether the field was written as `*` or `?`.
+    /// Whether the cron field is a wildcard (`*` or `?`).
     star: bool,
 }
 
@@ -45,7 +45,7 @@ impl CronField {
 
 #[derive(Clone, Debug)]
 enum ScheduleKind {
-    /// Minute, hour, day of the month, month, day of the week.
+    /// The five cron fields: minute, hour, day of month, month, day of week.
     Fields([CronField; 5]),
     Every(Duration),
 }
@@ -59,7 +59,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Parses an expression. Errors use upstream's messages.
+    /// Parses a cron expression. Errors use upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut expression, mut zone) = (text, None);
         if let Some(rest) = text.strip_prefix("TZ=").or(text.strip_prefix("CRON_TZ=")) {
@@ -75,7 +75,7 @@ impl Schedule {
             let delay = parse_go_duration(every).ok_or_else(|| {
                 format!("failed to parse duration {expression}: time: invalid duration {every:?}")
             })?;
-            // Round down to whole seconds, with a minimum of one.
+            // Round the `@every` interval down to whole seconds, with a minimum of one.
             let delay = Duration::from_secs(delay.as_secs().max(1));
             return Ok(Self { times: ScheduleKind::Every(delay), zone });
         }
@@ -132,7 +132,8 @@ impl Schedule {
     }
 }
 
-/// If either day field is `*`, both must match. Otherwise one match is enough.
+/// Whether a date matches the day-of-month and day-of-week fields. If either is `*`, both must match;
+/// otherwise one is enough.
 fn matches_day([_, _, of_month, _, of_week]: &[CronField; 5], at: &Zoned) -> bool {
     let month = of_month.has(at.day());
     let week = of_week.has(at.weekday().to_sunday_zero_offset());
@@ -241,7 +242,7 @@ mod tests {
         );
         assert_eq!(next_run_times("0 0 1 * *", "UTC", 2), ["04-01T00:00", "05-01T00:00"]);
         assert_eq!(next_run_times("0 9 * * mon-fri", "UTC", 2), ["03-30T09:00", "03-31T09:00"]);
-        // Either day field may match, unless one is `*`.
+        // Day of month or day of week may match, unless one of them is `*`.
         assert_eq!(next_run_times("0 0 1 * mon", "UTC", 2), ["03-30T00:00", "04-01T00:00"]);
         assert_eq!(next_run_times("@every 90s", "UTC", 2), ["03-28T12:36", "03-28T12:37"]);
         assert_eq!(next_run_times("0 0 30 2 *", "UTC", 2), [""; 0]);

@@ -69,7 +69,7 @@ impl Requirement {
 pub struct Selector {
     /// The requirements, which must all be satisfied.
     pub requirements: Vec<Requirement>,
-    /// Matches nothing at all (a `nil` LabelSelector).
+    /// Whether the selector matches no object (a `nil` LabelSelector).
     pub nothing: bool,
 }
 
@@ -153,17 +153,17 @@ impl Selector {
         Ok(Self { requirements, nothing: false })
     }
 
-    /// Returns whether the labels, looked up through `get`, match.
+    /// Returns whether the selector matches an object's labels, which `get` looks up by key.
     pub fn matches_by<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing && self.requirements.iter().all(|term| term.matches(&get))
     }
 
-    /// Whether a `metadata.labels` map matches.
+    /// Whether the selector matches a `metadata.labels` map.
     pub fn matches(&self, labels: Option<&Map>) -> bool {
         self.matches_by(|key| labels?.get(key)?.as_str())
     }
 
-    /// Whether the labels of a typed object match.
+    /// Whether the selector matches the labels of a typed object.
     pub fn matches_labels(
         &self,
         labels: Option<&std::collections::BTreeMap<String, String>>,

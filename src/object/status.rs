@@ -14,7 +14,7 @@ use super::{Gvr, Value};
 #[error("{message}")]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// "Failure" or "Success".
+    /// The outcome of the request: "Failure" or "Success".
     #[serde(default)]
     pub status: String,
     /// A human-readable description.
@@ -23,7 +23,7 @@ pub struct Status {
     /// A machine-readable reason, such as "NotFound".
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Structured details for this reason.
+    /// The affected object and the causes of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Box<Details>>,
     /// The HTTP status code.
@@ -76,7 +76,8 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// Maximum number of validation errors in one response. The message counts the rest.
+/// Maximum number of validation errors listed in one response. The message gives the number of omitted
+/// errors.
 const CAUSES_MAX: usize = 100;
 
 /// A result whose error is an API [`Status`].
@@ -262,7 +263,7 @@ impl Status {
         Self::failure(504, "Timeout", message)
     }
 
-    /// Whether this is a 404.
+    /// Whether the status is 404 NotFound.
     pub fn is_not_found(&self) -> bool {
         self.code == 404
     }
@@ -305,7 +306,7 @@ impl Status {
 pub struct FieldError {
     /// The field path, such as `spec.containers[0].name`.
     pub field: String,
-    /// The type of the error.
+    /// The type of the validation error, such as `Required` or `Invalid`.
     pub fault: ErrorType,
     /// The offending value, which most error types include in the message.
     pub value: Value,

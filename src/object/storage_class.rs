@@ -6,20 +6,21 @@ use super::{Value, meta};
 
 /// The name of the built-in StorageClass that every cluster starts with.
 pub(crate) const BUILT_IN: &str = "local-path";
-/// The provisioner of the built-in class.
+/// The provisioner of the built-in `local-path` StorageClass.
 pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
-/// The only parameter of the built-in provisioner.
+/// The StorageClass parameter that limits a `local-path` volume to its capacity. The provisioner has no
+/// other parameters.
 pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
-/// The annotation that marks a default class.
+/// The annotation that marks a default StorageClass.
 pub(crate) const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const BETA_IS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
-/// Whether this is the built-in class, and not a user's class of the same name.
+/// Whether a StorageClass is the built-in `local-path`, and not a user's StorageClass of the same name.
 pub(crate) fn is_built_in(class: &Value) -> bool {
     meta::name(class) == BUILT_IN && class["provisioner"] == PROVISIONER
 }
 
-/// Whether a class is marked as a default.
+/// Whether a StorageClass is annotated as a default.
 pub(crate) fn is_default(class: &Value) -> bool {
     let marked = |key: &str| meta::text(class, &["metadata", "annotations", key]) == "true";
     marked(IS_DEFAULT) || marked(BETA_IS_DEFAULT)

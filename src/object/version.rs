@@ -1,6 +1,6 @@
 //! The Kubernetes version that clusterd implements.
 
-/// The minor version.
+/// The Kubernetes minor version.
 pub const MINOR: &str = "36";
 
 /// The `gitVersion` that the server, the kubelet and the client report.

@@ -30,7 +30,7 @@ pub const CONCURRENT_WRITES_MAX: usize = 64;
 pub enum Change {
     /// Creates an object.
     Create {
-        /// The collection to create it in.
+        /// The API collection in which to create the object.
         target: Target,
         /// The request body.
         object: Value,
@@ -38,14 +38,14 @@ pub enum Change {
     /// Replaces an object or a subresource (`status`, `finalize`). The body's resourceVersion is the
     /// precondition.
     Update {
-        /// The object or subresource.
+        /// The object or subresource to replace.
         target: Target,
-        /// The new state.
+        /// The new content of the object or subresource.
         object: Value,
     },
     /// Patches an object or a subresource.
     Patch {
-        /// The object or subresource.
+        /// The object or subresource to patch.
         target: Target,
         /// The patch type.
         kind: PatchKind,
@@ -66,9 +66,9 @@ pub enum Change {
     },
     /// Records an Event.
     Event {
-        /// The involved object.
+        /// The object that the Event is about (`involvedObject`).
         regarding: ObjectReference,
-        /// Normal or Warning.
+        /// The Event's type: Normal or Warning.
         kind: EventType,
         /// A CamelCase reason, such as "SuccessfulCreate".
         reason: String,
@@ -100,8 +100,8 @@ impl Change {
         Self::Patch { target: object.target(), kind: PatchKind::Merge, body }
     }
 
-    /// Builds a merge patch with the object's uid and resourceVersion as preconditions. Use it for lists,
-    /// which a merge patch replaces entirely.
+    /// Builds a merge patch with the object's uid and resourceVersion as preconditions. Use it to change
+    /// list fields: a merge patch replaces the whole list and could lose a concurrent update.
     pub fn merge_exact<T: Object>(object: &T, mut body: Value) -> Self {
         let revision = object.metadata().resource_version.as_deref().unwrap_or("");
         meta::set(&mut body, &["metadata", "resourceVersion"], revision);
@@ -140,7 +140,7 @@ pub fn reference_to<T: Object>(object: &T) -> ObjectReference {
     }
 }
 
-/// Applies changes under one client identity.
+/// Sends a controller's writes to the API server, under that controller's identity.
 #[derive(Clone)]
 pub struct Executor {
     client: SharedClient,
@@ -154,7 +154,7 @@ impl Executor {
         Self { client, informers, recorder }
     }
 
-    /// Starts a reconcile pass.
+    /// Creates the write context ([`Pass`]) for one reconcile.
     pub fn pass(&self) -> Pass {
         Pass { executor: Arc::new(self.clone()), written: Mutex::default() }
     }
@@ -165,8 +165,8 @@ enum CompletedWrite {
     Deleted(Gvr, ObjectKey, String),
 }
 
-/// One reconcile of one key. Applies changes and records what the caches must contain before the next
-/// reconcile.
+/// The write context of one reconcile. It sends API writes and tracks them, so that the object's next
+/// reconcile can wait until the informer caches contain them.
 pub struct Pass {
     executor: Arc<Executor>,
     written: Mutex<Vec<CompletedWrite>>,
@@ -255,7 +255,7 @@ impl Pass {
         self.executor.recorder.event(&reference_to(object), kind, reason, message);
     }
 
-    /// Waits until the informer caches contain all writes of this pass.
+    /// Waits until the informer caches contain all writes of this reconcile.
     pub async fn wait_for_caches(&self) {
         let written = std::mem::take(&mut *self.written.lock());
         let wait = async {
@@ -290,7 +290,7 @@ impl Pass {
         if options.dry_run {
             return;
         }
-        // The response is either the terminating object or a Status with its uid.
+        // A delete returns either the terminating object or a Status with the object's uid.
         if let Ok(revision) = meta::resource_version(response).parse() {
             self.written.lock().push(CompletedWrite::Revision(target.gvr.clone(), revision));
             return;

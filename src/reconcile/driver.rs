@@ -40,8 +40,8 @@ pub enum Action {
     After(Duration),
 }
 
-/// A control loop over object keys. Durable state lives in the API; in-memory state may be lost at any
-/// time.
+/// A controller that reconciles objects by namespace and name. Durable state lives in the API; in-memory
+/// state may be lost at any time.
 #[async_trait]
 pub trait Controller: Send + Sync + 'static {
     /// The controller's name, the same as upstream's.
@@ -57,13 +57,13 @@ pub trait Controller: Send + Sync + 'static {
         PERIOD
     }
 
-    /// The caches that must sync before the controller starts.
+    /// The informer caches that must sync before the controller starts.
     fn reads(&self) -> Vec<Arc<dyn CacheSync>>;
 
     /// Registers the event handlers that enqueue keys.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription>;
 
-    /// The keys to enqueue at each resync.
+    /// The object keys to add to the work queue at each periodic resync.
     fn keys(&self) -> Vec<ObjectKey>;
 
     /// Moves the actual state of the object at `key` towards its desired state.
@@ -123,7 +123,7 @@ async fn run_worker(controller: &dyn Controller, executor: &Executor, queue: &Qu
     }
 }
 
-/// Reconciles one key and requeues it as the result requires.
+/// Reconciles one object, and requeues its key after a failure or a requested delay.
 async fn reconcile_and_requeue(
     controller: &dyn Controller,
     executor: &Executor,
@@ -161,8 +161,8 @@ mod tests {
     use serde_json::json;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// Creates a Secret with a generated name for each ConfigMap, so a reconcile from a stale cache would
-    /// create a duplicate.
+    /// A test controller that creates a Secret with a generated name for each ConfigMap. Reconciling from
+    /// a stale cache would create a duplicate.
     struct ConfigMapToSecretController {
         maps: Informer<ConfigMap>,
         secrets: Informer<Secret>,
@@ -226,14 +226,14 @@ mod tests {
             let body = json!({"metadata": {"name": name}});
             server.client().create(&target, body, &WriteOptions::default()).await.unwrap();
         }
-        // In virtual time this covers the retries and several reconciles of each key.
+        // Sleep in simulated time, long enough for the retries and several reconciles per object.
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(server.all(&Secret::gvr()).len(), 2);
         group.shutdown().await;
         tasks.shutdown().await;
     }
 
-    /// Panics on one of its two keys.
+    /// A test controller that panics when it reconciles one of its two objects.
     #[derive(Default)]
     struct PanickingController {
         starts: AtomicU32,
@@ -277,7 +277,7 @@ mod tests {
         let executor = Executor::new(server.client(), informers, recorder);
         let panicking = Arc::new(PanickingController::default());
         start(&tasks, panicking.clone(), executor);
-        // Virtual time, shorter than the resync period.
+        // Sleep in simulated time, for less than the resync period.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let count = |of: &AtomicU32| of.load(Ordering::Relaxed);
         assert_eq!((count(&panicking.starts), count(&panicking.good)), (1, 1));

@@ -23,7 +23,7 @@ pub(crate) fn is_namespace_terminating(status: &Status) -> bool {
     causes.any(|cause| cause.reason == "NamespaceTerminating")
 }
 
-/// Whether a retry is expected to succeed, or to become unnecessary, without anyone's intervention.
+/// Whether an API error is transient: a retry should succeed or become unnecessary without intervention.
 pub(crate) fn is_transient(status: &Status) -> bool {
     let stale_cache = status.is_conflict() || status.is_not_found() || status.is_already_exists();
     // Lost leadership and shutdown cause 503, or 504 for a write that was already in flight.

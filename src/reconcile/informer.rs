@@ -55,7 +55,7 @@ impl<'a, T> InformerEvent<'a, T> {
 pub struct CacheEntry<T> {
     /// The decoded object.
     pub object: Arc<T>,
-    /// The cluster revision at which this state was current.
+    /// The cluster revision at which the cached object was current.
     pub at: u64,
 }
 
@@ -94,7 +94,7 @@ impl<T> IndexBy<T> {
 pub struct Progress {
     /// Whether the initial list has completed.
     pub synced: bool,
-    /// All events up to this revision are cached and have been delivered to the handlers.
+    /// The revision up to which all watch events are cached and delivered to the event handlers.
     pub revision: u64,
 }
 
@@ -118,7 +118,7 @@ struct Index<T> {
 
 struct IndexedCache<T> {
     objects: BTreeMap<ObjectKey, CacheEntry<T>>,
-    /// The built-in index by owner uid.
+    /// The index of cached objects by the uids in their owner references.
     owned: Index<T>,
     indexes: HashMap<usize, Index<T>>,
 }
@@ -436,7 +436,7 @@ impl<T: Object> CacheSync for Informer<T> {
     }
 
     async fn synced(&self) {
-        // This cannot fail: the sender lives as long as `self`.
+        // Waiting cannot fail: the channel's sender lives as long as the informer.
         let _ = self.inner.progress.subscribe().wait_for(|progress| progress.synced).await;
     }
 
@@ -497,7 +497,7 @@ impl Informers {
     }
 
     /// Returns a shared informer for all namespaces that caches only objects matching a label and a field
-    /// selector. Executors do not wait for their writes to appear in it.
+    /// selector. A reconcile does not wait for its own writes to appear in this cache.
     pub fn selected<T: Object>(&self, labels: &str, fields: &str) -> Informer<T> {
         let key = (TypeId::of::<T>(), labels.to_owned(), fields.to_owned());
         let mut started = self.inner.started.lock();

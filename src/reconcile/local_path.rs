@@ -4,11 +4,13 @@
 //! storage at the first mount. Deletion is requested and confirmed in an annotation of the Node, so nodes
 //! need no permission to write PersistentVolumes.
 
-/// The provisioner in StorageClasses, and the CSI driver in PersistentVolumes.
+/// The `local-path` provisioner's name in StorageClasses, also used as the CSI driver name in
+/// PersistentVolumes.
 pub const DRIVER: &str = crate::object::storage_class::PROVISIONER;
-/// The volume attribute that names the Node with the data.
+/// The CSI volume attribute that names the Node that stores the volume's data.
 pub const NODE_ATTRIBUTE: &str = "node";
-/// Class parameter and volume attribute: if `true`, the volume cannot grow beyond its capacity.
+/// StorageClass parameter and CSI volume attribute: if `true`, the volume cannot grow beyond its
+/// capacity.
 pub const ENFORCE_SIZE: &str = crate::object::storage_class::ENFORCE_SIZE;
 /// Prefix of the Node annotation that tracks the deletion of a volume. The volume handle completes the
 /// key.

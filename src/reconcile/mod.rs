@@ -48,12 +48,12 @@ pub trait Object:
     + Sync
     + 'static
 {
-    /// The resource that serves this type.
+    /// Returns the group, version and resource of this object type.
     fn gvr() -> Gvr {
         Gvr::new(Self::GROUP, Self::VERSION, Self::URL_PATH_SEGMENT)
     }
 
-    /// `metadata.name`, or "".
+    /// Returns `metadata.name`, or "" if it is unset.
     fn name(&self) -> &str {
         self.metadata().name.as_deref().unwrap_or("")
     }
@@ -63,7 +63,7 @@ pub trait Object:
         self.metadata().namespace.as_deref().unwrap_or("")
     }
 
-    /// `metadata.uid`, or "".
+    /// Returns `metadata.uid`, or "" if it is unset.
     fn uid(&self) -> &str {
         self.metadata().uid.as_deref().unwrap_or("")
     }
@@ -101,7 +101,7 @@ pub trait Object:
         owners.iter().find(|owner| owner.controller == Some(true))
     }
 
-    /// The API request target of this object.
+    /// Returns the resource, namespace and name that address this object in API requests.
     fn target(&self) -> Target {
         Target::object(&Self::gvr(), self.namespace(), self.name())
     }
@@ -157,9 +157,9 @@ impl<T> Object for T where
 /// Namespace ("" for cluster-scoped objects) and name. Keys of one namespace sort next to each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ObjectKey {
-    /// `metadata.namespace`, or "".
+    /// The object's namespace, or "" if it is cluster-scoped.
     pub namespace: String,
-    /// `metadata.name`.
+    /// The object's name.
     pub name: String,
 }
 

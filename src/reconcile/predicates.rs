@@ -22,7 +22,7 @@ pub fn amount(resource: &str, quantity: &ApiQuantity) -> i64 {
     if resource == "cpu" { parsed.millis() } else { parsed.units() }
 }
 
-/// Converts a `ResourceList` with [`amount`].
+/// Converts a `ResourceList` to integers: millicores for CPU, whole units otherwise.
 pub fn amounts(list: Option<&BTreeMap<String, ApiQuantity>>) -> Amounts {
     list.into_iter().flatten().map(|(name, have)| (name.clone(), amount(name, have))).collect()
 }
@@ -120,7 +120,8 @@ fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str
     }
 }
 
-/// Whether a node matches all expressions and fields of a term. An empty term matches no node.
+/// Whether a node matches all expressions and fields of a `NodeSelectorTerm`. An empty term matches no
+/// node.
 pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -160,9 +161,9 @@ pub fn node_affinity_matches(pod: &Pod, node: &Node) -> bool {
 /// A host port that a pod requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
-    /// "0.0.0.0" for every address.
+    /// The host IP to bind; "0.0.0.0" means all addresses.
     pub ip: String,
-    /// "TCP", "UDP" or "SCTP".
+    /// The port's protocol: "TCP", "UDP" or "SCTP".
     pub protocol: String,
     /// The port number on the host.
     pub port: i32,
@@ -221,7 +222,8 @@ mod tests {
             "containers": [cpu("a", "500m"), cpu("b", "500m")],
             "overhead": {"cpu": "10m"},
         }));
-        // 2000 for `last` plus 100 for the sidecar exceeds 500 + 500 + 100; the overhead adds 10.
+        // Init container `last` (2000m) plus the sidecar (100m) exceeds the running containers (1100m).
+        // Pod overhead adds 10m.
         assert_eq!(pod_requests(&pod)["cpu"], 2110);
     }
 

@@ -15,16 +15,17 @@ use tokio::time::Instant;
 
 use crate::stdx::backoff::Backoff;
 
-/// Maximum number of ready keys, and of delayed keys.
+/// Maximum number of keys in the work queue. Ready and delayed keys are limited separately.
 pub const QUEUE_KEYS_MAX: usize = 200_000;
 /// The default backoff for failed keys.
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(60));
-/// The longest delay: 100 years. Users can specify delays that would overflow an `Instant`.
+/// The maximum requeue delay: 100 years. User-specified delays could otherwise overflow an `Instant`.
 pub const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 struct State<K> {
     ready: VecDeque<K>,
-    /// Keys in `ready`, and keys that were added while being processed.
+    /// The work queue's dirty set, as in client-go: all keys that need processing, including those
+    /// re-added while a worker processes them.
     dirty: HashSet<K>,
     processing: HashSet<K>,
     delayed: BTreeSet<(Instant, K)>,
@@ -149,8 +150,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                     let more = !state.ready.is_empty() || !state.delayed.is_empty();
                     drop(state);
                     if more {
-                        // Wake another worker: this one may have consumed the notification for a key that
-                        // is still ready.
+                        // Wake another worker, in case this worker consumed the wake-up for another ready
+                        // key.
                         self.inner.wake.notify_one();
                     }
                     return key;

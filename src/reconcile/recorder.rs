@@ -19,15 +19,16 @@ use crate::stdx::tasks::Tasks;
 
 /// Capacity of the queue of unwritten events; further events are dropped.
 const QUEUED_EVENTS_MAX: usize = 1_000;
-/// Capacity of each correlator cache; the oldest entries are evicted.
+/// Capacity of each cache for Event deduplication, aggregation and rate limiting; the oldest entries are
+/// evicted.
 const CACHE_KEYS_MAX: usize = 4_096;
 /// Events of one object and reason are aggregated once they have this many distinct messages.
 const SIMILAR_EVENTS_MAX: usize = 10;
-/// The aggregation window.
+/// The time window in which similar Events are aggregated into one.
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
-/// Burst size of the rate limit, per object and reason.
+/// Burst size of the Event rate limit, per involved object and reason.
 const BURST_EVENTS: f64 = 25.0;
-/// Seconds to refill one token of the rate limit.
+/// Seconds to refill one token in the token bucket that rate-limits Events.
 const REFILL_SECONDS: f64 = 300.0;
 
 /// The `type` of an Event.
@@ -118,7 +119,7 @@ fn non_empty(text: &str) -> Option<String> {
 #[derive(Clone, Debug)]
 struct EventWrite {
     event: Event,
-    /// The Event already exists, so only its count, time and message are patched.
+    /// Whether the Event already exists, so that only its count, time and message are patched.
     repeated: bool,
 }
 
@@ -185,7 +186,7 @@ impl Correlator {
         let object_key = involved_object_key(&pending.regarding);
         let similar_key: SimilarKey =
             (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
-        // Limited per container and reason, so that frequent events cannot starve a rare warning.
+        // Rate-limit per container and reason, so that frequent Events cannot starve a rare warning.
         let path = pending.regarding.field_path.as_deref().unwrap_or("");
         let bucket = format!("{object_key}\0{path}\0{}", pending.reason);
         let combined = self.should_aggregate(&similar_key, &pending.message, now);
@@ -226,7 +227,8 @@ impl Correlator {
         Some(EventWrite { event, repeated: count > 1 })
     }
 
-    /// Records the message and returns whether the event should be aggregated.
+    /// Tracks the distinct messages of similar Events, and returns whether there are enough to aggregate
+    /// them.
     fn should_aggregate(
         &mut self,
         similar_key: &SimilarKey,

@@ -24,13 +24,13 @@ const PAGE_OBJECTS: u64 = 500;
 /// A watch that was open this long is restarted without backoff when it breaks.
 const STABLE_WATCH_AGE: Duration = Duration::from_secs(1);
 
-/// The delay before a resource that is not served is requested again.
+/// The delay before retrying to list a resource that the API server does not serve.
 const NOT_SERVED_RETRY: Duration = Duration::from_secs(1);
 
 /// The backoff after a failed list or watch.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
-/// The backoff is reset after this long without a failure.
+/// The list and watch backoff is reset after this long without a failure.
 const RETRY_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// After this many consecutive failures (about 13 s of backoff), transient errors are logged as warnings.
@@ -70,7 +70,7 @@ impl Error {
         }
     }
 
-    /// Logs the error, which is the last of `failures` consecutive ones.
+    /// Logs a failed list or watch. The number of consecutive `failures` affects the log level.
     pub(crate) fn log(&self, gvr: &Gvr, failures: u32) {
         let (resource, error) = (gvr.group_resource(), self);
         let Some(status) = self.status() else {
@@ -83,13 +83,13 @@ impl Error {
 
 /// Receives the objects that a reflector reads (client-go's `Store`).
 pub trait Sink: Send + Sync + 'static {
-    /// Replaces the contents with a list taken at `revision`.
+    /// Replaces the cache's contents with a list taken at `revision`.
     fn replace(&self, items: Vec<Bytes>, revision: u64);
-    /// An object was added or modified.
+    /// Handles a watch event for an added or modified object.
     fn upsert(&self, object: Bytes);
-    /// An object was deleted; `object` is its final state.
+    /// Handles a watch event for a deleted object; `object` is its final state.
     fn remove(&self, object: Bytes);
-    /// A bookmark: all events up to `revision` have been delivered.
+    /// Handles a watch bookmark: all events up to `revision` have been delivered.
     fn progress(&self, revision: u64);
     /// The revision to resume the watch from, or 0 before the initial list.
     fn revision(&self) -> u64;
@@ -127,7 +127,7 @@ impl Scope {
     }
 }
 
-/// Keeps `sink` up to date with `scope` until `tasks` shut down.
+/// Starts a reflector that lists and watches a collection into the cache `sink`, until shutdown.
 pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Sink>) {
     let name = format!("informer {}", scope.target.gvr.group_resource());
     let reflector = Arc::new(Reflector { client, scope, sink, must_list: Mutex::new(false) });
@@ -144,7 +144,8 @@ struct Reflector {
     client: SharedClient,
     scope: Scope,
     sink: Arc<dyn Sink>,
-    /// Set once the server has rejected `sendInitialEvents`.
+    /// Whether the server has rejected a streaming list (`sendInitialEvents`), so that a paginated list
+    /// is needed.
     must_list: Mutex<bool>,
 }
 
@@ -173,8 +174,8 @@ impl Reflector {
         }
     }
 
-    /// Whether the error only means that the API no longer serves the resource, and the sink expects
-    /// that.
+    /// Whether the error only means that the resource was removed from the API, as expected after a CRD
+    /// is deleted.
     fn is_resource_removed(&self, error: &Error) -> bool {
         self.sink.may_be_removed() && error.status().is_some_and(Status::is_not_found)
     }
@@ -199,7 +200,7 @@ impl Reflector {
         watch.map_err(|status| Error::from_watch_status(status, Error::WatchStart))
     }
 
-    /// Fills the sink with the current state and returns a watch that continues from there.
+    /// Fills the cache with the current objects and returns a watch that continues from their revision.
     async fn list_and_watch(&self) -> Result<Watch, Error> {
         if !*self.must_list.lock() {
             match self.watch_list().await {
@@ -230,8 +231,7 @@ impl Reflector {
                     self.replace_cache_contents(items, resource_version);
                     return Ok(watch);
                 }
-                // The initial events contain no deletions, and a bookmark among them cannot be resumed
-                // from.
+                // A streaming list has no deletions, and a watch cannot resume from a mid-list bookmark.
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
         }
@@ -252,8 +252,8 @@ impl Reflector {
         }
     }
 
-    /// Decoding a large list can take a second, so other tasks on this worker thread, such as a new
-    /// leader's scheduler, are moved to another thread first.
+    /// Replaces the cache's contents with a new list. Decoding a large list can take a second, so other
+    /// Tokio tasks on this thread are first moved to another thread.
     fn replace_cache_contents(&self, items: Vec<Bytes>, revision: u64) {
         let can_move = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
         match can_move && items.len() as u64 > PAGE_OBJECTS {

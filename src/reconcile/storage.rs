@@ -23,20 +23,20 @@ pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// PVC and PV annotation: the binding was chosen by the control plane, not pre-bound by the user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// The deprecated form of `spec.storageClassName`, which takes precedence.
+/// The deprecated StorageClass annotation. It takes precedence over `spec.storageClassName`.
 pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// The provisioner of classes that only have static volumes.
+/// The provisioner name of StorageClasses without dynamic provisioning.
 pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// Fields that claims and volumes have in common.
+/// Accessors for the fields that PersistentVolumeClaims and PersistentVolumes share.
 pub(crate) trait ClaimOrVolume {
-    /// `status.phase`.
+    /// Returns the PVC's or PV's `status.phase`.
     fn phase(&self) -> &str;
-    /// The StorageClass, or "".
+    /// Returns the StorageClass name, or "" if there is none.
     fn class(&self) -> &str;
-    /// The VolumeAttributesClass, or "".
+    /// Returns the VolumeAttributesClass name, or "" if there is none.
     fn attributes_class(&self) -> &str;
-    /// `spec.accessModes`.
+    /// Returns the PVC's or PV's `spec.accessModes`.
     fn modes(&self) -> &[String];
     /// Whether `spec.volumeMode` is `Block`.
     fn is_block(&self) -> bool;
@@ -95,12 +95,12 @@ pub(crate) fn capacity(volume: &PersistentVolume) -> Quantity {
     )
 }
 
-/// `spec.volumeName`, or "".
+/// Returns a PVC's `spec.volumeName`, or "" if it is unset.
 pub(crate) fn volume_name(claim: &PersistentVolumeClaim) -> &str {
     claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or("")
 }
 
-/// `spec.csi`.
+/// Returns a PersistentVolume's CSI source (`spec.csi`), if any.
 pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
@@ -142,7 +142,8 @@ pub(crate) fn with_claim_ref(
     bound
 }
 
-/// Returns the reason why a volume cannot be bound to a claim. A pre-bound volume may have another class.
+/// Returns why a PV cannot be bound to a PVC, if it cannot. The StorageClass need not match if the PV is
+/// pre-bound to the PVC.
 pub(crate) fn binding_mismatch_reason(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -167,12 +168,12 @@ pub(crate) fn binding_mismatch_reason(
     checks.into_iter().find_map(|(failed, reason)| failed.then_some(reason))
 }
 
-/// Whether the class has `volumeBindingMode: WaitForFirstConsumer`.
+/// Whether the StorageClass has `volumeBindingMode: WaitForFirstConsumer`.
 pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// The claims of a pod, each with whether it belongs to a generic ephemeral volume.
+/// Returns the keys of a pod's PVCs, each with a flag that is true for a generic ephemeral volume.
 pub(crate) fn pod_claim_keys(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
     let mut claims = BTreeSet::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
@@ -197,7 +198,7 @@ pub(crate) fn check_ephemeral_claim_owner(
     Err(format!("PVC {} was not created for pod {} (pod is not owner)", claim.key(), pod.key()))
 }
 
-/// Whether a pod references this claim and may use it.
+/// Whether a pod references this PVC and, for a generic ephemeral volume, owns it.
 pub(crate) fn pod_uses_claim(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let claims = pod_claim_keys(pod);
     claims.contains(&(claim.key(), false))
@@ -218,7 +219,7 @@ static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
 static ATTACHMENTS_BY_NODE: IndexBy<VolumeAttachment> =
     IndexBy(|attachment| vec![attachment.spec.node_name.clone()]);
 
-/// The shared informers that concern storage.
+/// The shared informers for PVs, PVCs and related objects.
 #[derive(Clone)]
 pub(crate) struct StorageInformers {
     pub(crate) claims: Informer<PersistentVolumeClaim>,
@@ -248,7 +249,7 @@ impl StorageInformers {
         caches
     }
 
-    /// The caches to wait for before starting.
+    /// The informer caches that must sync before a storage controller starts.
     pub(crate) fn caches_to_sync(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.claims.clone()),
@@ -266,7 +267,7 @@ impl StorageInformers {
         self.pods.by_index(&PODS_BY_CLAIM, &claim.to_string())
     }
 
-    /// The volumes whose `claimRef` has this key, regardless of its uid.
+    /// Returns the PVs whose `claimRef` has this namespace and name, regardless of its uid.
     pub(crate) fn volumes_referencing_claim(
         &self,
         claim: &ObjectKey,
@@ -287,7 +288,7 @@ impl StorageInformers {
         self.volumes.get("", attachment.spec.source.persistent_volume_name.as_ref()?)
     }
 
-    /// The volume of a claim, if the two reference each other.
+    /// Returns the PV bound to a PVC, if the two reference each other.
     pub(crate) fn bound_volume(
         &self,
         claim: &PersistentVolumeClaim,

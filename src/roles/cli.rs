@@ -165,7 +165,7 @@ pub fn flag_names(role: &str) -> Vec<String> {
     names.filter(|name| name != "config" && name != "help").collect()
 }
 
-/// Drops the file's flags that are also set on the command line or in the environment.
+/// Drops the configuration file's flags that are also set on the command line or in the environment.
 pub fn drop_overridden_flags(
     role: &str,
     from_file: Vec<String>,

@@ -3,7 +3,7 @@
 use crate::config::LogFormat;
 pub use crate::ctl::Ctl;
 
-/// Runs one verb and returns the exit code.
+/// Runs one `clusterd ctl` subcommand and returns the exit code.
 pub async fn run(options: Ctl) -> anyhow::Result<i32> {
     if options.verbosity() > 0 {
         super::start_logging(LogFormat::Text, options.verbosity());

@@ -94,7 +94,7 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Runs a command on a runtime with `threads` workers (0: one per CPU, at least two).
+/// Runs a subcommand on a Tokio runtime with `threads` worker threads (0: one per CPU, at least two).
 fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = if threads == 0 { processors.max(2) } else { threads };

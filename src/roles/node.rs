@@ -54,7 +54,8 @@ impl Started {
     }
 }
 
-/// Starts the node. The network starts first, so that no pod runs before its rules are in place.
+/// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
+/// the kubelet.
 pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let cluster = options.cluster;
     let config = net::Config {

@@ -22,7 +22,7 @@ use crate::store::Store;
 /// The ConfigMap in kube-system from which agents read the cluster settings.
 pub const CONFIG_MAP: &str = "clusterd-node-config";
 
-/// The keys of that ConfigMap and the corresponding flags.
+/// The keys of the cluster settings ConfigMap, each with its command-line flag.
 pub const SETTINGS: [(&str, &str); 5] = [
     ("clusterCIDR", "cluster-cidr"),
     ("serviceCIDR", "service-cidr"),
@@ -38,7 +38,7 @@ pub struct ClusterSettings {
     pub service_cidr: Cidr,
     /// The ClusterIP of the cluster DNS.
     pub cluster_dns: Ipv4Addr,
-    /// For example "cluster.local".
+    /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
     pub pod_network: net::PodNetworkMode,
 }
@@ -54,7 +54,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns the `data` of the ConfigMap [`CONFIG_MAP`].
+    /// Serializes the cluster settings as the `data` of the ConfigMap [`CONFIG_MAP`].
     pub fn to_config_map_data(&self) -> Value {
         json!({
             "clusterCIDR": self.cluster_cidr.to_string(),
@@ -65,7 +65,7 @@ impl ClusterSettings {
         })
     }
 
-    /// Parses the output of [`Self::to_config_map_data`].
+    /// Parses the cluster settings from the `data` of their ConfigMap.
     pub fn read(data: &Value) -> anyhow::Result<Self> {
         let text = |name: &str| {
             let text = meta::text(data, &[name]);
@@ -122,7 +122,7 @@ pub fn check_settings(
     Ok(())
 }
 
-/// Backoff while no master is reachable.
+/// Backoff for fetching the cluster settings while no master is reachable.
 const RETRY: Backoff =
     Backoff::new(std::time::Duration::from_millis(500), std::time::Duration::from_secs(15));
 

@@ -45,7 +45,8 @@ const ENGINE_RETRY: Policy =
 
 /// A message from the engine watcher to the sync loop.
 enum EngineUpdate {
-    /// All of this node's containers, sent after each connect and each relist.
+    /// All of this node's containers, sent after each connection to the container engine and each
+    /// periodic relist.
     Listed(Vec<Container>),
     /// A single container event.
     Event(EngineEvent),
@@ -73,8 +74,8 @@ impl Node {
         clock: SharedClock,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
-        // Use the caller's task supervisor rather than a child, so that the caller's shutdown also waits
-        // for the kubelet's tasks.
+        // Use the caller's task supervisor, not a child supervisor, so that the caller's shutdown also
+        // waits for the kubelet's tasks.
         let tasks = tasks.clone();
         std::fs::create_dir_all(config.data_dir.join("pods"))?;
         let machine = node::machine(&config.data_dir)?;
@@ -114,12 +115,12 @@ impl Node {
         Arc::new(server::LocalNode::new(self.host.clone()))
     }
 
-    /// Also serves the kubelet API on a TLS port.
+    /// Serves the kubelet API on a TLS port, in addition to in-process access.
     pub fn listen(&self, listener: Listener) {
         listener::serve(&self.host, listener);
     }
 
-    /// Also maintains the container log symlinks under `/var/log/pods` and `/var/log/containers`.
+    /// Enables the container log symlinks under `/var/log/pods` and `/var/log/containers`.
     pub(crate) fn with_log_links(self, links: LogLinks) -> Self {
         Self { log_links: Some(links), ..self }
     }
@@ -229,7 +230,7 @@ struct SyncLoop {
     workers: Workers,
     /// The revision of the last pod update sent to each worker, by uid.
     sent_revisions: BTreeMap<String, u64>,
-    /// Listed containers by pod uid, held until the pod's worker is created.
+    /// The containers from the last relist, by pod uid, held until each pod's worker is created.
     containers: Option<BTreeMap<String, Vec<Container>>>,
     /// Set when orphan cleanup must be retried because no master was reachable.
     retry_orphans: Arc<AtomicBool>,
@@ -268,7 +269,7 @@ impl SyncLoop {
             let uid = container.labels.get(labels::POD_UID).cloned().unwrap_or_default();
             by_pod.entry(uid).or_default().push(container);
         }
-        // The list may be older than a worker's own state, so each worker relists its own pod.
+        // This container list may be stale, so each pod worker lists its own containers again.
         self.workers.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
         self.remove_orphans(&by_pod);
         self.containers = Some(by_pod);
@@ -296,7 +297,7 @@ impl SyncLoop {
         for pod in &pods {
             let uid = pod.object.uid().to_owned();
             let last_sent = self.sent_revisions.insert(uid.clone(), pod.at);
-            // A pod that has finished on this node runs again only after a cluster restore.
+            // Restart a finished pod worker only if a snapshot restore brought its pod back.
             let is_restored =
                 !pod.object.is_deleting() && pod.is_listed_after(last_sent.unwrap_or(0));
             match workers.get(&uid) {
@@ -332,7 +333,7 @@ impl SyncLoop {
             match list_pod_uids(&host).await {
                 Ok(pods) => {
                     alive.extend(pods);
-                    // Recently deleted pods whose workers are still terminating them.
+                    // Also keep recently deleted pods that their pod workers are still terminating.
                     alive.extend(workers.lock().keys().cloned());
                     found.exclude_live_pods(&alive);
                     found.remove(&host).await;
@@ -427,7 +428,7 @@ async fn detach_orphaned_network(host: &Host, uid: &str) {
 
 async fn remove_orphaned_directory(host: &Host, uid: &str) {
     if let Err(error) = volumes::manager::unmount_pod_volumes(host, uid).await {
-        // Expected until the CSI driver has registered. The volume manager retries, and warns itself.
+        // Unmounts fail until the CSI driver registers. The volume manager retries and warns.
         tracing::debug!(%error, "failed to unmount orphaned pod volumes");
         return;
     }

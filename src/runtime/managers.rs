@@ -6,7 +6,7 @@ use super::cgroups::CgroupManager;
 use super::options::KubeletOptions;
 use super::{Host, Node};
 
-/// The node-wide state that is not part of the public [`Host`].
+/// The kubelet's node-wide managers, kept out of the public [`Host`] struct.
 #[derive(Default)]
 pub(crate) struct Managers {
     options: OnceLock<KubeletOptions>,

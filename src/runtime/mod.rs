@@ -131,7 +131,7 @@ pub struct Machine {
     pub cpus: i64,
     /// Bytes of memory.
     pub memory: i64,
-    /// Bytes of the file system that holds the data directory.
+    /// The size in bytes of the filesystem that holds the data directory.
     pub disk: i64,
     /// The lowest `oom_score_adj` that this process is allowed to set.
     pub oom_floor: i64,
@@ -167,7 +167,7 @@ pub struct Host {
     pub turns: start_limiter::StartLimiter,
     /// The machine's capacity.
     pub machine: Machine,
-    /// The engine's version and capabilities, as of the last connect.
+    /// The container engine's version and capabilities, read when the kubelet last connected to it.
     pub engine_info: RwLock<EngineInfo>,
     /// Samples the resource usage of the node and its pods.
     pub stats: stats::sample::Sampler,
@@ -226,9 +226,9 @@ impl Host {
     }
 }
 
-/// Returns the span that adds a pod's "namespace/name" to every log line inside it.
+/// Returns the tracing span that adds a pod's "namespace/name" to every log line inside it.
 ///
-/// The field is called `key` because the JSON log format uses `name` for the span's own name.
+/// The span's field is called `key` because the JSON log format uses `name` for the span's own name.
 fn pod_span(namespace: &str, name: &str) -> tracing::Span {
     tracing::info_span!(parent: None, "pod", key = %format_args!("{namespace}/{name}"))
 }

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use super::{Field, List, ListKind, MapOf, Root, Schemas, Struct, Type, builtin};
 use crate::object::{Gvk, Value, meta};
 
-/// The full name of ObjectMeta.
+/// The OpenAPI definition name of ObjectMeta.
 pub(crate) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 
 impl Root<'_> {
-    /// Whether this is the type of a custom resource.
+    /// Whether this schema type describes a custom resource.
     pub(crate) fn is_custom(&self) -> bool {
         self.get().name.is_empty()
     }
 }
 
-/// Builds the types of one CRD version. Non-structural parts accept any value.
+/// Builds the server-side apply schema of one CRD version. Non-structural parts accept any value.
 pub(crate) fn build_crd_merge_schemas(gvk: &Gvk, open_api: &Value, preserve: bool) -> Schemas {
     let mut builder = CrdSchemaBuilder { structs: Vec::new(), metadata: Type::Any };
     if let Some(root) = builtin().root_by_name(OBJECT_META) {
@@ -41,7 +41,8 @@ impl CrdSchemaBuilder {
         Type::Struct(self.structs.len() as u32 - 1)
     }
 
-    /// Copies the built-in structs that `ty` refers to, and rewrites their ids.
+    /// Copies the built-in struct types that `ty` refers to into the CRD's schema, and renumbers the
+    /// references.
     fn import_builtin_structs(&mut self, ty: &mut Type) {
         match ty {
             Type::Struct(id) => {

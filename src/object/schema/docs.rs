@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::object::Value;
 
-/// The descriptions of one type.
+/// The OpenAPI descriptions of one API type and its fields.
 #[derive(Debug, Default)]
 pub(super) struct TypeDescriptions {
     /// The description of the type itself.
@@ -32,7 +32,7 @@ pub(super) fn descriptions_for_groups(groups: &[String]) -> BTreeMap<String, Typ
     all
 }
 
-/// Returns the k8s-openapi schemas by full name.
+/// Returns the k8s-openapi schemas by OpenAPI definition name.
 pub(super) fn openapi_definitions(groups: &[String]) -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::openapi3());
     register_meta_types(&mut generator);

@@ -82,7 +82,7 @@ fn wrap_in_envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
     out.extend_from_slice(MAGIC);
     put_bytes(&mut out, 1, &kind);
     put_bytes(&mut out, 2, raw);
-    // contentEncoding and contentType are always present and empty.
+    // The envelope's contentEncoding and contentType are always present and empty.
     put_bytes(&mut out, 3, b"");
     put_bytes(&mut out, 4, b"");
     out
@@ -192,7 +192,7 @@ impl ProtobufWriter<'_> {
         let mut out = Vec::new();
         let schema = if or == Or::Bool { 2 } else { 1 };
         if or == Or::Bool {
-            // Upstream's decoder also sets `allows` when a schema is given.
+            // `JSONSchemaPropsOrBool.allows` is also true when a schema is given, as upstream.
             put_varint_field(&mut out, 1, u64::from(*value != Value::Bool(false)));
         }
         match value {

@@ -62,7 +62,7 @@ fn written_yaml_is_read_back_by_libyaml() {
 
 #[test]
 fn yaml_guard_agrees_with_libyaml_on_depth() {
-    // `@` becomes a deep list, which is harmless inside a scalar or a comment.
+    // Each `@` is replaced by deeply nested brackets, which do not count in a scalar or comment.
     let corpus = [
         "a: 'b'' @'\nc: \"d\\\" @\"\ne: f @\n  @ # @\n",
         "- a: |\n    @\n\n   \n  b: >2-\n     @\n- ? c\n  : d\n   @\n",

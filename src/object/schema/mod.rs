@@ -51,7 +51,8 @@ pub enum Type {
     Any,
     /// A `FieldsV1` set.
     Fields,
-    /// A union of `JSONSchemaProps`, given by its struct id, and an alternative type.
+    /// A union type such as `JSONSchemaPropsOrBool`: the alternative type, and the struct id of
+    /// `JSONSchemaProps`.
     SchemaOr(Or, u32),
     /// A struct, by its id in [`Schemas`].
     Struct(u32),
@@ -86,9 +87,9 @@ pub struct List {
 pub enum ListKind {
     /// The list is replaced as a whole.
     Atomic,
-    /// Each scalar item is its own key.
+    /// A set of scalars, merged by value.
     Set,
-    /// Items are identified by these key fields.
+    /// An associative list, whose items are identified by these key fields.
     Map(Vec<Name>),
 }
 
@@ -117,24 +118,25 @@ pub struct Strategy {
 /// A field of a struct.
 #[derive(Debug, Clone)]
 pub struct Field {
-    /// The JSON name.
+    /// The field's name in JSON.
     pub name: Name,
-    /// The type of the value.
+    /// The field's schema type.
     pub ty: Type,
-    /// Whether OpenAPI lists it as required.
+    /// Whether OpenAPI lists the field as required.
     pub required: bool,
-    /// Whether the Go field is a pointer, so that zero differs from unset. Protobuf encodes the zeros of
-    /// other fields too.
+    /// Whether the Go field is a pointer, so that zero differs from unset. For non-pointer fields,
+    /// protobuf encodes unset as zero.
     pub pointer: bool,
     /// Whether an explicit `null` is preserved (custom resources only).
     pub nullable: bool,
-    /// Overrides the struct's own `atomic` (`x-kubernetes-map-type` on the field).
+    /// The field's `x-kubernetes-map-type` (atomic or granular), which overrides that of its struct type.
     pub atomic: Option<bool>,
     /// The OpenAPI default value.
     pub default: Option<Box<Value>>,
     /// The strategic merge patch strategy, if it is not the default.
     pub strategy: Option<Box<Strategy>>,
-    /// Protobuf field numbers, outermost first. A field of an inlined message has several; 0 means none.
+    /// The field's protobuf number, preceded by those of the enclosing messages that JSON inlines. Unused
+    /// entries are 0.
     pub numbers: [u16; 3],
     /// The name of the inlined Go struct that declares the field, or "".
     pub holder: &'static str,
@@ -185,7 +187,7 @@ impl Struct {
     }
 }
 
-/// A set of types that refer to each other.
+/// A set of schema types, such as all built-in API types, that refer to each other by id.
 #[derive(Debug, Default)]
 pub struct Schemas {
     structs: Vec<Struct>,
@@ -213,7 +215,7 @@ impl Schemas {
         Self { structs, by_name, by_kind }
     }
 
-    /// Looks up the type of a kind.
+    /// Looks up the top-level schema type of a kind.
     pub fn root(&self, gvk: &Gvk) -> Option<Root<'_>> {
         let (kind, &id) = self.by_kind.get_key_value(gvk)?;
         Some(Root { schemas: self, id, kind: Some(kind) })
@@ -253,7 +255,7 @@ pub struct Root<'a> {
     pub schemas: &'a Schemas,
     /// The id of the top-level struct.
     pub id: u32,
-    /// The kind used for the lookup, or the struct's only kind.
+    /// The GVK by which this schema type was looked up, or else the type's only GVK.
     pub kind: Option<&'a Gvk>,
 }
 

@@ -13,7 +13,7 @@ use super::docs::{self, TypeDescriptions};
 use super::{Field, ListKind, Schemas, Struct, Type, builtin};
 use crate::object::{Gvk, Map, Value, meta};
 
-/// Types that every group's document includes.
+/// API types that the OpenAPI document of every group version includes.
 const COMMON: [&str; 5] = [
     "meta.v1.ObjectMeta",
     "meta.v1.Status",
@@ -25,12 +25,12 @@ const COMMON: [&str; 5] = [
 const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
-/// A resource to describe in a document's `paths`.
+/// An API resource to describe in an OpenAPI document's `paths`.
 #[derive(Debug, Clone)]
 pub struct Resource<'a> {
     /// The plural name with an optional subresource: `pods` or `pods/status`.
     pub path: &'a str,
-    /// The kind of its request and response bodies.
+    /// The kind of the resource's request and response bodies.
     pub kind: &'a Gvk,
     /// Whether the resource is namespaced.
     pub namespaced: bool,
@@ -65,7 +65,7 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
         |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
     let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| is_included(gvk)).collect();
     let mut groups: Vec<String> = kinds.iter().map(|gvk| gvk.api_version()).collect();
-    // Keep the list non-empty, because an empty one selects all groups.
+    // Always add this group version: an empty list would load the descriptions of all groups.
     groups.push(format!("{group}/{version}"));
     groups.sort();
     groups.dedup();
@@ -202,7 +202,7 @@ fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
     out
 }
 
-/// Converts one item of [`paths`] to OpenAPI v2.
+/// Converts an OpenAPI v3 path item to OpenAPI v2.
 pub(crate) fn path_item_to_v2(mut item: Value) -> Value {
     fn inline_schemas(holder: &mut Value) {
         let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
@@ -437,7 +437,8 @@ impl SchemaWriter<'_> {
         }
     }
 
-    /// Returns the schema of a type that is a primitive in the table, such as `Quantity`.
+    /// Returns the OpenAPI schema of a named type that is not a struct in the schema table, such as
+    /// `Quantity`.
     fn primitive_schema(&self, name: &str) -> Value {
         let mut schema = match (name.rsplit('.').next().unwrap_or(""), self.style) {
             ("Quantity", OpenApiVersion::V3) => {
@@ -460,7 +461,8 @@ impl SchemaWriter<'_> {
     }
 }
 
-/// Returns the OpenAPI name of a type that is a primitive in the table.
+/// Returns the OpenAPI definition name of a type that is not a struct in the schema table, such as
+/// `Quantity`.
 fn primitive_name(ty: &Type, parent: &Struct) -> Option<String> {
     const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
     const MACHINERY: &str = "io.k8s.apimachinery.pkg";

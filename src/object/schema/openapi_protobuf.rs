@@ -8,7 +8,8 @@ use Encoding::{
     AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped,
 };
 
-/// JSON key, field number and encoding. The key [`EXTENSIONS`] matches every key with that prefix.
+/// Maps the JSON keys of an OpenAPI object to protobuf field numbers and encodings. The key
+/// [`EXTENSIONS`] is matched as a prefix.
 type Fields = &'static [(&'static str, u16, Encoding)];
 
 const EXTENSIONS: &str = "x-";
@@ -19,12 +20,13 @@ enum Encoding {
     /// A string, an integer or a boolean.
     Plain,
     Double,
-    /// YAML text inside a message.
+    /// An arbitrary value, encoded as YAML text in gnostic's `Any` message.
     Any,
     Message(Fields),
-    /// A message with this single field.
+    /// A value wrapped in a one-field protobuf message, with that field's number and encoding.
     Wrapped(u16, &'static Encoding),
-    /// A map, encoded as a message whose repeated field with this number holds the name-value pairs.
+    /// A JSON map, encoded as a message with one repeated field of name-value pairs. Holds that field's
+    /// number and the values' encoding.
     Named(u16, &'static Encoding),
     Schema,
     AdditionalProperties,

@@ -30,7 +30,7 @@ fn apply_struct_defaults(schemas: &Schemas, definition: &Struct, value: &mut Val
     let Value::Object(map) = value else { return };
     for field in &definition.fields {
         if let Some(default) = &field.default {
-            // Zero defaults are not applied, so that validation can detect a missing required field.
+            // Skip defaults that are zero values, so that validation detects a missing required field.
             let is_zero = match &**default {
                 Value::String(text) => text.is_empty(),
                 Value::Number(number) => number.as_i64() == Some(0),
@@ -78,8 +78,8 @@ fn preserve_old_zero_values(schemas: &Schemas, definition: &Struct, new: &mut Va
     }
 }
 
-/// Applies `keep_zeros` to nested values. List items are paired by index: a reordered list counts as
-/// changed anyway.
+/// Makes nested zero values in `new` present or absent as in `old`. List items are paired by index: a
+/// reordered list counts as changed anyway.
 fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value) {
     match (ty, new, old) {
         (Type::Struct(id) | Type::SchemaOr(_, id), new, old) => {

@@ -34,7 +34,8 @@ pub(super) fn full_name(short: &str) -> String {
     format!("{prefix}{short}")
 }
 
-/// Parses a table. Malformed lines are skipped; a test checks that the embedded table has none.
+/// Parses the schema table's text. Malformed lines are skipped; a test checks that the embedded table has
+/// none.
 pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     let headers = text.lines().filter(|line| !line.starts_with(' '));
     let ids: HashMap<&str, u32> =

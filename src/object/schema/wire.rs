@@ -6,7 +6,7 @@
 /// The prefix of every protobuf-encoded Kubernetes object.
 pub(super) const MAGIC: &[u8] = b"k8s\0";
 
-/// One field's payload.
+/// The payload of one protobuf field.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum FieldPayload<'a> {
     Varint(u64),

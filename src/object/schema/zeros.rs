@@ -55,8 +55,8 @@ fn normalize_struct(schemas: &Schemas, definition: &Struct, map: &mut Map) {
     }
 }
 
-/// Returns whether the Go field is a pointer. The table does not mark required pointers, so they are
-/// listed here.
+/// Returns whether the Go field is a pointer. The schema table marks only optional pointer fields, so
+/// this function lists the required ones.
 fn is_pointer(owner: &str, field: &Field) -> bool {
     field.pointer
         || matches!(
@@ -96,13 +96,13 @@ pub(crate) fn serialized_zero_value<'a>(owner: &str, field: &'a Field) -> Option
     static NUMBER: LazyLock<Value> = LazyLock::new(|| 0.into());
     static QUANTITY: LazyLock<Value> = LazyLock::new(|| "0".into());
     match (owner, field.name.as_ref()) {
-        // These are `omitempty`, although OpenAPI gives them a zero default.
+        // These fields are `omitempty` in Go, although OpenAPI gives them a zero default.
         ("ScaleSpec", "replicas")
         | ("ReplicationControllerSpec", "minReadySeconds")
         | ("LocalObjectReference", "name")
         | ("ObjectMeta", _) => None,
         (_, "name") if field.holder == "LocalObjectReference" => None,
-        // Lists and pointers without `omitempty` that may be unset in a valid object.
+        // These list and pointer fields lack `omitempty`, so Go serializes them even when unset.
         ("Role" | "ClusterRole" | "PodFailurePolicy", "rules")
         | ("EndpointSlice", "endpoints" | "ports")
         | ("ProjectedVolumeSource", "sources")
@@ -124,8 +124,9 @@ pub(crate) fn serialized_zero_value<'a>(owner: &str, field: &'a Field) -> Option
     }
 }
 
-/// Restores the stored form of every part of `new` that is unchanged. `new` and `normalized` are the
-/// new and the stored value after normalization and defaulting.
+/// Copies the stored representation into every part of an updated object that did not change. To detect
+/// changes, `new` is compared with `normalized`, the stored object after the same normalization and
+/// defaulting.
 ///
 /// Earlier releases stored `hostPID: false` as it was sent. Dropping it in an unrelated update would
 /// change a pod template or an immutable field.

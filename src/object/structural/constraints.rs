@@ -119,8 +119,8 @@ impl Constraint {
         })
     }
 
-    /// Returns the violation of this constraint by `value` itself. Errors about its fields or subschemas,
-    /// such as a missing required field, are appended to `errors`.
+    /// Checks one OpenAPI constraint and returns the error for the value itself, if any. Errors about its
+    /// fields or subschemas, such as a missing required field, are appended to `errors`.
     fn check(
         &self,
         value: &Value,
@@ -171,7 +171,7 @@ impl Constraint {
         }
     }
 
-    /// Returns the "should ..." message if the value violates a bound.
+    /// Returns the validation message if the value violates a minimum or maximum of the schema.
     fn bound_violation_message(&self, value: &Value) -> Option<String> {
         let or_equal = |exclusive: bool| if exclusive { "" } else { "or equal to " };
         match *self {
@@ -209,7 +209,7 @@ impl Constraint {
         }
     }
 
-    /// Returns the "must ..." message if the value violates a logical operator such as `anyOf` or
+    /// Returns the validation message if the value violates a logical operator such as `anyOf` or
     /// `oneOf`. Also reports the errors of the subschema that came closest to matching.
     fn check_logical_operator(
         &self,

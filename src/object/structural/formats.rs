@@ -66,7 +66,8 @@ fn is_date_time(text: &str) -> bool {
         && format!("2000-01-01T{time}").parse::<jiff::Timestamp>().is_ok()
 }
 
-/// As upstream, accepts any text in which a number is followed by a unit: `1h30m`, `3 days`.
+/// Validates the `duration` format. As upstream, any text with a number followed by a unit is accepted:
+/// `1h30m`, `3 days`.
 fn is_duration(text: &str) -> bool {
     const SHORT: [&str; 12] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h", "hr", "d", "w", "wk"];
     const LONG: [&str; 8] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "week"];
@@ -117,7 +118,7 @@ fn uuid_version(text: &str) -> Option<usize> {
     uuid::Uuid::try_parse(text).ok().filter(|_| text.len() <= 36).map(|id| id.get_version_num())
 }
 
-/// The digits of a number that may be grouped by spaces and dashes.
+/// Parses the digits of a number such as an ISBN, ignoring spaces and dashes.
 fn parse_grouped_digits(text: &str) -> Option<Vec<u32>> {
     text.chars().filter(|one| !matches!(one, ' ' | '-')).map(|one| one.to_digit(10)).collect()
 }

@@ -23,7 +23,7 @@ use super::{Value, cel, meta};
 /// The fields that every resource has, whatever its schema declares.
 pub(crate) const RESOURCE_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// One node of a schema, with everything below it.
+/// A compiled node of a CRD's structural schema, including its child nodes.
 #[derive(Default)]
 pub(crate) struct Schema {
     /// The OpenAPI type; "integer,string" for int-or-string, and "" for any.
@@ -32,12 +32,12 @@ pub(crate) struct Schema {
     preserves_unknown: bool,
     is_root: bool,
     is_embedded: bool,
-    /// Whether a node below this one has a default.
+    /// Whether any descendant of this schema node has a default.
     has_defaults: bool,
-    /// Whether this node or one below it has a CEL rule.
+    /// Whether this schema node or a descendant has a CEL validation rule.
     has_rules: bool,
     default: Option<Box<Value>>,
-    /// Sorted by name.
+    /// The schemas of the object's declared fields, sorted by field name.
     properties: Box<[(Box<str>, Schema)]>,
     additional: Option<Box<Schema>>,
     items: Option<Box<Schema>>,
@@ -57,13 +57,13 @@ enum ListType {
 }
 
 impl Schema {
-    /// Compiles the `openAPIV3Schema` of one version.
+    /// Compiles the `openAPIV3Schema` of one CRD version.
     pub(crate) fn compile(source: &Value) -> Self {
         Self::compile_node(source, true, None)
     }
 
-    /// Compiles one schema node. `cel_type` is its CEL type if that was already built as part of an
-    /// ancestor's, so that each type is built once.
+    /// Compiles one schema node. `cel_type` is the node's CEL type if an ancestor node has already built
+    /// it.
     fn compile_node(source: &Value, is_root: bool, cel_type: Option<cel::Type>) -> Self {
         let rules = keyword_array(source, "x-kubernetes-validations");
         let cel_type = match cel_type {
@@ -123,7 +123,7 @@ impl Schema {
         self.items.as_deref()
     }
 
-    /// Whether [`Self::apply_defaults`] can change any object.
+    /// Whether the schema declares any default, so that defaulting can change an object.
     pub(crate) fn has_defaults(&self) -> bool {
         self.has_defaults
     }

@@ -40,7 +40,7 @@ pub(super) fn prune(
                 prune(schema, item, preserve, &Path::Index(path, index), unknown);
             }
         }
-        // Upstream stores 1.0 as 1, and typed clients cannot decode it otherwise.
+        // Convert floats such as 1.0 to integers, as upstream, so that typed clients can decode them.
         Value::Number(number) if number.is_f64() => {
             if let Some(integer) = super::validate::as_integer(value) {
                 *value = integer.into();
@@ -57,7 +57,8 @@ pub(super) fn decode_metadata(metadata: &Value) -> Result<Decoded, String> {
     decode::value(metadata.clone(), root, Validation::Warn)
 }
 
-/// Metadata that cannot be decoded is left for validation to report.
+/// Prunes unknown fields from an embedded resource's metadata. Undecodable metadata is left for
+/// validation to report.
 fn prune_metadata(metadata: &mut Value, path: &Path<'_>, unknown: &mut Vec<String>) {
     let Ok(decoded) = decode_metadata(metadata) else { return };
     let fields = decoded.warnings.iter().filter_map(|text| text.strip_prefix("unknown field "));

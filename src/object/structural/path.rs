@@ -12,7 +12,7 @@ pub(super) enum Path<'a> {
     Index(&'a Path<'a>, usize),
 }
 
-/// What upstream reports as the field of an error about the whole object.
+/// The field path that upstream reports for a validation error about the whole object.
 pub(crate) const ROOT_FIELD: &str = "<nil>";
 
 impl Path<'_> {
@@ -34,8 +34,8 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// Resolves a path such as `.spec.labels['a.b']` in a schema. Returns the path as errors show it,
-/// and the schema of its field.
+/// Resolves a JSON path such as `.spec.labels['a.b']` in a CRD schema. Returns the field path for
+/// validation errors, and the field's schema.
 pub(crate) fn resolve_in_schema<'a>(
     mut path: &str,
     mut schema: &'a Value,

@@ -10,7 +10,7 @@ use crate::object::cel::{self, EvalError, Program, ValidationRuleField};
 use crate::object::status::{ErrorType, FieldError};
 use crate::object::{Value, meta};
 
-/// A longer result of a `messageExpression` is replaced by the static message.
+/// Maximum length of a `messageExpression` result. The rule's static `message` replaces a longer one.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 
 pub(super) struct Rule {
@@ -58,7 +58,7 @@ impl Rule {
         cel::compile_rule(expression, self_type, self.optional_old_self, expected).map(Box::new)
     }
 
-    /// The error for a value that the rule rejects.
+    /// Builds the validation error for a value that fails this CEL rule.
     fn violation_error(&self, at: NewAndOld<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
         let compile = || self.compile(&self.message_expression, ValidationRuleField::String).ok();
         let program = self.message_program.get_or_init(compile).as_ref();
@@ -123,7 +123,8 @@ pub(super) fn validate(
 struct NewAndOld<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
-    /// Whether the value or one of its ancestors is unchanged, for ratcheting.
+    /// Whether the update left this value or an ancestor unchanged, so that validation ratcheting ignores
+    /// its errors.
     unchanged: bool,
 }
 
@@ -195,7 +196,7 @@ impl RuleEvaluator<'_> {
                 return ControlFlow::Continue(());
             }
         };
-        // Transition rules are never ratcheted.
+        // Validation ratcheting never applies to transition rules, which use `oldSelf`.
         let applies = match program.uses_old_self() {
             true => at.old.is_some() || rule.optional_old_self,
             false => !at.unchanged,

@@ -62,7 +62,7 @@ pub(super) fn validate_value(
     }
 }
 
-/// An integer, or a float that represents one exactly.
+/// Converts a JSON integer, or a float that represents one exactly, to `i64`.
 pub(super) fn as_integer(value: &Value) -> Option<i64> {
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     let exact = |float: &f64| float.fract() == 0.0 && float.abs() < EXACT_MAX;
@@ -89,7 +89,8 @@ fn list_map_key<'a>(keys: &[Box<str>], item: &'a Value) -> Vec<&'a Value> {
     keys.iter().map(|key| &item[&**key]).collect()
 }
 
-/// Returns the index and key of the second item with each duplicated key.
+/// Finds duplicates in a list of type `set` or `map`. Returns the index and key of each duplicate's
+/// second occurrence.
 fn find_duplicate_items(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
     let keys = match &schema.list_type {
         ListType::Atomic => return Vec::new(),

@@ -23,7 +23,8 @@ use crate::stdx::tasks::{Policy, Tasks};
 const RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_secs(2), Duration::from_secs(600)));
 
-/// Opens the port and keeps its certificate current; `None` if `port` is 0 or cannot be opened.
+/// Opens the kubelet port and keeps its serving certificate current. Returns `None` if `port` is 0 or
+/// cannot be opened.
 pub(super) async fn try_open_listener(
     port: u16,
     owner: Owner,

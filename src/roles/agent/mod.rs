@@ -27,7 +27,7 @@ use crate::runtime::options::KubeletOptions;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
-/// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
+/// Runs the agent until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(
     options: Agent,
     kubelet_port: u16,

@@ -1,4 +1,4 @@
-//! `clusterd certificate`.
+//! `clusterd certificate`: checks and rotates this machine's certificates.
 
 /// The flags of `clusterd certificate`.
 #[derive(clap::Args, Debug)]

@@ -13,9 +13,11 @@ use crate::runtime::engine::Engine;
 use crate::runtime::engine::docker::DockerEngine;
 use crate::store::encryption_of;
 
-/// Minimum free space for the data directory: the store's reserve plus some writable container layers.
+/// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
+/// writable layers.
 const DISK_FREE_BYTES_MIN: u64 = 1024 * 1024 * 1024;
-/// A clock before 2026-01-01 was never set, and would produce invalid certificates.
+/// The earliest plausible system time, 2026-01-01. An earlier clock was never set, and would produce
+/// invalid certificates.
 const CLOCK_MIN_SECONDS: i64 = 1_767_225_600;
 /// The cgroup controllers that container limits need.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];

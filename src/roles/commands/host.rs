@@ -13,7 +13,7 @@ pub(super) enum Role {
 }
 
 impl Role {
-    /// Returns the role that last used the data directory `data`.
+    /// Returns whether a server or an agent last used the data directory `data`.
     pub(super) fn from_data_dir(data: &Path) -> Option<Self> {
         let has = |name: &str| data.join(name).exists();
         match (has("store"), has(agent::DIRECTORY)) {
@@ -31,13 +31,13 @@ impl Role {
     }
 }
 
-/// Returns whether a server or an agent is running on `data`.
+/// Returns whether a server or an agent is running with the data directory `data`.
 pub(super) fn is_running(data: &Path) -> anyhow::Result<bool> {
     Ok(running_role(data)?.is_some())
 }
 
-/// Returns whether a server or an agent is running on `data`, if either is. A server holds the store's
-/// lock file, and an agent holds a separate one.
+/// Returns the role (server or agent) of the process that is using the data directory, if any. A server
+/// holds the store's lock file, and an agent holds a separate one.
 pub(super) fn running_role(data: &Path) -> anyhow::Result<Option<Role>> {
     if agent::is_running(data)? {
         return Ok(Some(Role::Agent));

@@ -1,4 +1,4 @@
-//! `clusterd install`.
+//! `clusterd install`: installs a server or an agent as a systemd service.
 
 /// The flags of `clusterd install`.
 #[derive(clap::Args, Debug)]

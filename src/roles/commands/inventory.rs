@@ -16,9 +16,9 @@ use crate::{backup, net};
 #[derive(Default)]
 pub(super) struct HostInventory {
     pub(super) lines: Vec<String>,
-    /// Categories that could not be inspected, with the error.
+    /// The categories of host resources that could not be inspected, each with its error.
     pub(super) unknown: Vec<String>,
-    /// A message about the user data that is preserved.
+    /// A message that says which snapshots and volumes `uninstall` preserves.
     pub(super) preserved_note: String,
 }
 

@@ -119,7 +119,7 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
 /// The result of `member recover`.
 #[derive(Debug)]
 struct RecoveryReport {
-    /// The end of the log, or the position of the flushed state if the log is corrupt.
+    /// The last position in the Raft log or, if the log is corrupt, of the state last flushed to disk.
     position: store::Position,
     log_error: Option<String>,
     /// The ID of the new cluster; `None` if nothing was changed.
@@ -127,7 +127,7 @@ struct RecoveryReport {
 }
 
 impl RecoveryReport {
-    /// Reads the position of the flushed state, for a store whose log is corrupt.
+    /// Builds the recovery report from the state last flushed to disk, because the Raft log is corrupt.
     fn from_flushed_state(dir: &Path, log_error: String) -> anyhow::Result<Self> {
         let position = store::last_flushed_position(dir)
             .context("the state cannot be read either: restore a snapshot")?;
@@ -336,7 +336,7 @@ mod tests {
         assert!(dry_run.contains("term") && dry_run.contains("--others-are-gone"), "{dry_run}");
         assert_eq!(run(false), dry_run);
         assert!(!renamed());
-        // An unfinished join would otherwise resume at the next start.
+        // Recovery must delete the state of an unfinished join, or it resumes at the next start.
         let joining = dir.path().join("joining.json");
         std::fs::write(&joining, "{}").unwrap();
         assert!(run(true).contains("the only member") && renamed());

@@ -31,7 +31,7 @@ impl Output {
         self.output == Format::Json
     }
 
-    /// Prints either `text`, which includes its final newline, or `json`.
+    /// Prints `text` or `json`, as `--output` selects. `text` must include its final newline.
     pub(super) fn print(self, text: &str, json: &Value) -> std::io::Result<()> {
         match self.output {
             Format::Table => std::io::stdout().write_all(text.as_bytes()),

@@ -134,7 +134,7 @@ fn parse_name(text: &str) -> anyhow::Result<Name> {
         .with_context(|| format!("{text:?} is not a snapshot name: see `clusterd snapshot ls`"))
 }
 
-/// Opens the snapshot named `text` in the storage, or the file at that path if there is one.
+/// Opens a snapshot given as a file path or as a name in the snapshot directory or S3 bucket.
 async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
     match Name::parse(text) {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
@@ -160,7 +160,7 @@ async fn save(
         let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
         return Err(status_from_response(code.as_u16(), &body.to_bytes()).into());
     }
-    // The download is streamed to the storage, so this bar also tracks an upload to S3.
+    // The snapshot is streamed to its destination, so the progress bar also covers an S3 upload.
     let bar = progress::byte_progress_bar("Saving snapshot", None);
     let input = bar.wrap_read(blocking_body_reader(response));
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
@@ -216,7 +216,7 @@ fn entry_json(name: &Name, size: u64) -> Value {
     })
 }
 
-/// Stops at the first error, after printing the snapshots that were deleted before it.
+/// Deletes snapshots. Stops at the first error, after printing the snapshots already deleted.
 async fn delete(storage: &Storage, names: &[Name], output: Output) -> anyhow::Result<()> {
     for (count, name) in names.iter().enumerate() {
         if let Err(error) = storage.delete(name).await {
@@ -233,7 +233,8 @@ fn print_deleted(names: &[Name], output: Output) -> anyhow::Result<()> {
     Ok(output.print(&text, &json!({"deleted": names}))?)
 }
 
-/// Prints the metadata even if the verification fails, and then returns that error.
+/// Verifies a snapshot and prints its metadata. If verification fails, the metadata is still printed and
+/// the error is returned.
 async fn inspect(input: OpenedSnapshot, output: Output) -> anyhow::Result<()> {
     let bar = progress::byte_progress_bar("Verifying snapshot", input.size);
     let input = bar.wrap_read(input.reader);

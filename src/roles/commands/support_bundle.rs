@@ -1,4 +1,4 @@
-//! `clusterd support-bundle`.
+//! `clusterd support-bundle`: collects logs and state for a bug report.
 
 /// The flags of `clusterd support-bundle`.
 #[derive(clap::Args, Debug)]

@@ -85,7 +85,7 @@ impl CreateTokenOptions {
     }
 }
 
-/// An administrator's client and the hash of the cluster CA.
+/// An admin API client for managing join tokens, and the cluster CA hash that each token includes.
 struct TokenClient {
     http: Http,
     pin: String,
@@ -153,7 +153,7 @@ impl TokenClient {
             .print(&String::from_utf8(table.into_inner()?)?, &json!({"tokens": tokens}))?)
     }
 
-    /// Stops at the first error, after printing the tokens that were deleted before it.
+    /// Deletes join tokens. Stops at the first error, after printing the tokens already deleted.
     async fn delete(&self, ids: &[String]) -> anyhow::Result<()> {
         let mut deleted = Vec::new();
         let result = async {
@@ -179,7 +179,8 @@ impl TokenClient {
         }
     }
 
-    /// Creates the new token before deleting the old ones, so that there is always a valid one.
+    /// Rotates the default join token. The new token is created before the old ones are deleted, so one
+    /// is always valid.
     async fn rotate(&self) -> anyhow::Result<()> {
         let target = Target::all(&secrets(), NAMESPACE);
         let old = self.http.list(&target, &cluster::default_token_list_options()).await?;
@@ -217,7 +218,7 @@ fn usages(secret: &Value) -> Vec<&'static str> {
     usages.chain(is_master_token.then_some("master")).collect()
 }
 
-/// Returns the same information as [`format_token_row`], and likewise omits the token's secret.
+/// Describes a join token for the JSON output of `token list`, without the token's secret.
 fn to_json(secret: &Value, now: Timestamp) -> Value {
     let expiration = field(secret, "expiration");
     let expires_at = expiration.as_deref().and_then(time::parse);

@@ -52,7 +52,8 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     Ok(EXIT_FAILURE)
 }
 
-/// Removes as much as possible and prints each error. The caller lists what remains.
+/// Removes what clusterd has created on the host, printing each error and continuing. The caller lists
+/// what remains.
 async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
     report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
     let engine = match DockerEngine::new(&host.docker_host) {
@@ -83,8 +84,8 @@ async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
     }
 }
 
-/// Removes the data directory, and `dir` itself if it is a symlink, except the directories in
-/// `preserved`. The content of mounts below it is not touched, because it may be the user's.
+/// Removes the data directory, except the `preserved` subdirectories. If it is a symlink, the link is
+/// removed too. Filesystems mounted below it are not emptied, because they may hold user data.
 fn remove_data(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<()> {
     if !preserved.is_empty() {
         return entries_except(dir, preserved)?.iter().try_for_each(|path| remove_entry(path));

@@ -38,7 +38,7 @@ pub enum Feature {
     LocalStorage,
 }
 
-/// The dependencies of the components.
+/// The clients, stores and configuration that a master's components need.
 #[derive(Clone)]
 pub struct Dependencies {
     pub options: Server,
@@ -52,19 +52,19 @@ pub struct Dependencies {
     pub objects: SharedObjects,
     pub store: Store,
     pub clock: SharedClock,
-    /// The registry in which the local node registers for logs and exec.
+    /// The registry through which the API server reaches kubelets for logs and exec.
     pub nodes: Arc<NodeRegistry>,
     /// The masters to which the local node maintains tunnels.
     pub other_masters: MasterUrls,
-    /// The local node's credentials for those tunnels.
+    /// The local node's credentials for its tunnels to other masters.
     pub node_credentials: tunnel::node::Credentials,
     /// The kubelet's listener, unless `--disable-agent` is set.
     pub kubelet: Option<runtime::server::listener::Listener>,
     /// The addresses of the reachable masters.
     pub masters: watch::Receiver<Vec<IpAddr>>,
-    /// Inputs for creating the default objects.
+    /// The options for creating the cluster's default API objects at bootstrap.
     pub defaults: bootstrap::Options,
-    /// Set once this process has created the default objects.
+    /// Set once this process has created the cluster's default API objects.
     pub bootstrapped: Arc<watch::Sender<bool>>,
     /// The hash of the cluster CA, which is part of every join token.
     pub pin: String,
@@ -76,14 +76,14 @@ pub struct Dependencies {
     pub snapshots: Option<(backup::Source, backup::ScheduleConfig)>,
 }
 
-/// Where a component runs.
+/// Which masters run a component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// Only on the Raft leader.
+    /// The component runs only on the Raft leader.
     Leader,
-    /// On each master.
+    /// The component runs on every master.
     ControlPlane,
-    /// On each master that also runs pods.
+    /// The component runs on every master that also runs pods.
     Node,
 }
 
@@ -111,7 +111,7 @@ const ALL: [(&str, Placement, Start); 9] = [
     ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
 ];
 
-/// Starts the components with the given placement, in order.
+/// Starts, in order, the components of one placement: leader, control plane or node.
 pub async fn start(placement: Placement, deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     for (name, _, start) in ALL.iter().filter(|(_, at, _)| *at == placement) {
         start(deps, tasks).await.with_context(|| format!("failed to start component {name:?}"))?;
@@ -120,7 +120,7 @@ pub async fn start(placement: Placement, deps: &Dependencies, tasks: &Tasks) -> 
 }
 
 impl Dependencies {
-    /// Returns a copy whose clients write as the leader of `term`.
+    /// Returns a copy of the dependencies whose API writes fail once the Raft term `term` has ended.
     pub fn in_term(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }

@@ -17,10 +17,11 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
-/// The groups that may use the endpoint: administrators, and a group that grants nothing else.
+/// The user groups that may use the etcd endpoint: administrators, and a dedicated group with no other
+/// permissions.
 const GROUPS: [&str; 2] = ["system:masters", "clusterd:etcd"];
 
-/// The bound socket of the endpoint.
+/// The listening socket of the etcd endpoint.
 pub struct Socket {
     listen: EtcdListen,
     socket: TcpListener,

@@ -46,11 +46,12 @@ use crate::{backup, runtime};
 /// The server's background tasks, in three groups that shut down in this order.
 #[derive(Default)]
 struct TaskGroups {
-    /// Everything that uses the store.
+    /// The tasks of all components that use the store.
     components: Tasks,
-    /// The store. Components still write to it while they drain.
+    /// The store's tasks. They stop after the components, which still write while they shut down.
     storage: Tasks,
-    /// The peer connections. The store still sends Raft messages while it shuts down.
+    /// The tasks of the Raft peer connections. They stop last, because the store sends Raft messages
+    /// while it shuts down.
     peers: Tasks,
 }
 
@@ -79,7 +80,7 @@ impl TaskGroups {
     }
 }
 
-/// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
+/// Runs the server until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Server, additional: options::AdditionalOptions) -> anyhow::Result<i32> {
     let groups = TaskGroups::default();
     let mut signals = ShutdownSignals::new()?;
@@ -185,8 +186,8 @@ async fn start(
     Ok(RunningServer { api, store: store.clone() })
 }
 
-/// Waits until this master has created the default objects, or another master is the leader and therefore
-/// responsible for them.
+/// Waits until this master has created the cluster's default API objects, or another master is the leader
+/// and therefore responsible for them.
 async fn wait_for_bootstrap(
     store: &Store,
     bootstrapped: &watch::Sender<bool>,

@@ -14,9 +14,9 @@ use prost::Message;
 use rustix::fs::{Mode, OFlags};
 use tokio::net::UnixStream;
 
-/// The largest response (gRPC's default).
+/// Maximum size of a gRPC response (gRPC's default).
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
-/// A gRPC error code. The variant names are those that Go prints.
+/// A gRPC status code. The variant names match grpc-go's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Code {
     Canceled,
@@ -38,7 +38,7 @@ enum Code {
 }
 
 impl Code {
-    /// Converts a non-zero `grpc-status`.
+    /// Converts a non-zero `grpc-status` value to its status code.
     fn from_number(number: usize) -> Self {
         match number {
             1 => Self::Canceled,
@@ -61,7 +61,7 @@ impl Code {
     }
 }
 
-/// An error status from the server.
+/// A gRPC error status from a CSI driver.
 #[derive(Debug, thiserror::Error)]
 #[error("rpc error: code = {code:?} desc = {message}")]
 pub(crate) struct RpcError {
@@ -117,7 +117,8 @@ pub(super) async fn call<R: Message + Default>(
     R::decode(bytes).with_context(|| format!("invalid response to {method}"))
 }
 
-/// Connects through `/proc/self/fd`, because the path may exceed the length limit of a socket address.
+/// Connects to a Unix socket through `/proc/self/fd`, because its path may exceed the length limit of a
+/// socket address.
 async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     let file = rustix::fs::open(socket, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await

@@ -26,7 +26,8 @@ pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
     identity(node_dir).is_some_and(|own| identity(Path::new(PATH)) == Some(own))
 }
 
-/// Creates the bind mount if the pod has a hostPath under [`PATH`].
+/// Bind-mounts the kubelet's root directory at `/var/lib/kubelet` if the pod has a hostPath volume under
+/// that path.
 pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
     static MOUNTING: Mutex<()> = Mutex::new(());
     let sources = model.spec().volumes.iter().flatten().filter_map(|one| one.host_path.as_ref());
@@ -41,7 +42,7 @@ pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
     }
     fs::create_dir_all(PATH).with_context(|| format!("cannot create {PATH}"))?;
     if fs::read_dir(PATH)?.next().is_some() {
-        // The directory may belong to another kubelet. That is an error only for CSI driver pods.
+        // `/var/lib/kubelet` may belong to another kubelet. That is an error only for CSI driver pods.
         ensure!(
             !paths.iter().any(|path| path.starts_with(REGISTRY)),
             "{PATH} holds files that are not this node's: move them away, or set the CSI \
@@ -59,7 +60,7 @@ fn create_bind_mount(node_dir: &Path) -> Result<()> {
     for name in [PLUGINS, REGISTRY] {
         fs::create_dir_all(node_dir.join(name))?;
     }
-    // The parent mount must be shared. systemd already makes it so; other init systems do not.
+    // Give the parent mount shared propagation. systemd does so already; other init systems do not.
     let parent_mount = node_dir.ancestors().find(|dir| points.iter().any(|point| point == dir));
     rustix::mount::mount_change(
         parent_mount.unwrap_or(Path::new("/")),
@@ -77,7 +78,7 @@ pub(crate) fn is_mounted(node_dir: &Path) -> bool {
 pub(crate) fn remove(node_dir: &Path) -> std::io::Result<()> {
     if is_mounted(node_dir) {
         rustix::mount::unmount(PATH, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
-        // Fails harmlessly if the user has also mounted something there.
+        // Removing the mount point fails harmlessly if the user has also mounted something there.
         fs::remove_dir(PATH).ok();
     }
     Ok(())

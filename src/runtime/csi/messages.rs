@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-// Values of a `Capability`.
+// CSI node service capabilities (`NodeServiceCapability.RPC.Type`).
 pub(crate) const STAGE_UNSTAGE_VOLUME: i32 = 1;
 pub(crate) const GET_VOLUME_STATS: i32 = 2;
 pub(crate) const EXPAND_VOLUME: i32 = 3;
 pub(crate) const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 pub(crate) const VOLUME_MOUNT_GROUP: i32 = 6;
 
-// Values of `Usage::unit`.
+// The units of CSI volume usage (`VolumeUsage.Unit`).
 pub(crate) const BYTES: i32 = 1;
 pub(crate) const INODES: i32 = 2;
 
@@ -74,7 +74,7 @@ pub(crate) struct NodeCapabilitiesResponse {
     pub capabilities: Vec<Capability>,
 }
 
-/// One optional feature of the node service.
+/// An optional capability of a CSI driver's node service.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Capability {
     #[prost(message, optional, tag = "1")]
@@ -174,7 +174,7 @@ pub(crate) struct NodeExpandVolumeRequest {
     pub secrets: BTreeMap<String, String>,
 }
 
-/// A requested size.
+/// The requested size of a volume expansion.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct CapacityRange {
     #[prost(int64, tag = "1")]

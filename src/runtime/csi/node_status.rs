@@ -18,8 +18,9 @@ use crate::runtime::volumes::record::MountRecord;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// For each driver name, the Node uid and driver details that this process last wrote to the API. CSINode
-/// entries written by a previous process are not removed, because their drivers may be about to start.
+/// The CSI drivers that this process has reported to the API, by name, each with the Node's uid at that
+/// time. CSINode entries written by a previous process are kept, because their drivers may be about to
+/// start.
 pub(super) type Reported = BTreeMap<String, (String, Arc<Driver>)>;
 
 /// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
@@ -57,7 +58,8 @@ fn volume_ids_in_use(host: &Host) -> BTreeSet<String> {
         .collect()
 }
 
-/// Writes `status.volumesInUse`, which keeps the controller from detaching those volumes.
+/// Writes the Node's `status.volumesInUse`, which keeps the attach/detach controller from detaching those
+/// volumes.
 pub(super) async fn report_in_use(host: &Host) -> Result<()> {
     let _lock = host.volume_manager().acquire_named_lock("volumesInUse").await;
     let volumes = Some(volume_ids_in_use(host)).filter(|volumes| !volumes.is_empty());

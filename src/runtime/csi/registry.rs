@@ -150,8 +150,8 @@ async fn watch_sockets(host: &Host) -> Result<()> {
         drivers.scanned.send_replace(true);
         failures = if results.iter().any(Result::is_err) { failures + 1 } else { 0 };
         for (socket, result) in found.iter().zip(&results) {
-            // Warn only after several failures: a new socket may not be listening yet, and an old one is
-            // dead until its pod restarts.
+            // Warn only after several failures: a new socket may not be listening yet, and a stale one
+            // refuses connections until the driver's pod restarts.
             if let (Err(error), 7) = (result, failures) {
                 tracing::warn!(socket = %socket.path.display(), "failed to register CSI plugin: {error:#}");
             }
@@ -180,8 +180,8 @@ fn list_registration_sockets(dir: &Path) -> Result<BTreeSet<RegistrationSocket>>
     Ok(fs::read_dir(dir)?.flatten().filter_map(socket).take(SOCKETS_MAX).collect())
 }
 
-/// Registers the CSI driver behind a socket, or refreshes its volume limit. Returns the delay until the
-/// next refresh.
+/// Registers the CSI driver behind a socket, or refreshes its maximum number of volumes per node. Returns
+/// the delay until the next refresh.
 async fn register_or_refresh_driver(
     host: &Host,
     socket: &RegistrationSocket,

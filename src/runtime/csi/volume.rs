@@ -26,12 +26,13 @@ use crate::runtime::volumes::{system, tree};
 
 type StringMap = BTreeMap<String, String>;
 
-/// The volume's attachment has not finished yet.
+/// The error for a volume whose VolumeAttachment is not attached yet.
 #[derive(Debug, thiserror::Error)]
 #[error("VolumeAttachment {0} is not attached yet: check the driver's attacher")]
 pub(crate) struct NotAttachedError(String);
 
-/// A volume and its driver. The caller holds the volume's lock for all but [`Volume::stats`].
+/// A pod's CSI volume and its driver. The caller must hold the volume's lock for every method except
+/// [`Volume::stats`].
 pub(crate) struct Volume<'a> {
     host: &'a Host,
     record: MountRecord,
@@ -154,7 +155,7 @@ impl<'a> Volume<'a> {
             self.save_record().await?;
             node_status::report_in_use(self.host).await?;
         }
-        // Re-read the attachment: the controller could have detached it before `volumesInUse` was set.
+        // Re-read the VolumeAttachment: the volume may have been detached before `volumesInUse` was set.
         let context = self.attachment_publish_context().await?;
         if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
@@ -178,7 +179,7 @@ impl<'a> Volume<'a> {
         let id =
             sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
         let name = format!("csi-{id}");
-        // The Node authorizer responds with 403 while the object does not exist.
+        // The Node authorizer responds with 403 while the VolumeAttachment does not exist.
         let is_missing = |status: &Status| [403, 404].contains(&status.code);
         let found: VolumeAttachment = match get_api_object(self.host, "", &name).await {
             Err(error) if error.downcast_ref().is_some_and(is_missing) => {
@@ -196,8 +197,8 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Sets `flag` in the saved volume state and then calls the driver, so that the stage or publish is
-    /// undone later even after a crash. Restores the flag if the call definitely failed.
+    /// Records the volume as staged or published on disk before calling the CSI driver, so that it is
+    /// cleaned up even after a crash. Reverts the record if the call definitely failed.
     async fn save_state_then_call(
         &mut self,
         method: &'static str,
@@ -284,7 +285,7 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Unpublishes, and unstages if no other pod uses the volume.
+    /// Calls `NodeUnpublishVolume`, then `NodeUnstageVolume` if no other pod uses the volume.
     pub async fn unmount(self) -> Result<()> {
         let others = self.host.volume_manager().records.others_sharing_volume(&self.record);
         if self.record.state.published {
@@ -319,7 +320,7 @@ impl<'a> Volume<'a> {
         Ok(())
     }
 
-    /// Grows a published volume; a driver without that capability has nothing to do on the node.
+    /// Calls `NodeExpandVolume` on a published volume, if the CSI driver supports node expansion.
     pub async fn expand(self, required_bytes: i64) -> Result<()> {
         if !self.supports(messages::EXPAND_VOLUME) {
             return Ok(());

@@ -63,7 +63,7 @@ impl PodNetwork for FakeNetwork {
     }
 }
 
-/// Returns the output and exit code of an exec command.
+/// A test callback that returns the output and exit code of an exec command.
 type ExecHandler = Box<dyn Fn(&ContainerSpec, &[String]) -> (String, i32) + Send + Sync>;
 
 /// An in-memory [`Engine`].
@@ -71,7 +71,7 @@ pub struct FakeEngine {
     clock: SharedClock,
     state: Mutex<FakeState>,
     events: broadcast::Sender<EngineEvent>,
-    /// The name of the operation that is currently blocked, or "".
+    /// The engine operation that a test has blocked, such as "stop", or "" for none.
     blocked: watch::Sender<&'static str>,
 }
 
@@ -116,8 +116,8 @@ impl FakeEngine {
         self.state.lock().unreachable = unreachable;
     }
 
-    /// Blocks "list", "stop" or "exec_exit" until [`Self::release`]. A blocked list returns the state at
-    /// the time of its request.
+    /// Blocks calls of one engine operation ("list", "stop" or "exec_exit") until [`Self::release`]. A
+    /// blocked list returns the containers as they were when it was called.
     pub fn hold(&self, operation: &'static str) {
         self.blocked.send_replace(operation);
     }
@@ -133,7 +133,7 @@ impl FakeEngine {
     }
 
     async fn wait_while_blocked(&self, operation: &str) {
-        // Cannot fail: `self` owns the sender.
+        // Waiting cannot fail: the fake engine owns the channel's sender.
         let _ = self.blocked.subscribe().wait_for(|blocked| *blocked != operation).await;
     }
 

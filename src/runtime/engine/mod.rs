@@ -67,19 +67,19 @@ pub enum Namespace {
     Shared,
     /// The host's namespace.
     Host,
-    /// The namespace of the container with this id.
+    /// The Linux namespace of the container with this id.
     Of(String),
 }
 
 /// The mount propagation mode of a bind mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Propagation {
-    /// No propagation.
+    /// No mount propagation (`None`).
     #[default]
     Private,
-    /// From the host to the container (`HostToContainer`).
+    /// Mounts propagate from the host to the container (`HostToContainer`).
     FromHost,
-    /// In both directions (`Bidirectional`).
+    /// Mounts propagate in both directions (`Bidirectional`).
     Both,
 }
 
@@ -133,7 +133,7 @@ pub struct Security {
     pub cap_drop: Vec<String>,
     /// Mounts the root filesystem read-only.
     pub read_only_root: bool,
-    /// setuid and file capabilities have no effect.
+    /// Sets `no_new_privs`, so that setuid binaries and file capabilities grant no privileges.
     pub no_new_privileges: bool,
     /// The seccomp profile as JSON, "unconfined", or "" for the engine's default.
     pub seccomp: String,
@@ -208,7 +208,7 @@ pub struct ContainerOptions {
     pub open_files_limit: Option<i64>,
 }
 
-/// The engine's configuration beyond [`EngineInfo`].
+/// The container engine's cgroup driver, OCI runtimes and live-restore setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EngineFeatures {
@@ -227,7 +227,7 @@ pub enum State {
     Created,
     /// The container is running.
     Running {
-        /// The host pid of its main process.
+        /// The host pid of the container's main process.
         pid: i64,
         /// The start time.
         started_at: Timestamp,
@@ -236,13 +236,13 @@ pub enum State {
     Exited {
         /// The exit code; 128 + n for signal n.
         code: i32,
-        /// The start time; `None` if it failed to start.
+        /// The start time; `None` if the container failed to start.
         started_at: Option<Timestamp>,
         /// The exit time.
         finished_at: Timestamp,
-        /// Whether it was OOM-killed.
+        /// Whether the container was OOM-killed.
         oom: bool,
-        /// The start error, or "".
+        /// The error message if the container failed to start, or "".
         error: String,
     },
 }
@@ -252,7 +252,7 @@ pub enum State {
 pub struct Container {
     /// The container id.
     pub id: String,
-    /// The labels it was created with.
+    /// The container's labels.
     pub labels: BTreeMap<String, String>,
     /// The image's id.
     pub image_id: String,
@@ -356,7 +356,7 @@ pub type OutputStream = BoxStream<'static, Result<Output>>;
 
 /// The streams of an exec or attach session.
 pub struct Session {
-    /// The exec's id, or the container's.
+    /// The exec id, or the container id for an attach session.
     pub id: String,
     /// The process's stdout and stderr.
     pub output: OutputStream,
@@ -405,7 +405,7 @@ pub trait Engine: Send + Sync + 'static {
             _ => Err(EngineError::Failed("this engine does not support volumeDevices".to_owned())),
         }
     }
-    /// Like [`Engine::create`], with further settings.
+    /// Like [`Engine::create`], with [`ContainerOptions`] such as the cgroup parent and OCI runtime.
     async fn create_with_options(
         &self,
         spec: &ContainerSpec,
@@ -457,7 +457,7 @@ pub trait Engine: Send + Sync + 'static {
     async fn usage(&self, id: &str) -> Result<Usage>;
     /// Returns an image by name or id, or `None` if it is not present.
     async fn image(&self, name: &str) -> Result<Option<Image>>;
-    /// Lists all named images.
+    /// Lists all images that have a name.
     async fn images(&self) -> Result<Vec<Image>>;
     /// Pulls an image from its registry.
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()>;

@@ -11,7 +11,8 @@ use crate::runtime::engine::{Engine, Result};
 
 /// The image of pod sandboxes.
 pub const PAUSE_IMAGE: &str = concat!("clusterd/pause:", env!("CARGO_PKG_VERSION"));
-/// The sample images and their versions. There are two, to demonstrate a rollout.
+/// The names and versions of the embedded sample server images. There are two versions, to demonstrate a
+/// rollout.
 pub const SAMPLE_IMAGES: [(&str, &str); 2] =
     [("clusterd/sample:v1", "v1"), ("clusterd/sample:v2", "v2")];
 
@@ -71,7 +72,7 @@ impl EmbeddedImage<'_> {
     }
 }
 
-/// Loads the image unless its tag is already present.
+/// Loads an embedded image into the container engine, unless its tag is already present.
 async fn ensure_loaded(engine: &dyn Engine, image: &EmbeddedImage<'_>) -> Result<()> {
     if engine.image(image.name).await?.is_none() {
         engine.load(image.build_tar_archive()).await?;

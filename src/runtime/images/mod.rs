@@ -57,7 +57,7 @@ pub struct Images {
 }
 
 impl Images {
-    /// Creates a tracker with no failures.
+    /// Creates an image pull tracker with no recorded failures.
     pub fn new(clock: SharedClock) -> Self {
         Self { clock, failures: Mutex::default(), pulls: Mutex::default() }
     }
@@ -275,7 +275,7 @@ async fn pull(
     }
 }
 
-/// Pulls the image, unless another pod did so while this one waited for the lock.
+/// Pulls the image, unless another pod pulled it while this pod waited for the image's pull lock.
 async fn pull_under_lock(
     host: &Host,
     model: &PodModel,

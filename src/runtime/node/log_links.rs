@@ -16,10 +16,10 @@ const STEM_BYTES_MAX: usize = 251;
 /// Manages one node's container log symlinks under `/var/log/pods` and `/var/log/containers`.
 #[derive(Clone, Debug)]
 pub(crate) struct LogLinks {
-    /// `/var/log`.
+    /// The host's log directory, normally `/var/log`.
     root: PathBuf,
-    /// A directory with one file per container id, listing that container's symlinks relative to `root`,
-    /// one per line.
+    /// The directory that records which log symlinks this node created: one file per container id, with
+    /// one path per line, relative to `/var/log`.
     records: PathBuf,
 }
 
@@ -51,7 +51,7 @@ impl LogLinks {
         }
     }
 
-    /// Updates the links for one container event.
+    /// Creates or removes a container's log symlinks in response to a container engine event.
     pub(in crate::runtime) fn apply_container_event(&self, docker: &Path, event: &EngineEvent) {
         match event.kind {
             EventKind::Started => {

@@ -30,7 +30,7 @@ use crate::stdx::tasks::Policy;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The Lease duration in seconds (as upstream).
 const LEASE_SECONDS: i64 = 40;
-/// Interval between writes of an unchanged status.
+/// Interval between writes of an unchanged node status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of pods on a node (as upstream).
 const PODS_MAX: i64 = 110;
@@ -185,8 +185,8 @@ struct LastPodCidr {
 }
 
 impl LastPodCidr {
-    /// Tracks the CIDR through the shared Node informer, which is served from the on-disk cache after a
-    /// start without a master.
+    /// Tracks the Node's pod CIDR through the shared Node informer, which reads from the on-disk cache if
+    /// the node starts while no master is reachable.
     fn watch(host: &Host) -> Self {
         let (sender, receiver) = watch::channel(String::new());
         let name = host.config.name.clone();
@@ -440,7 +440,7 @@ fn build_node_condition(
     })
 }
 
-/// Whether the status has changed, ignoring heartbeat times.
+/// Whether the node status has changed, ignoring heartbeat times.
 fn status_changed(old: &Value, new: &Value) -> bool {
     let plain = |conditions: &Value| -> Vec<Value> {
         let list = conditions.as_array().into_iter().flatten();
@@ -453,7 +453,7 @@ fn status_changed(old: &Value, new: &Value) -> bool {
             let old = plain(&old["conditions"]);
             plain(value).iter().any(|one| !old.contains(one))
         }
-        // Ignore extended resources that others have added.
+        // Ignore extended resources that API clients have added to the Node.
         "capacity" | "allocatable" => value
             .as_object()
             .is_some_and(|list| list.iter().any(|(name, text)| old[field].get(name) != Some(text))),

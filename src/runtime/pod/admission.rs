@@ -13,7 +13,8 @@ use crate::reconcile::predicates::{
 };
 use crate::runtime::Host;
 
-/// The resources checked here. As upstream, the scheduler's accounting is trusted for all others.
+/// The resources that kubelet admission checks. As upstream, the scheduler's accounting is trusted for
+/// all others.
 const CHECKED_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Returns the reason and message if the node must reject the pod.

@@ -16,7 +16,7 @@ use crate::reconcile::Informer;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::stdx::tasks::Tasks;
 
-/// Timeout for the initial sync of an object's watch.
+/// Timeout for the initial sync of the watch on one ConfigMap or Secret.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kind of a cached object.
@@ -30,7 +30,7 @@ pub enum SourceKind {
 
 type Key = (SourceKind, String, String);
 
-/// Called with a pod's uid when an object that it refers to has changed.
+/// A callback that receives a pod's uid when a ConfigMap or Secret that the pod refers to changes.
 pub type OnChange = Arc<dyn Fn(&str) + Send + Sync>;
 
 enum ObjectInformer {
@@ -53,7 +53,7 @@ pub struct ConfigCache {
     watches: Mutex<BTreeMap<Key, Watch>>,
     /// The volume manager.
     pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
-    /// The other node-wide managers.
+    /// The kubelet's node-wide managers other than the volume manager.
     pub(in crate::runtime) managers: crate::runtime::managers::Managers,
 }
 
@@ -70,7 +70,7 @@ impl ConfigCache {
         }
     }
 
-    /// Sets the objects that the pod `uid` refers to, starting and stopping watches as needed.
+    /// Sets the ConfigMaps and Secrets that a pod refers to, starting and stopping watches as needed.
     pub fn register(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
         let key = |(kind, name): &(SourceKind, String)| (*kind, namespace.to_owned(), name.clone());
         let wanted: BTreeSet<Key> = wanted.iter().map(key).collect();
@@ -99,7 +99,7 @@ impl ConfigCache {
         unused.iter().for_each(|tasks| tasks.stop_token().cancel());
     }
 
-    /// Drops all references of the pod `uid`.
+    /// Drops a pod's references to ConfigMaps and Secrets.
     pub fn release(&self, uid: &str) {
         self.register(uid, "", &BTreeSet::new());
     }
@@ -129,7 +129,8 @@ impl ConfigCache {
         Watch { informer, tasks, users, _subscription: subscription }
     }
 
-    /// Returns the current state of the given registered objects, waiting for their initial sync.
+    /// Returns the given ConfigMaps and Secrets from the cache, waiting for their watches to sync. They
+    /// must be registered first.
     pub async fn read(
         &self,
         namespace: &str,
@@ -169,7 +170,7 @@ async fn wait_for_sync(informer: &impl CacheSync) -> Option<()> {
     tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.ok()
 }
 
-/// The referenced objects that exist.
+/// The existing ConfigMaps and Secrets that a pod refers to.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigMapsAndSecrets {
     /// ConfigMaps by name.

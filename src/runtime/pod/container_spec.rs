@@ -19,10 +19,11 @@ use crate::runtime::{Host, labels};
 /// The default `terminationMessagePath`.
 pub const TERMINATION_LOG: &str = "/dev/termination-log";
 
-/// As upstream, the OOM killer picks the sandbox after the pod's containers.
+/// The sandbox's `oom_score_adj`. As upstream, the OOM killer picks the sandbox after the pod's
+/// containers.
 const SANDBOX_OOM_SCORE: i64 = -998;
 
-/// Returns the path of the first field that this node does not support; such a pod is rejected.
+/// Returns the path of the first pod field that this node does not support; such a pod is rejected.
 pub fn unsupported(model: &PodModel) -> Option<String> {
     let spec = model.spec();
     let pod = [
@@ -80,7 +81,7 @@ fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Str
     if known {
         return None;
     }
-    // Report the name of the volume source that is set.
+    // Name the unsupported volume type in the field path.
     let value = serde_json::to_value(volume).unwrap_or_default();
     let source = value.as_object().and_then(|all| all.keys().find(|key| *key != "name").cloned());
     Some(format!("spec.volumes[{name}].{}", source.unwrap_or_else(|| "source".to_owned())))
@@ -143,7 +144,7 @@ pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> Cont
     }
 }
 
-/// The inputs of a container spec other than the pod.
+/// The inputs, besides the pod, for building a container's spec.
 pub struct ContainerInputs<'a> {
     /// The container's restart count.
     pub attempt: u32,

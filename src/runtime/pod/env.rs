@@ -32,7 +32,7 @@ pub struct Snapshot {
     pub config_maps: BTreeMap<String, Arc<core::ConfigMap>>,
     /// The existing Secrets that the pod refers to.
     pub secrets: BTreeMap<String, Arc<core::Secret>>,
-    /// The Services for service environment variables.
+    /// The Services from which variables such as `NAME_SERVICE_HOST` are generated.
     pub services: Vec<Arc<core::Service>>,
     /// The node's downward API values.
     pub node: DownwardNodeInfo,

@@ -46,7 +46,7 @@ pub fn kernel_hostname(model: &PodModel, cluster_domain: &str) -> String {
     }
 }
 
-/// The content of `/etc/hosts`; `host` is the node's own file, for pods on the host's network.
+/// Generates a pod's `/etc/hosts`. `host` is the content of the node's file, used for hostNetwork pods.
 pub fn hosts(model: &PodModel, cluster_domain: &str, addresses: &[IpAddr], host: &str) -> String {
     let mut text = String::new();
     if model.host_network() {
@@ -149,7 +149,7 @@ fn dedup(list: &mut Vec<String>) {
     list.retain(|item| seen.insert(item.clone()));
 }
 
-/// The content of `/etc/resolv.conf`; `host` is the node's own file.
+/// Generates a pod's `/etc/resolv.conf`. `host` is the content of the node's resolv.conf.
 pub fn resolv_conf(
     model: &PodModel,
     cluster_dns: Option<IpAddr>,

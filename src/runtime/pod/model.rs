@@ -64,7 +64,8 @@ impl PodContainer {
 pub struct PodModel {
     /// The Pod object.
     pub pod: Arc<core::Pod>,
-    /// Init containers and sidecars in their order, then containers, then ephemeral ones.
+    /// All containers of the pod, in order: init containers and sidecars, regular containers, ephemeral
+    /// containers.
     pub units: Vec<PodContainer>,
 }
 
@@ -247,7 +248,7 @@ pub(in crate::runtime) mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Returns a pod named "web" with this spec.
+    /// Builds the model of a test pod named "web" with the given spec.
     pub(in crate::runtime) fn pod_model_from_spec(spec: Value) -> PodModel {
         let pod = json!({
             "metadata": {"name": "web", "namespace": "default", "uid": "u-1"},

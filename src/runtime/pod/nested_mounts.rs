@@ -44,7 +44,7 @@ pub(super) fn create_missing_mount_points(
     Ok(())
 }
 
-/// The absolute path without `.` and `..`, as Docker reads a mount target.
+/// Normalizes a mount path as Docker does: absolute, without `.` and `..`.
 fn normalize_mount_target(target: &str) -> PathBuf {
     let mut path = PathBuf::from("/");
     for part in Path::new(target).components() {

@@ -14,15 +14,15 @@ use crate::runtime::engine::Resources;
 
 /// The period of CPU quotas in microseconds.
 const CPU_PERIOD: i64 = 100_000;
-/// The kernel's minimum CPU quota.
+/// The kernel's minimum CFS quota in microseconds.
 const CPU_QUOTA_MIN: i64 = 1_000;
 /// The kernel's minimum CPU shares, also used for containers without a request.
 const CPU_SHARES_MIN: i64 = 2;
 /// The kernel's maximum CPU shares.
 const CPU_SHARES_MAX: i64 = 262_144;
-/// Containers of Guaranteed pods are OOM-killed last.
+/// The `oom_score_adj` of Guaranteed pods' containers, which are OOM-killed last.
 const GUARANTEED_OOM_SCORE: i64 = -997;
-/// Containers of BestEffort pods are OOM-killed first.
+/// The `oom_score_adj` of BestEffort pods' containers, which are OOM-killed first.
 const BEST_EFFORT_OOM_SCORE: i64 = 1000;
 /// The lowest priority of a system-critical pod.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
@@ -79,7 +79,7 @@ pub fn container_cgroup_settings(
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
     let cpu_limit = quantity(limits, "cpu").map_or(0, |limit| limit.millis());
-    // The request defaults to the limit.
+    // The CPU request defaults to the CPU limit.
     let cpu_request = quantity(requests, "cpu").map_or(cpu_limit, |request| request.millis());
     let cpu_quota = match cpu_limit {
         0 => 0,

@@ -11,7 +11,7 @@ use crate::runtime::engine::{EngineInfo, Image, Security};
 /// The user and groups that a container runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// "uid", "uid:gid", or "" for the image's.
+    /// The user as "uid" or "uid:gid", or "" for the image's default user.
     pub user: String,
     /// Supplemental groups.
     pub groups: Vec<String>,
@@ -188,8 +188,8 @@ fn resolve_apparmor_profile(
     Ok(name)
 }
 
-/// Whether the kernel could interpret a profile name as "unconfined". It does so for any prefix of that
-/// word, and for a namespace (`:`) or a stack (`&`) that names no profile.
+/// Whether the kernel could interpret an AppArmor profile name as "unconfined". It does so for any prefix
+/// of that word, and for an AppArmor namespace (`:`) or profile stack (`&`) that names no profile.
 fn means_unconfined(name: &str) -> bool {
     let first = name.split([':', '&', '\0']).next().unwrap_or("");
     "unconfined".starts_with(first.trim_end_matches('/').trim())

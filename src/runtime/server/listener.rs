@@ -42,7 +42,7 @@ pub type CertificateAuthenticator =
 pub struct Listener {
     /// The socket, bound in advance so that a port conflict fails early.
     pub socket: Arc<TcpListener>,
-    /// Requests client certificates but does not verify them.
+    /// The TLS configuration. It requests client certificates, but they are verified after the handshake.
     pub tls: Arc<rustls::ServerConfig>,
     /// Verifies client certificates.
     pub certificates: CertificateAuthenticator,
@@ -225,7 +225,8 @@ fn verb_for_http_method(method: &Method) -> &'static str {
     }
 }
 
-/// Returns the `nodes` subresources for a path; the user needs access to any one of them.
+/// Returns the `nodes` subresources, such as `nodes/proxy`, that authorize a kubelet API path. Access to
+/// any one of them is enough.
 fn node_subresources_for_path(path: &str) -> Vec<&'static str> {
     match path.split('/').nth(1).unwrap_or("") {
         "stats" => vec!["stats"],

@@ -19,9 +19,9 @@ const STRICT_ERRORS_MAX: usize = 100;
 /// The errors collected while decoding.
 #[derive(Default)]
 pub(super) struct DecodeErrors {
-    /// The first type error.
+    /// The first type mismatch between a value and its schema.
     pub error: Option<String>,
-    /// Unknown and duplicate fields.
+    /// The strict decoding errors: unknown and duplicate fields.
     pub strict: Vec<String>,
 }
 
@@ -138,7 +138,8 @@ impl<'s> TypedDecoder<'s> {
         }
     }
 
-    /// Converts `node` to type `ty`. Returns `None` for `null` and on error.
+    /// Converts a parsed JSON or YAML node to the schema type `ty`. Returns `None` for `null` and on
+    /// error.
     pub(super) fn decode_value(
         &mut self,
         node: Node,
@@ -286,7 +287,7 @@ impl<'s> TypedDecoder<'s> {
     }
 
     fn decode_schema_union(&mut self, or: Or, id: u32, node: Node) -> Option<Value> {
-        // Go uses a separate decoder here, which is not strict and reports no field path.
+        // Upstream decodes `JSONSchemaPropsOr*` unions non-strictly and without a field path.
         let strict = std::mem::replace(&mut self.strict, false);
         let item = match or {
             Or::Strings => Type::String(""),
@@ -334,8 +335,8 @@ fn go_zero_value(ty: &Type) -> Value {
     }
 }
 
-/// Converts a node without a schema, preserving integers. Calls `duplicate` with the parent path and the
-/// name of each duplicate key.
+/// Converts a parsed node to a JSON value without a schema, preserving integers. Reports each duplicate
+/// key and its parent path to the `duplicate` callback.
 pub(super) fn decode_without_schema(
     node: Node,
     duplicate: &mut dyn FnMut(&[String], &str),

@@ -29,11 +29,11 @@ const DUPLICATES_MAX: usize = 100;
 /// How to handle unknown and duplicate fields (`?fieldValidation=`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validation {
-    /// Drop them silently.
+    /// Drop unknown and duplicate fields silently.
     Ignore,
-    /// Drop them and return a warning.
+    /// Drop unknown and duplicate fields, and return a warning.
     Warn,
-    /// Reject the request.
+    /// Reject a request with unknown or duplicate fields.
     Strict,
 }
 
@@ -46,7 +46,8 @@ pub struct Decoded {
     pub warnings: Vec<String>,
 }
 
-/// Decodes JSON. Without `root`, any object or array is accepted, as for custom resources and patches.
+/// Decodes a JSON body. Without a schema (`root`), any object or array is accepted, as for custom
+/// resources and patches.
 pub fn json(body: &[u8], root: Option<Root>, validation: Validation) -> Result<Decoded, Status> {
     let node = scan::parse_json(body).map_err(|error| {
         let text = format!("couldn't get version/kind; json parse error: {error}");
@@ -248,7 +249,7 @@ fn type_meta<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
     Ok((api_version, kind))
 }
 
-/// Returns the body's GVK, defaulting missing parts to the expected ones.
+/// Returns the body's GVK, taking missing parts from the requested resource.
 fn actual_kind((api_version, kind): (&str, &str), root: Root) -> Option<Gvk> {
     let expected = root.kind;
     let kind = if kind.is_empty() { expected?.kind.as_str() } else { kind };
@@ -294,7 +295,8 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Gvk
     )))
 }
 
-/// Builds upstream's error for a body whose kind cannot be determined. It quotes the first bytes.
+/// Builds upstream's error for a body whose kind cannot be determined. The error quotes the start of the
+/// body.
 fn unrecognized_kind_error(root: Option<Root>, error: &str, body: &[u8]) -> Status {
     const EXCERPT_BYTES: usize = 30;
     let Some(root) = root else { return Status::bad_request(error) };

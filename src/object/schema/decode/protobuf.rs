@@ -84,7 +84,8 @@ struct ProtobufDecoder<'s> {
 }
 
 impl ProtobufDecoder<'_> {
-    /// Decodes a message into `map`. `prefix` holds the field numbers of the enclosing inlined messages.
+    /// Decodes a protobuf message into a JSON object. `prefix` holds the field numbers of the enclosing
+    /// messages that JSON inlines.
     fn decode_message(
         &self,
         definition: &Struct,
@@ -272,7 +273,7 @@ impl ProtobufDecoder<'_> {
     }
 }
 
-/// Returns the bytes of field 1, or an empty slice.
+/// Returns the payload of a protobuf message's field number 1, or an empty slice if it is absent.
 fn first_field_bytes(bytes: &[u8]) -> Result<&[u8], String> {
     for field in FieldReader(bytes) {
         if let (1, payload) = field? {

@@ -12,7 +12,7 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 pub(super) enum Node<'a> {
     Null,
     Bool(bool),
-    /// A number in its source form.
+    /// A number, kept as its original text.
     Number(Cow<'a, str>),
     String(Cow<'a, str>),
     /// A YAML 1.2 string that YAML 1.1 may read as a number or boolean.
@@ -132,7 +132,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Continues after an opening bracket. Returns the empty container, or a frame for its first item.
+    /// Starts parsing an array or object after its opening bracket. Returns the finished value if it is
+    /// empty, and otherwise the parser state for its first item.
     fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, OpenContainer<'a>>, String> {
         match (open, self.peek().ok_or(UNEXPECTED_END)?) {
             (b'{', b'}') => {

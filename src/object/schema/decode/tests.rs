@@ -222,7 +222,7 @@ fn yaml_and_json_have_the_same_depth_limit() {
         let found = yaml(text.as_bytes(), None, Validation::Ignore);
         assert_eq!(found.is_ok(), good, "{levels}");
         assert_eq!(found.is_ok(), json(text.as_bytes(), None, Validation::Ignore).is_ok());
-        // An already stored object stays readable, so it can be deleted.
+        // A stored object over the depth limit stays readable, so that it can be deleted.
         let stored = deep_json(text.as_bytes()).unwrap();
         assert_eq!(depth(&stored), levels);
     }

@@ -15,17 +15,16 @@ use super::yaml_guard;
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 use crate::stdx::text::to_utf8;
 
-/// The minimum limit on a document's scalar bytes after alias expansion. For a larger input, such as a
-/// manifest file, the limit is twice the input size, because some escapes are shorter than their decoded
-/// form.
+/// A YAML document's scalars may total this many bytes after alias expansion, or twice the input size if
+/// that is more. The factor of two allows for escape sequences that grow when decoded.
 const TEXT_BYTES_MIN: usize = 2 * REQUEST_BODY_BYTES_MAX;
 
 /// Maximum number of tokens in a YAML request body. The parser buffers about 100 bytes for each.
 const BODY_TOKENS_MAX: usize = 500_000;
 
-/// Parses the first document of a stream.
+/// Parses the first document of a YAML stream.
 pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
-    // Clients send server-side apply as JSON, which needs a fraction of the time and memory.
+    // Try JSON first: clients send apply patches as JSON, which is far cheaper to parse.
     if let Ok(mut node) = scan::parse_json(text) {
         resolve_as_yaml(&mut node);
         return Ok(node);
@@ -60,7 +59,7 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
     }
 }
 
-/// Parses every document of a stream.
+/// Parses every document of a YAML stream.
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
     let text = &*to_utf8(text);
     yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
@@ -77,8 +76,9 @@ struct ExpansionLimits {
     /// always fits.
     nodes: usize,
     bytes: usize,
-    /// Bytes charged per number: the longest run of digits in the input. Each alias reparses the number,
-    /// and the visitor cannot see its length. Zero if the input has no aliases.
+    /// The bytes that each number counts towards the alias expansion limit. Each alias reparses the
+    /// number and its length is unknown, so the input's longest run of digits is assumed. Zero if the
+    /// input has no aliases.
     digits: usize,
 }
 
@@ -126,7 +126,7 @@ impl NodeDeserializeSeed<'_> {
         Ok(())
     }
 
-    /// Returns the seed for the children of a list or map, enforcing the depth limit.
+    /// Returns the serde `DeserializeSeed` for the items of a list or map, enforcing the depth limit.
     fn child_seed<E: de::Error>(self) -> Result<Self, E> {
         if self.depth >= BODY_DEPTH_MAX {
             return Err(E::custom("exceeded max depth"));

@@ -56,7 +56,7 @@ pub(super) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
             anchors += 1;
             numbers.insert(name, anchors);
         }
-        // No anchor has the number 0, so an unknown alias stays an error.
+        // Anchors are renamed to 1, 2, …, so an undefined alias becomes `*0` and stays an error.
         let number = numbers.get(name).copied().unwrap_or(0);
         renamed.extend_from_slice(&text[copied..start]);
         renamed.extend_from_slice(number.to_string().as_bytes());
@@ -76,9 +76,9 @@ struct Scanner<'a> {
     /// The current column, in characters rather than bytes.
     column: usize,
     flow_depth: usize,
-    /// The column of each open block collection.
+    /// The indentation column of each open YAML block mapping or sequence.
     indents: Vec<usize>,
-    /// Whether an implicit key may start at the next token.
+    /// Whether a YAML implicit key (a mapping key without `?`) may start at the next token.
     key_allowed: bool,
     /// The line and column of a possible implicit key, which a following `:` would confirm.
     key: Option<(usize, usize)>,
@@ -150,7 +150,7 @@ impl Scanner<'_> {
             && is_blank(&self.rest[3..])
     }
 
-    /// The first column that is inside the innermost block collection.
+    /// Returns the minimum indentation of content in the innermost YAML block mapping or sequence.
     fn min_column_in_block(&self) -> usize {
         self.indents.last().map_or(0, |indent| indent + 1)
     }
@@ -197,7 +197,7 @@ impl Scanner<'_> {
         self.advance();
     }
 
-    /// Scans a token that can start an implicit key.
+    /// Scans a YAML token that can start an implicit key (a mapping key without `?`).
     fn scan_node_token(&mut self, first: u8) {
         if std::mem::take(&mut self.key_allowed) && self.flow_depth == 0 {
             self.key = Some((self.line, self.column));
@@ -261,8 +261,8 @@ impl Scanner<'_> {
             }
             _ => None,
         };
-        // Without an indentation indicator, detect it from the first non-empty line and the empty lines
-        // before it.
+        // If the block scalar has no indentation indicator, detect its indentation from the first
+        // non-empty line and the empty lines before it.
         let mut detected = self.min_column_in_block().max(1);
         while !self.rest.is_empty() {
             self.skip_to_line_end();

@@ -186,8 +186,8 @@ fn namespace_mode(namespace: &Namespace, own: &str, shared: &str) -> Option<Stri
 fn to_docker_mount(mount: &Mount) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
-        // Leave the mode to Docker: it uses rprivate, except for paths that contain or lie inside its
-        // data root, where it requires rslave.
+        // Let Docker choose the mount propagation: it uses rprivate, except for paths that contain or lie
+        // inside its data root, where it requires rslave.
         Propagation::Private => None,
         Propagation::FromHost => Some(Mode::RSLAVE),
         Propagation::Both => Some(Mode::RSHARED),
@@ -243,7 +243,7 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
         cpu_quota: non_zero(cpu_quota),
         cpu_period: non_zero(cpu_period),
         memory: non_zero(memory),
-        // Equal to the memory limit, which disables swap, as upstream does by default.
+        // A memory+swap limit equal to the memory limit disables swap, as upstream does by default.
         memory_swap: non_zero(memory),
         oom_score_adj: Some(oom_score_adj),
         log_config: Some(log_config()),

@@ -47,7 +47,7 @@ pub async fn session(
         .header(header::UPGRADE, "tcp")
         .body(Full::new(body))
         .map_err(unreachable_error)?;
-    // `sender` moves into this future, so that the connection closes when the request is done.
+    // Move the HTTP request sender into this future, so that the connection closes afterwards.
     let response = async move {
         let response = sender.send_request(request).await.map_err(unreachable_error)?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -57,7 +57,7 @@ pub async fn session(
         let body = response.into_body().collect().await.map_err(unreachable_error)?.to_bytes();
         Err(status_error(code, &body))
     };
-    // The connection future drives the request and completes with the upgrade.
+    // The HTTP connection must be polled to send the request; it completes once upgraded.
     let (upgraded, connection) = {
         let connection = connection.with_upgrades();
         tokio::join!(response, connection)
@@ -124,7 +124,7 @@ fn demultiplex(reader: Reader) -> OutputStream {
     .boxed()
 }
 
-/// Decoder state for the current frame.
+/// The state of decoding one frame of Docker's multiplexed stdout and stderr stream.
 #[derive(Default)]
 struct FrameDecoder {
     kind: u8,

@@ -206,7 +206,7 @@ impl Engine for DockerEngine {
         let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let client = self.client().await?;
         match client.remove_container(id, Some(options)).await.map_err(convert::to_engine_error) {
-            // Already removed, or another removal is in progress.
+            // The container is already removed, or another removal is in progress.
             Err(EngineError::NotFound(_)) => Ok(()),
             Err(EngineError::Conflict(text)) if text.contains("already in progress") => Ok(()),
             other => other,
@@ -237,8 +237,8 @@ impl Engine for DockerEngine {
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
         let options = query::EventsOptionsBuilder::default().filters(&filters).build();
-        // Docker sends the stream's response headers immediately, so a successful later request shows
-        // that the stream is established.
+        // Docker sends the event stream's response headers immediately, so a successful ping afterwards
+        // shows that the stream is established.
         let stream = client.events(Some(options));
         client.ping().await.map_err(convert::to_engine_error)?;
         let convert = |event: std::result::Result<_, _>| match event {
@@ -303,7 +303,8 @@ impl Engine for DockerEngine {
     }
 
     async fn exec_unread(&self, exec: &str, tty: bool) -> Result<()> {
-        // Docker keeps the pipes open, so the kernel does not send these signals itself.
+        // Docker keeps the exec's pipes open after a disconnect, so the kernel sends no SIGHUP or
+        // SIGPIPE.
         self.signal_exec_process_group(exec, if tty { Signal::HUP } else { Signal::PIPE }).await
     }
 
