@@ -10,8 +10,8 @@ use super::cluster::table::NodeTable;
 use super::framework::{FilterFailure, Normalization, Plugin, SCORE_MAX};
 use super::pod::PodInfo;
 
-/// Maximum number of cached classes; the least recently used is evicted. A class takes about 40 bytes per
-/// node.
+/// Maximum number of cached equivalence classes; the least recently used is evicted. Each takes about 40
+/// bytes per node.
 pub const CLASSES_MAX: usize = 32;
 
 /// A filter failure and the plugin that reported it.
@@ -19,11 +19,11 @@ pub const CLASSES_MAX: usize = 32;
 pub struct PluginFailure {
     /// The name of the plugin.
     pub plugin: &'static str,
-    /// The plugin's reasons.
+    /// The reasons why the plugin rejected the node.
     pub refusal: FilterFailure,
 }
 
-/// The value in `verdicts` for a node that passed all filters.
+/// The cached filter result of a node that passed all filters.
 const FITS: u16 = 0;
 
 /// The cached plugin results for one class of equivalent pods.
@@ -32,7 +32,7 @@ pub struct EquivalenceClass {
     key: Vec<u8>,
     /// Per node index: the node's generation when it was last evaluated, or 0.
     generations: Vec<u64>,
-    /// Per node index: [`FITS`], or the index into `failures` plus one.
+    /// Per node index: the cached filter result, which is [`FITS`] or the index into `failures` plus one.
     verdicts: Vec<u16>,
     /// Per node index: the weighted sum of the scores that need no normalization.
     base: Vec<i64>,
@@ -55,12 +55,12 @@ impl EquivalenceClass {
         usize::from(self.verdicts[row]).checked_sub(1)
     }
 
-    /// The distinct filter failures of this class.
+    /// The distinct filter failures of this equivalence class.
     pub fn failures(&self) -> &[PluginFailure] {
         &self.failures
     }
 
-    /// Evaluates the nodes that changed since the last call.
+    /// Reruns the node-local filter and score plugins on the nodes that changed since the last call.
     pub fn refresh(&mut self, pod: &PodInfo, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
         let end = table.rows_end();
         self.generations.resize(end, 0);
@@ -117,7 +117,8 @@ impl EquivalenceClass {
             self.failures.push(failure);
             self.failures.len() - 1
         });
-        // There are only a few distinct messages, so the index fits; saturate if it ever does not.
+        // There are only a few distinct filter failures, so their index fits in a `u16`; saturate if it
+        // ever does not.
         u16::try_from(index + 1).unwrap_or(u16::MAX)
     }
 
@@ -148,8 +149,8 @@ pub struct EquivalenceCache {
 }
 
 impl EquivalenceCache {
-    /// Removes and returns the pod's class, or an empty one. Return it with
-    /// [`EquivalenceCache::put_back`].
+    /// Takes the pod's equivalence class out of the cache, or creates an empty one. Put it back with
+    /// [`EquivalenceCache::return_to_cache`].
     pub fn take(&mut self, pod: &PodInfo) -> EquivalenceClass {
         let key = pod.class_key();
         self.classes
@@ -157,7 +158,7 @@ impl EquivalenceCache {
             .unwrap_or_else(|| EquivalenceClass { key, ..EquivalenceClass::default() })
     }
 
-    /// Caches a class for the next equivalent pod.
+    /// Caches an equivalence class, so that the next equivalent pod reuses its plugin results.
     pub fn return_to_cache(&mut self, mut class: EquivalenceClass) {
         if self.classes.len() >= CLASSES_MAX
             && let Some(oldest) = self.classes.values().min_by_key(|class| class.last_used)

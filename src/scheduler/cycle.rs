@@ -38,11 +38,11 @@ pub struct Unschedulable {
 /// An update to `status.nominatedNodeName`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Nomination {
-    /// Leave it unchanged.
+    /// Leave the pod's nominated node unchanged.
     Keep,
-    /// Set it to this node, on which victims are preempted.
+    /// Nominate this node, on which victims are preempted.
     Node(String),
-    /// Clear it, because preemption cannot help.
+    /// Clear the pod's nominated node, because preemption cannot help.
     Nowhere,
 }
 
@@ -50,7 +50,7 @@ pub enum Nomination {
 #[derive(Debug, Default)]
 pub struct Diagnosis {
     failures: Vec<PluginFailure>,
-    /// Pairs of node index and index into `failures`.
+    /// For each rejected node: its node index, and the index of its filter failure in `failures`.
     rows: Vec<(usize, usize)>,
 }
 

@@ -37,12 +37,12 @@ impl<'a> CycleState<'a> {
         Self { pod, cluster, plugins, states }
     }
 
-    /// Simulates adding `other` to the node at `row`.
+    /// Simulates adding another pod to a node, for a dry run of the filters.
     pub fn add(&mut self, row: usize, other: &PodInfo) {
         self.add_or_remove_pod(row, other, 1);
     }
 
-    /// Simulates removing `other` from the node at `row`.
+    /// Simulates removing another pod from a node, for a dry run of the filters.
     pub fn remove(&mut self, row: usize, other: &PodInfo) {
         self.add_or_remove_pod(row, other, -1);
     }
@@ -71,8 +71,8 @@ impl<'a> CycleState<'a> {
         self.run_stateful_filters(row)
     }
 
-    /// Runs all filters twice, with and without the pods nominated for the node. The pod must leave their
-    /// resources free, and must not depend on them for affinity.
+    /// Runs all filters on a node twice, with and without the pods nominated for it. The incoming pod
+    /// must leave room for the nominated pods, and must not depend on them for affinity.
     pub fn fits(&mut self, row: usize) -> Result<(), PluginFailure> {
         let name = self.cluster.table.row(row).name();
         let nominated = self.cluster.nominated.with_priority_at_least(self.pod, name);

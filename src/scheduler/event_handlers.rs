@@ -170,7 +170,8 @@ impl Scheduler {
         }
         let old = state.cluster.table.pod(&info.uid).cloned();
         state.cluster.add_pod(info.clone(), &node);
-        // An assumed pod is already in the cache, but waiting pods are notified only once it is bound.
+        // An assumed pod is already in the scheduler cache, but unschedulable pods are requeued for it
+        // only once it is bound.
         let changed =
             old.as_ref().is_none_or(|old| old.node().is_empty() || !old.has_same_footprint(&info));
         if changed {
@@ -202,7 +203,8 @@ impl Scheduler {
         let changed = |old: &Arc<Pod>| {
             old.spec != info.pod.spec || old.metadata.labels != info.pod.metadata.labels
         };
-        // A status update, such as the scheduler's own condition, does not trigger a retry.
+        // A pod status update, such as the scheduler's own PodScheduled condition, does not trigger
+        // another scheduling attempt.
         if old.is_none_or(changed) {
             state.queue.put(info, gated);
         } else {

@@ -86,7 +86,8 @@ pub enum ClusterEvent<'a> {
 }
 
 impl ClusterEvent<'_> {
-    /// The kinds that the event belongs to. A pod update counts as both an add and a delete.
+    /// The event kinds under which this cluster event requeues pods. A pod update counts as both an add
+    /// and a delete.
     pub fn kinds(&self) -> &'static [EventKind] {
         match self {
             Self::Node { .. } => &[EventKind::Node],
@@ -100,7 +101,7 @@ impl ClusterEvent<'_> {
 /// How raw scores are normalized to the range from 0 to [`SCORE_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Normalization {
-    /// The raw scores are already in range.
+    /// The raw scores are already between 0 and [`SCORE_MAX`] and need no normalization.
     Absolute,
     /// Higher is better: the highest raw score among feasible nodes becomes [`SCORE_MAX`].
     More,
@@ -183,8 +184,8 @@ pub trait Plugin: Send + Sync {
     }
 }
 
-/// A QueueingHint for filters on the Node object alone: whether the node is accepted now and was not
-/// before.
+/// A QueueingHint for filters that read only the Node object: whether the node passes the filter now and
+/// did not before the event.
 pub fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
     match event {
         ClusterEvent::Node { old, new: Some(new) } => accepted(new) && !old.is_some_and(&accepted),

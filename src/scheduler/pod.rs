@@ -83,7 +83,7 @@ impl PodInfo {
         status.and_then(|status| status.nominated_node_name.as_deref()).unwrap_or("")
     }
 
-    /// Whether its DisruptionTarget condition says that the scheduler preempted it.
+    /// Whether the pod's DisruptionTarget condition says that the scheduler preempted it.
     pub fn was_preempted(&self) -> bool {
         let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
         conditions.into_iter().flatten().any(|condition| {
@@ -105,8 +105,8 @@ impl PodInfo {
                 && self.weighed == other.weighed)
     }
 
-    /// The equivalence class: all pod fields that node-local plugins read. Pods with equal keys get equal
-    /// results.
+    /// The key of the pod's equivalence class: all pod fields that node-local plugins read. Pods with
+    /// equal keys get equal plugin results.
     pub fn class_key(&self) -> Vec<u8> {
         let spec = self.pod.spec.as_ref();
         let affinity = spec.and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
@@ -122,8 +122,8 @@ impl PodInfo {
     }
 }
 
-/// The pod's requests with defaults for missing values: the maximum of the container sum and each init
-/// container.
+/// The pod's CPU and memory requests for scoring, with defaults for missing requests: the larger of the
+/// sum over its containers and its largest init container.
 fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let Some(spec) = &pod.spec else { return (0, 0) };
     let of = |container: &k8s_openapi::api::core::v1::Container| {

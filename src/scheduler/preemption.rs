@@ -16,9 +16,11 @@ use super::cycle_state::CycleState;
 use super::framework::FilterFailure;
 use super::pod::PodInfo;
 
-/// The percentage of potential nodes to collect as candidates.
+/// The search for preemption candidates may stop at this percentage of the nodes where preemption might
+/// help (upstream's `minCandidateNodesPercentage`).
 const CANDIDATES_PERCENT: usize = 10;
-/// The minimum number of candidates to collect (upstream's `minCandidateNodesAbsolute`).
+/// The minimum number of candidate nodes to collect for preemption (upstream's
+/// `minCandidateNodesAbsolute`).
 const CANDIDATES_MIN: usize = 100;
 
 /// The upstream plugin name.
@@ -29,7 +31,7 @@ const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 /// The result of a preemption dry run.
 #[derive(Clone, Debug)]
 pub enum Preemption {
-    /// The pod fits on `node` without `victims`.
+    /// The pod fits on a node once the victims are preempted.
     Possible {
         /// The node to nominate.
         node: String,
@@ -84,7 +86,8 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
 }
 
 /// Returns the reason if the pod is not eligible to preempt. A pod whose victims are still terminating on
-/// its nominated node waits for them. `potential` has the rows where preemption might help.
+/// its nominated node waits for them. `potential` has the indexes of the nodes where preemption might
+/// help.
 fn ineligibility_reason(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static str> {
     let (pod, cluster) = (state.pod, &state.cluster);
     let policy = pod.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
@@ -115,7 +118,8 @@ impl Candidate {
     /// fewest victims, and the latest start time of the highest-priority victims.
     fn preemption_cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
         let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
-        // Offset to be non-negative, so that more victims with negative priorities do not lower the sum.
+        // Shift each priority to be non-negative, so that more victims with negative priorities do not
+        // lower the sum.
         let sum = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
         let top = self.victims.iter().filter(|pod| pod.priority == highest);
         let earliest = top.map(|pod| start_time(pod)).min().unwrap_or(Timestamp::MAX);
@@ -159,7 +163,8 @@ fn select_victims(
     Ok(Candidate { row, victims, violations })
 }
 
-/// Partitions pods into those whose removal violates a budget and the rest, preserving order.
+/// Partitions pods into those whose removal violates a PodDisruptionBudget and the rest, preserving
+/// order.
 fn split_by_budget(
     pods: Vec<Arc<PodInfo>>,
     budgets: &[Budget],

@@ -21,14 +21,14 @@ pub const POD_BACKOFF: Backoff =
 /// An unschedulable pod is retried after this time even without an event.
 pub const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The sort key: descending priority, then arrival order.
+/// The sort key of the active queue: descending pod priority, then arrival order.
 type Rank = (Reverse<i32>, u64);
 
 #[derive(Debug)]
 struct QueuedPod {
     info: Arc<PodInfo>,
     arrival: u64,
-    /// All failed attempts, for the backoff.
+    /// The number of the pod's failed attempts of any kind, which determines its backoff.
     failures: u32,
     failed_bindings: u32,
     state: QueuedPodState,
@@ -43,8 +43,8 @@ enum QueuedPodState {
     /// In the backoff queue. If `early` holds a sort key, the pod may be popped before `until` while the
     /// active queue is empty.
     Backoff { until: Duration, early: Option<Rank> },
-    /// Waits until `until`, or for an event of a kind in `wakes` that matters to one of the rejecting
-    /// plugins in `by`.
+    /// The pod is unschedulable. It waits for a timeout (`until`), or for a cluster event of a registered
+    /// kind (`wakes`) that matters to one of the plugins that rejected it (`by`).
     Unschedulable { by: Vec<&'static str>, wakes: Vec<EventKind>, until: Duration },
     /// Gated by a PreEnqueue plugin.
     Gated,
@@ -99,8 +99,8 @@ impl Queue {
         self.pods.remove(uid);
     }
 
-    /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`, `mark_failed` or
-    /// `remove`.
+    /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`,
+    /// `mark_binding_failed` or `remove` is called for it.
     pub fn pop(&mut self, now: Duration) -> Option<Arc<PodInfo>> {
         self.expire_timers(now);
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
@@ -140,8 +140,8 @@ impl Queue {
         self.pods.get(uid).map_or(0, |queued| queued.failed_bindings)
     }
 
-    /// Requeues the unschedulable pods that wait for one of `kinds`, if the queueing hint `helps` returns
-    /// true for the pod and its rejecting plugins.
+    /// Requeues the unschedulable pods that wait for this kind of cluster event, if the QueueingHint of a
+    /// plugin that rejected them says that the event may help.
     pub fn on_cluster_event(
         &mut self,
         kinds: &[EventKind],
@@ -201,7 +201,7 @@ impl Queue {
         self.set_pod_state(uid, QueuedPodState::Ready(queued.priority_sort_key()));
     }
 
-    /// Moves a pod to a new state and updates the indexes.
+    /// Moves a pod to another sub-queue or state, and updates the scheduling queue's indexes.
     fn set_pod_state(&mut self, uid: &str, next: QueuedPodState) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         match std::mem::replace(&mut queued.state, next.clone()) {

@@ -33,7 +33,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 pub const NAME: &str = "default-scheduler";
 /// The user the scheduler acts as.
 pub const USER: &str = "system:kube-scheduler";
-/// Maximum number of in-flight writes. At the limit, the next cycle waits for one to finish.
+/// Maximum number of in-flight API writes. At the limit, the next scheduling cycle waits for one to
+/// finish.
 pub const WRITES_MAX: usize = 256;
 /// Number of scheduling cycles between two polls of the in-flight writes.
 const CYCLES_PER_POLL: usize = 16;
@@ -137,7 +138,8 @@ impl Scheduler {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let pod = state.queue.pop(now)?;
-        // Debug level keeps it disabled by default: this runs tens of thousands of times a second.
+        // The tracing span is at debug level, so it is off by default: scheduling cycles run tens of
+        // thousands of times a second.
         let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
         let decision = span.in_scope(|| {
             let rejected = self.volumes.pre_filter(&pod, &state.cluster);
@@ -197,8 +199,8 @@ impl ClusterAndQueue {
         });
     }
 
-    /// Records the nomination. Returns the lower-priority pods that lose their nomination for the same
-    /// node.
+    /// Records a pod's nominated node. Returns the lower-priority pods that lose their nomination for the
+    /// same node.
     fn nominate(
         &mut self,
         pod: &Arc<PodInfo>,

@@ -49,7 +49,7 @@ pub fn pod_from_json(pod: Value) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap())))
 }
 
-/// A scheduler whose loop is not running. The test calls its handlers directly.
+/// A scheduler whose loop is not running, so that a test can call its event handlers directly.
 pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let clock = SystemClock::shared();
     let client = FakeServer::new(clock.clone()).client();

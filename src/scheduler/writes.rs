@@ -89,8 +89,8 @@ impl Scheduler {
         self.wake.notify_one();
     }
 
-    /// Reports an unschedulable pod and preempts its victims, if any. Clears the nomination of the
-    /// `displaced` pods.
+    /// Reports an unschedulable pod and preempts its victims, if any. Clears `status.nominatedNodeName`
+    /// of the lower-priority pods that lose their nomination to it.
     pub(super) async fn handle_unschedulable(
         &self,
         pod: Arc<PodInfo>,
@@ -177,7 +177,7 @@ impl Scheduler {
         }
     }
 
-    /// Deletes a victim gracefully. Returns false if that failed.
+    /// Gracefully deletes a preemption victim. Returns false on failure.
     async fn preempt(&self, victim: &PodInfo, preemptor: &PodInfo, node: &str) -> bool {
         if victim.terminating {
             return true;

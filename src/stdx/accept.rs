@@ -20,7 +20,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs `serve` for each connection until `tasks` shuts down. `name` identifies the listener in logs.
+/// Accepts connections and serves each in its own task, until the task group shuts down. `name`
+/// identifies the listener in logs.
 pub fn accept<F, Fut>(
     name: &'static str,
     socket: impl Into<Arc<TcpListener>>,

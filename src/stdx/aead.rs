@@ -9,9 +9,9 @@ use rand::RngCore;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt as Extractor};
 
-/// Length of a [`Secret`].
+/// Length of a [`Secret`] (input key material) in bytes.
 pub const SECRET_BYTES: usize = 32;
-/// Length of a [`Salt`], which is enough to make collisions negligible.
+/// Length of a key derivation [`Salt`] in bytes, which is enough to make collisions negligible.
 pub const SALT_BYTES: usize = 16;
 /// Length of the authentication tag that is appended to a ciphertext.
 pub const TAG_BYTES: usize = 16;
@@ -37,7 +37,7 @@ impl Key {
         let extracted = Extractor::new(HKDF_SHA256, salt).extract(secret);
         let info = [purpose.as_bytes()];
         let expanded = extracted.expand(&info, &AES_256_GCM);
-        // This fails only for keys longer than 255 hash blocks.
+        // HKDF expansion fails only for keys longer than 255 hash blocks.
         Self(LessSafeKey::new(UnboundKey::from(
             expanded.expect("the key length is valid for HKDF"),
         )))
@@ -51,7 +51,7 @@ impl Key {
         out.extend_from_slice(plaintext);
         let (nonce, aad) = (nonce(counter), Aad::from(aad));
         let tag = self.0.seal_in_place_separate_tag(nonce, aad, &mut out[start..]);
-        // This fails only for inputs above 64 GiB.
+        // AES-GCM encryption fails only for inputs above 64 GiB.
         out.extend_from_slice(tag.expect("the plaintext is below the AES-GCM size limit").as_ref());
     }
 

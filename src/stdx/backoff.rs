@@ -7,11 +7,11 @@ use rand::Rng;
 /// An exponential backoff policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    /// The first delay.
+    /// The delay after the first failure.
     pub base: Duration,
     /// The maximum delay, before jitter.
     pub max: Duration,
-    /// Up to this fraction is added at random (0.0 for none).
+    /// The maximum random jitter, as a fraction of the delay (0.0 for none).
     pub jitter: f64,
 }
 
@@ -30,7 +30,7 @@ impl Backoff {
         delay.mul_f64(1.0 + rand::rng().random_range(0.0..self.jitter))
     }
 
-    /// Like [`Self::delay`], without jitter.
+    /// Returns the backoff delay after `failures` consecutive failures, without jitter.
     pub fn exact(&self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(30);
         self.base.saturating_mul(1 << doublings).min(self.max)

@@ -56,7 +56,7 @@ impl Cidr {
         (index < self.size()).then(|| (u32::from(self.base()) + index as u32).into())
     }
 
-    /// Subnet number `index` with prefix `length`, if there are that many.
+    /// Splits the range into subnets with prefix `length` and returns the one at `index`, if it exists.
     pub fn part(self, length: u8, index: u32) -> Option<Self> {
         if !(self.length()..=32).contains(&length) {
             return None;

@@ -54,7 +54,7 @@ pub(crate) fn format(duration: Duration) -> String {
 fn unit_nanos(unit: &str) -> Option<i64> {
     Some(match unit {
         "ns" => 1,
-        // The micro sign and the Greek letter.
+        // Microseconds may be written with the micro sign (U+00B5) or the Greek letter mu (U+03BC).
         "us" | "µs" | "μs" => 1000,
         "ms" => 1_000_000,
         "s" => SECOND,
@@ -64,7 +64,7 @@ fn unit_nanos(unit: &str) -> Option<i64> {
     })
 }
 
-/// Splits `text` before the first character that does not match.
+/// Splits `text` before the first character that fails the predicate.
 pub(crate) fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|character| !matches(character)).unwrap_or(text.len()))
 }

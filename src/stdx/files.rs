@@ -26,7 +26,7 @@ impl AtomicFile {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(TEMP_SUFFIX);
         let temp_path = path.with_file_name(name);
-        // A leftover from an earlier attempt could have a different mode.
+        // Remove any temporary file left by an earlier attempt, because it could have a different mode.
         if let Err(error) = fs::remove_file(&temp_path)
             && error.kind() != ErrorKind::NotFound
         {
@@ -71,7 +71,7 @@ impl Write for AtomicFile {
 impl Drop for AtomicFile {
     fn drop(&mut self) {
         if !self.committed {
-            // If this fails, the next attempt removes the leftover.
+            // If removing the temporary file fails, the next write to the same path removes it.
             let _ = fs::remove_file(&self.temp_path);
         }
     }
@@ -85,7 +85,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Removes the temporary files in `dir` that crashed processes left behind, if they have not been
-/// modified for `age`. `is_ours` receives each destination name.
+/// modified for `age`. The predicate `is_ours` selects files by their destination name.
 pub fn remove_stale_temp_files(
     dir: &Path,
     age: Duration,

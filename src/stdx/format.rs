@@ -8,9 +8,9 @@ use std::path::Path;
 
 use super::files;
 
-/// The version assumed for data and peers that do not declare one.
+/// The data format version assumed for data and peers that do not declare one.
 pub(crate) const INITIAL: u32 = 1;
-/// The newest version that this release reads and writes.
+/// The newest data format version that this release reads and writes.
 pub(crate) const SUPPORTED: u32 = 1;
 /// The name of the marker file, which holds the format version as a decimal number.
 pub(crate) const MARKER: &str = "format-version";
@@ -30,7 +30,7 @@ pub(crate) fn describe_unsupported_format(dir: &Path) -> io::Result<Option<Strin
     Ok((version > SUPPORTED).then(|| format!("{} (format version {version})", dir.display())))
 }
 
-/// Refuses a directory that a newer release has marked.
+/// Fails if a directory is marked with a data format version that only a newer release supports.
 pub(crate) fn check_format_version(dir: &Path) -> io::Result<()> {
     match describe_unsupported_format(dir)? {
         Some(what) => Err(io::Error::new(ErrorKind::Unsupported, newer_release_message(&what))),
@@ -38,7 +38,7 @@ pub(crate) fn check_format_version(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Durably raises the version of a directory. It is never lowered.
+/// Durably raises the data format version in a directory's marker file. The version is never lowered.
 pub(crate) fn raise_format_version(dir: &Path, version: u32) -> io::Result<()> {
     if version <= read_format_version(dir)? {
         return Ok(());

@@ -15,8 +15,9 @@ fn env_u64_or_default(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
-/// Calls `check` with mutations of `corpus`, into which `words` are spliced. `check` panics on a wrong
-/// result and returns whether the parser accepted the input. Both outcomes must occur.
+/// Fuzzes a parser with mutations of the `corpus` inputs, splicing in dictionary `words`. `check` panics
+/// on a wrong result and returns whether the parser accepted the input. Some inputs must be accepted and
+/// some rejected.
 pub(crate) fn run(corpus: &[impl AsRef<[u8]>], words: &[&str], check: impl Fn(&[u8]) -> bool) {
     let (seed, cases) =
         (env_u64_or_default("FUZZ_SEED", 1), env_u64_or_default("FUZZ_CASES", CASES));

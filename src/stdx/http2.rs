@@ -1,6 +1,6 @@
 //! An executor that runs the streams of an HTTP/2 connection on the connection's own task.
 //!
-//! When an event goes to 1,000 streams on 100 connections, this takes 100 wakeups and socket writes
+//! Sending a watch event to 1,000 streams on 100 connections then takes 100 wakeups and socket writes
 //! instead of 1,000. The drawback is that a CPU-heavy stream delays the others on its connection.
 
 use std::future::poll_fn;

@@ -28,7 +28,8 @@ pub const WATCH_BACKLOG_EVENTS_MAX: usize = 10_000;
 /// Unused; kept for compatibility, like [`WATCH_BACKLOG_EVENTS_MAX`].
 #[doc(hidden)]
 pub const WATCH_BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A watch without `timeoutSeconds` ends after a random duration between this and twice this.
+/// The minimum timeout of a watch without `timeoutSeconds`. The actual timeout is random, up to twice as
+/// long.
 pub const WATCH_TIMEOUT_MIN: Duration = Duration::from_secs(30 * 60);
 /// Interval between bookmark events, for watches that allow them.
 pub const WATCH_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,8 +37,8 @@ pub const WATCH_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 pub const HISTORY_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// Timeout of a request that is not long-running. It then fails with 504.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a request waits for a starting master before it gets a 503. After an immediate 503, client-go
-/// would wait this long anyway, even if the master became ready sooner.
+/// How long an API request waits for a master that is still starting before it gets a 503. After an
+/// immediate 503, client-go would wait as long before retrying, even if the master became ready sooner.
 pub const START_WAIT: Duration = Duration::from_secs(1);
 /// The UDP port of the VXLAN overlay between nodes.
 pub const TUNNEL_PORT: u16 = 8472;

@@ -43,7 +43,7 @@ impl ScrapeTimeFamily {
         append_registry_metrics(&registry, out);
     }
 
-    /// Writes each sample with a timestamp in Unix milliseconds, which the library cannot do.
+    /// Writes each sample with a timestamp in Unix milliseconds, which `prometheus-client` cannot do.
     /// metrics-server computes CPU rates from these timestamps.
     pub(crate) fn write_with_timestamp(self, out: &mut String, timestamp: i64) {
         let mut text = String::new();
@@ -66,7 +66,7 @@ impl Collector for ScrapeTimeFamily {
         let mut family = encoder.encode_descriptor(name, &self.help, None, kind)?;
         for (labels, value) in &self.samples {
             let mut sample = family.encode_family(labels)?;
-            // As a float, a whole number would be written as `1.0`.
+            // Write whole numbers as integers; as a float, 1 would be written as `1.0`.
             let whole = Some(*value as u64).filter(|whole| *whole as f64 == *value);
             match (kind, whole) {
                 (MetricType::Counter, Some(whole)) => {

@@ -96,7 +96,8 @@ impl AsyncWrite for StderrWriter {
 impl Drop for StderrWriter {
     fn drop(&mut self) {
         if !self.buffer.is_empty() {
-            // Only a visible bar holds bytes back. End the line so that the bar does not overwrite it.
+            // An incomplete line is buffered only while a progress bar is visible. End the line so that
+            // the bar does not overwrite it.
             self.buffer.push(b'\n');
             // There is nowhere to report a failure to write to standard error.
             drop(self.write_buffered(self.buffer.len()));

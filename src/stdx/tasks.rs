@@ -29,7 +29,7 @@ pub enum Policy {
     Once,
 }
 
-/// A restart policy that suits most loops.
+/// The restart policy, with backoff, that suits most long-running tasks.
 pub const RESTART: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(30)));
 
@@ -56,7 +56,7 @@ impl Default for Tasks {
 }
 
 impl Tasks {
-    /// Creates an empty top-level group.
+    /// Creates an empty top-level task group.
     pub fn new() -> Self {
         Self::build(CancellationToken::new(), None)
     }
@@ -83,8 +83,9 @@ impl Tasks {
         self.inner.stop.clone()
     }
 
-    /// Runs `make()` under `policy`. The future should finish soon after its stop token is cancelled, and
-    /// is aborted after [`DRAIN_DEADLINE`].
+    /// Spawns a supervised task with the given restart policy; `make` creates the future for each run.
+    /// The future should finish soon after its stop token is cancelled, and is aborted after
+    /// [`DRAIN_DEADLINE`].
     pub fn spawn<F, Fut>(&self, name: impl Into<String>, policy: Policy, mut make: F)
     where
         F: FnMut(CancellationToken) -> Fut + Send + 'static,
@@ -93,7 +94,8 @@ impl Tasks {
         self.supervise(name.into(), policy, Box::new(move |stop| make(stop).boxed()));
     }
 
-    /// Not generic, so that the supervisor and tokio's task code are compiled once instead of per caller.
+    /// Spawns a supervised task. This function is not generic, so that the supervisor and tokio's task
+    /// code are compiled once instead of per caller.
     fn supervise(&self, name: String, policy: Policy, mut make: Factory) {
         let tasks = self.clone();
         let label = name.clone();
@@ -142,7 +144,8 @@ impl Tasks {
         running.push((name, handle));
     }
 
-    /// Like [`Self::spawn`], for a cancel-safe future, which is dropped on shutdown.
+    /// Spawns a supervised task like [`Self::spawn`], but drops its future on shutdown, so the future
+    /// must be cancel-safe.
     pub fn spawn_loop<F, Fut>(&self, name: impl Into<String>, policy: Policy, mut make: F)
     where
         F: FnMut() -> Fut + Send + 'static,
@@ -151,7 +154,7 @@ impl Tasks {
         self.spawn(name, policy, move |stop| run_until_stopped(make().boxed(), stop));
     }
 
-    /// Runs a future once, under [`Policy::Once`].
+    /// Spawns a supervised task that is never restarted ([`Policy::Once`]).
     pub fn spawn_once<Fut>(&self, name: impl Into<String>, future: Fut)
     where
         Fut: Future<Output = ()> + Send + 'static,
@@ -172,7 +175,7 @@ impl Tasks {
         });
     }
 
-    /// Records a fatal error and stops this group and its ancestors.
+    /// Records a fatal error and stops this task group and its ancestors.
     pub fn fail(&self, reason: String) {
         tracing::error!("fatal: {reason}");
         self.inner.fatal.lock().get_or_insert(reason.clone());

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::io;
 
-/// The text as UTF-8 without a byte order mark. Invalid UTF-16 is returned as it is.
+/// Converts text to UTF-8 and strips its byte order mark. Invalid UTF-16 is returned unchanged.
 pub(crate) fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
     let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => return rest.into(),
@@ -18,7 +18,7 @@ pub(crate) fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Reads a text in UTF-8, or in UTF-16 with a byte order mark, to its end.
+/// Reads the whole input as text in UTF-8, or in UTF-16 with a byte order mark.
 pub(crate) fn read_utf8_or_utf16(mut input: impl io::Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;

@@ -14,9 +14,10 @@ const TICK: Duration = Duration::from_millis(100);
 const ELECTION_TICKS: usize = 10;
 /// Ticks between heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
-/// Ticks between consistency checks: ten minutes.
+/// Raft ticks between checks that all members have the same state hash: ten minutes.
 const CHECK_TICKS: u64 = 6_000;
-/// Limit on history per keyspace. Older history is compacted, and watchers that need it get a 410.
+/// Maximum bytes of MVCC history per keyspace. Older revisions are compacted, and watchers that need them
+/// get a 410.
 const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Raft log size above which the entries already flushed to RocksDB are truncated. It equals the history
 /// limit, because history that is still in the log does not have to be written to RocksDB.
@@ -29,7 +30,7 @@ const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 const DISK_FREE_BYTES_MIN: u64 = 256 * 1024 * 1024;
 /// Size of the ballast file, which is deleted when the disk fills up so that running flushes can finish.
 const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
-/// Limit on the total size of in-flight proposals. Further proposals wait.
+/// Maximum total size of in-flight Raft proposals. Further proposals wait.
 const PROPOSALS_BYTES_MAX: usize = 32 * 1024 * 1024;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const TXN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ pub struct Config {
     /// Join the existing cluster `cluster_id` on first start: wait until the leader has added this member
     /// and sent a snapshot. Ignored if the directory already holds data.
     pub joining: bool,
-    /// Sends messages to the other members.
+    /// The transport that sends Raft messages to the other members.
     pub transport: Option<Arc<dyn Transport>>,
     /// The time source for key expiry and history retention.
     pub clock: SharedClock,
@@ -61,13 +62,13 @@ pub struct Config {
     pub heartbeat_ticks: usize,
     /// Ticks between consistency checks, which compare the state hashes of all members.
     pub check_ticks: u64,
-    /// How long history is retained.
+    /// How long MVCC history (old revisions) is retained before compaction.
     pub history_age_max: Duration,
-    /// How many bytes of history are retained per keyspace.
+    /// How many bytes of MVCC history are retained per keyspace.
     pub history_bytes_max: usize,
-    /// Log size in bytes above which the flushed part of the log is truncated.
+    /// Raft log size in bytes above which the entries already flushed to RocksDB are truncated.
     pub log_bytes_max: u64,
-    /// Number of log entries above which the flushed part of the log is truncated.
+    /// Number of Raft log entries above which the entries already flushed to RocksDB are truncated.
     pub log_entries_max: u64,
     /// Target size of a snapshot chunk in bytes.
     pub snapshot_piece_bytes: usize,
@@ -75,7 +76,7 @@ pub struct Config {
     pub disk_free_bytes_min: u64,
     /// Size of the ballast file, which is deleted when the disk fills up. 0 disables it.
     pub ballast_bytes: u64,
-    /// Limit on the total size of in-flight proposals.
+    /// Maximum total size of in-flight Raft proposals, in bytes.
     pub proposals_bytes_max: usize,
     /// Timeout of a linearizable read.
     pub read_timeout: Duration,

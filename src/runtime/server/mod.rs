@@ -48,12 +48,12 @@ impl Query {
         Self { values }
     }
 
-    /// Returns the first value of a parameter.
+    /// Returns the first value of a query parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).first().map(String::as_str)
     }
 
-    /// Returns all values of a parameter, in order.
+    /// Returns all values of a query parameter, in order.
     pub fn all(&self, name: &str) -> &[String] {
         self.values.get(name).map(Vec::as_slice).unwrap_or_default()
     }
@@ -70,7 +70,7 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// Creates a handle that serves requests for `host`.
+    /// Creates an in-process handle to this kubelet's API.
     pub fn new(host: SharedHost) -> Self {
         Self { host }
     }
@@ -101,7 +101,7 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
             let pod = find_pod(host, namespace, pod)?;
             container_logs(host, request, &pod, container, &query).instrument(span).await
         }
-        // Upstream's paths may carry the pod's uid before the container.
+        // Upstream's exec URLs may have the pod's uid before the container name.
         ["exec", namespace, pod, .., container] => {
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;

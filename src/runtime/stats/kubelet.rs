@@ -21,7 +21,7 @@ type Series = (String, ProbeKind, &'static str);
 pub(crate) struct ProbeCounts(Mutex<BTreeMap<String, BTreeMap<Series, u64>>>);
 
 impl ProbeCounts {
-    /// Counts one probe.
+    /// Increments the counter for one probe result.
     pub(in crate::runtime) fn record(
         &self,
         subject: &ProbeTarget,
@@ -38,7 +38,7 @@ impl ProbeCounts {
         *pod.entry((subject.unit.name().to_owned(), kind, result)).or_default() += 1;
     }
 
-    /// Drops the series of a pod that has left the node.
+    /// Drops the probe metrics of a pod that has left the node.
     pub(in crate::runtime) fn remove_pod_series(&self, uid: &str) {
         self.0.lock().remove(uid);
     }

@@ -47,7 +47,7 @@ pub fn usage(host: &Host) -> Usage {
     let stat = read_file_or_empty("/proc/stat");
     let line = stat.lines().next().unwrap_or("");
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|text| text.parse().ok()).collect();
-    // The user, nice, system, irq, softirq and steal columns.
+    // Busy CPU time is the sum of the user, nice, system, irq, softirq and steal columns of `/proc/stat`.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum();
     let memory = read_file_or_empty("/proc/meminfo");
     let of = |name: &str| -> u64 {

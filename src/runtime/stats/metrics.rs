@@ -55,7 +55,7 @@ fn write_container_metrics(out: &mut String, sample: &Sample) {
     }
     cpu.write_with_timestamp(out, sample.at.as_millisecond());
     memory.write_with_timestamp(out, sample.at.as_millisecond());
-    // No timestamp: a start time does not change between scrapes.
+    // Write container start times without a sample timestamp, because they do not change between scrapes.
     started.write(out);
 }
 

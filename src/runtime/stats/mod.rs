@@ -112,7 +112,7 @@ fn pod_stats_json(
     };
     let containers: Vec<Value> = all.iter().map(container).collect();
     let (total, rates) = (total_usage(all), all.iter().map(|one| rate(one)).sum());
-    // Never empty: pods are grouped from their containers.
+    // Indexing cannot panic: a pod is listed only if it has at least one sampled container.
     let of = &all[0].pod;
     let started = of.status.as_ref().and_then(|status| status.start_time.as_ref());
     let started = started.map_or(all[0].started, |at| at.0);

@@ -19,9 +19,9 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 
 /// Maximum number of containers that are measured concurrently.
 const CONCURRENT_MEASUREMENTS_MAX: usize = 8;
-/// Minimum time between the two samples of a rate.
+/// Minimum time between the two samples from which a CPU usage rate is computed.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
-/// Maximum age of a baseline sample.
+/// Maximum age of an earlier sample that is used as the baseline for CPU usage rates.
 const WINDOW_MAX: Duration = Duration::from_secs(60);
 
 /// The resource usage of a running container.
@@ -37,7 +37,7 @@ pub struct ContainerStats {
     pub image: String,
     /// The container's start time.
     pub started: Timestamp,
-    /// Its memory limit in bytes, if it has one.
+    /// The container's memory limit in bytes, if it has one.
     pub memory_limit: Option<u64>,
     /// CPU, memory and process usage.
     pub usage: Usage,
@@ -48,9 +48,9 @@ pub struct ContainerStats {
 /// The usage of a node and its containers at one point in time.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// The wall-clock time.
+    /// The wall-clock time of the sample.
     pub at: Timestamp,
-    /// The monotonic time, for computing rates.
+    /// The monotonic time of the sample, for computing CPU usage rates.
     pub moment: Duration,
     /// The usage of the whole machine.
     pub machine: Usage,
@@ -61,7 +61,7 @@ pub struct Sample {
 /// A sample, with CPU rates since the previous one.
 #[derive(Clone, Debug)]
 pub struct SampleWithCpuRates {
-    /// The later sample.
+    /// The later of the two samples from which the CPU usage rates were computed.
     pub sample: Sample,
     /// The time between the two samples.
     pub window: Duration,
@@ -71,13 +71,13 @@ pub struct SampleWithCpuRates {
     pub containers: HashMap<String, u64>,
 }
 
-/// Takes samples and caches the last one.
+/// Samples the resource usage of the node and its containers, and caches the last sample.
 #[derive(Default)]
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: super::kubelet::ProbeCounts,
     processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
-    /// Locked while sampling, so that concurrent requests share one result.
+    /// The last sample. It is locked while sampling, so that concurrent requests share one result.
     last: tokio::sync::Mutex<Option<Arc<SampleWithCpuRates>>>,
 }
 
@@ -199,7 +199,8 @@ impl Sampler {
     }
 }
 
-/// Computes the rates between two samples. The baseline of a container that started in between is 0.
+/// Computes CPU usage rates between two samples. A container that started in between is measured from
+/// zero CPU time.
 fn compute_cpu_rates(base: &Sample, sample: Sample) -> SampleWithCpuRates {
     let window = sample.moment.saturating_sub(base.moment);
     let before: HashMap<&str, u64> =

@@ -20,21 +20,21 @@ use crate::runtime::volumes::{system, tree};
 use crate::runtime::{Host, SharedHost, csi};
 use crate::stdx::metrics::ScrapeTimeFamily;
 
-/// How long a measurement is reused (upstream's period).
+/// How long a volume's measured disk usage is cached (as upstream).
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// How long a request waits for new measurements.
+/// How long a stats request waits for new volume usage measurements.
 const WAIT: Duration = Duration::from_secs(1);
 /// Limits concurrent directory walks.
 static WALKS: Semaphore = Semaphore::const_new(2);
 
-/// The last measurements, by volume id.
+/// The last measured disk usage of each volume, by volume id.
 #[derive(Default)]
 pub(crate) struct VolumeUsageCache(Mutex<BTreeMap<String, CachedVolumeUsage>>);
 
 #[derive(Default)]
 struct CachedVolumeUsage {
     usage: Option<(Disk, Timestamp)>,
-    /// The expiry time on the monotonic clock.
+    /// When the cached volume usage expires, on the monotonic clock.
     expires: Duration,
     running: bool,
 }
@@ -63,7 +63,8 @@ pub(super) async fn collect_volume_stats(host: &SharedHost) -> Vec<VolumeStats> 
     records.into_iter().filter_map(measured).collect()
 }
 
-/// Starts a measurement if one is due; the returned channel signals its completion.
+/// Starts measuring a volume's disk usage if the cached value has expired; the returned channel signals
+/// completion.
 fn start_measurement_if_due(
     host: &SharedHost,
     record: &MountRecord,

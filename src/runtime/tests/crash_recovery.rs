@@ -33,7 +33,7 @@ use crate::runtime::{Node, NodeConfig, engine, labels};
 use crate::stdx::clock::{SharedClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
-/// More steps than any scenario needs.
+/// A crash countdown so high that no test scenario reaches the simulated crash.
 const UNLIMITED: i64 = 1_000_000;
 /// Timeout on the simulated clock.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -136,7 +136,8 @@ impl Fixture {
         Self { client, engine, network: Arc::default(), clock, dir }
     }
 
-    /// Starts a kubelet that crashes after `steps` steps; the token is cancelled when it does.
+    /// Starts a kubelet that crashes after `steps` steps. The returned cancellation token signals the
+    /// crash.
     fn start_crashing_kubelet(&self, steps: i64) -> (Tasks, CancellationToken) {
         let tasks = Tasks::new();
         let config = NodeConfig {

@@ -30,7 +30,7 @@ pub(super) struct MockCsiDriver {
 }
 
 impl MockCsiDriver {
-    /// Serves until the test's runtime ends.
+    /// Starts the mock CSI driver, which serves until the test's tokio runtime ends.
     pub fn start(node_dir: &Path) -> Arc<Self> {
         let socket = node_dir.join("plugins_registry/mock.sock");
         std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
@@ -49,7 +49,7 @@ impl MockCsiDriver {
         driver
     }
 
-    /// The requests for one method so far.
+    /// Returns the requests received so far for one gRPC method.
     pub fn requests<M: Message + Default>(&self, method: &str) -> Vec<M> {
         let calls = self.calls.lock();
         let own = calls.iter().filter(|(name, _)| name == method);

@@ -198,8 +198,8 @@ async fn a_pod_is_adopted_after_a_restart_and_cleaned_up_on_deletion() {
     node.shutdown().await;
 }
 
-/// A worker stopped by shutdown must not be replaced by one that has no containers and reports them as
-/// lost.
+/// A pod worker stopped by kubelet shutdown must not be replaced by a new worker, which would know no
+/// containers and report them as lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn kubelet_shutdown_does_not_terminate_pods() {
     let fixture = Fixture::new();
@@ -403,7 +403,7 @@ async fn a_failed_liveness_probe_or_a_dead_sandbox_restarts_the_container() {
     node.shutdown().await;
 }
 
-/// A restore rolls pod statuses back, so the kubelet must report them again.
+/// A cluster restore rolls pod statuses back, so the kubelet must report them again.
 #[tokio::test(start_paused = true)]
 async fn pod_status_is_reported_again_after_a_cluster_restore() {
     let fixture = Fixture::with_clock(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
@@ -532,7 +532,8 @@ async fn without_a_master_no_container_counts_as_an_orphan() {
     node.shutdown().await;
 }
 
-/// Engine events are delayed while a slow relist is in progress.
+/// A slow relist returns a stale container list, which must not affect containers created in the
+/// meantime.
 #[tokio::test(start_paused = true)]
 async fn a_stale_relist_does_not_affect_newer_containers() {
     let fixture = Fixture::with_clock(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));

@@ -38,7 +38,7 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
     fixture.create_pod("web", spec).await;
     let ready =
         fixture.wait_for_pod("web", |pod| first_container_status(pod)["ready"] == true).await;
-    // Longer than the relist interval.
+    // Let more than one container relist interval pass.
     tokio::time::sleep(Duration::from_secs(395)).await;
     let counts = || kinds.map(|kind| runs.lock().iter().filter(|run| *run == kind).count());
     assert_eq!(counts(), [1, 40, 40]);
@@ -74,7 +74,8 @@ async fn the_backoff_event_stays_recent_while_a_container_keeps_failing() {
     node.shutdown().await;
 }
 
-/// The STATUS column prefers a container's waiting reason to the pod's reason.
+/// The STATUS column of `kubectl get pods` prefers a container's waiting reason to the pod's reason, so a
+/// rejected pod must have no container statuses.
 #[tokio::test(start_paused = true)]
 async fn a_rejected_pod_has_a_reason_and_no_container_statuses() {
     let fixture = fixture();

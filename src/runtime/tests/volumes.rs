@@ -32,7 +32,7 @@ fn local_path_volume_spec(handle: &str, node: &str) -> Value {
 }
 
 impl Fixture {
-    /// The first object of a resource, or null.
+    /// Returns the first API object of a resource type, or JSON null if there is none.
     fn first_object(&self, resource: &str) -> Value {
         self.server.all(&gvr_for_resource(resource)).into_iter().next().unwrap_or_default()
     }

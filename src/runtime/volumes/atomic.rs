@@ -27,7 +27,8 @@ pub struct File {
     pub bytes: Vec<u8>,
     /// The permission bits.
     pub mode: u32,
-    /// Whether the file is owned by [`Owner::user`], if that is set.
+    /// Whether the file is owned by the uid that the pod's containers run as ([`Owner::user`]), if that
+    /// is set.
     pub user: bool,
 }
 

@@ -83,8 +83,8 @@ async fn expand_volume(host: &Host, record: &MountRecord, bytes: i64) -> Result<
     }
 }
 
-/// Expands the volume to its PersistentVolume's size, marks the resize as finished in the PVC's status,
-/// and returns that size.
+/// Expands the mounted volume to the capacity of its PersistentVolume, marks the resize as finished in
+/// the PVC's status, and returns the new size.
 async fn expand_and_mark_resized(
     host: &Host,
     model: &PodModel,

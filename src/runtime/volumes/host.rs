@@ -45,7 +45,7 @@ pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String>
         _ => {}
     }
     let Ok(found) = fs::metadata(&path) else {
-        // Without a type nothing is checked, but Docker would reject a missing path.
+        // A hostPath without a `type` is not checked, but Docker would reject a missing path.
         if wanted.is_empty() {
             make(fs::create_dir_all(&path))?;
             return Ok(path);
@@ -132,10 +132,10 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Stri
     empty_dir(path, &source, group).map_err(|error| format!("cannot mount a tmpfs: {error}"))
 }
 
-/// Bind-mounts `sub` within `volume` on `target`. As upstream, missing directories are created.
+/// Bind-mounts a volume's subPath on `target`. As upstream, missing directories are created.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
-    // This blocks while a network volume's server is down, so let tokio move other tasks to another
-    // thread.
+    // Resolving a subPath blocks while a network volume's server is down, so let tokio move other tasks
+    // to another thread.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
         _ => bind_sub_path(volume, sub, target),
@@ -187,12 +187,13 @@ fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
 /// Creates a directory with exactly this mode, regardless of the umask.
 fn create_dir_at(at: &OwnedFd, name: &OsStr, mode: Mode) -> rustix::io::Result<OwnedFd> {
     match rustix::fs::mkdirat(at, name, Mode::RWXU) {
-        // A pod's containers start concurrently, and another one may have created it.
+        // A pod's containers start concurrently, so another container's setup may have created the
+        // directory.
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error),
     }
-    // Use the descriptor: a container could replace the directory with a symlink, to have the mode of a
-    // host file changed.
+    // Set the mode through a file descriptor: with a path, a container could swap the directory for a
+    // symlink and have the mode of a host file changed.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let created = rustix::fs::openat2(at, name, flags, Mode::empty(), ResolveFlags::BENEATH)?;
     rustix::fs::fchmod(&created, mode)?;
@@ -286,7 +287,8 @@ fn remove_contents(dir: OwnedFd) -> rustix::io::Result<()> {
     Ok(())
 }
 
-/// Removes entries up to the depth limit; returns whether deeper ones were moved to the top.
+/// Removes directory entries down to the depth limit; returns whether deeper subtrees were moved to the
+/// top directory for another pass.
 fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;

@@ -22,15 +22,15 @@ use crate::reconcile::local_path::{
 };
 use crate::runtime::Host;
 
-/// The smallest ext4 file system with a journal.
+/// The minimum size of a volume's image file: the smallest ext4 file system with a journal.
 const IMAGE_BYTES_MIN: u64 = 8 << 20;
 
-/// The files of one volume.
+/// The host paths of one `local-path` volume.
 pub(super) struct Volume {
     storage: PathBuf,
     directory: PathBuf,
     image: PathBuf,
-    /// The image while it is being formatted.
+    /// The temporary path of the ext4 image file while it is being formatted.
     partial: PathBuf,
     /// A marker file that exists during a resize, while the file system may be smaller than the image.
     resizing: PathBuf,
@@ -147,7 +147,8 @@ impl Volume {
 async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
     run_on_blocking_thread(move || {
         if !path.try_exists()? {
-            // Create it under a temporary name, so that a crash cannot leave it with the wrong mode.
+            // Create the directory under a temporary name, so that a crash cannot leave it with the wrong
+            // mode.
             let new = path.with_extension("new");
             fs::create_dir_all(&new).with_context(|| format!("cannot create {new:?}"))?;
             fs::set_permissions(&new, fs::Permissions::from_mode(0o777))?;
@@ -203,7 +204,8 @@ pub(super) async fn delete_requested_volumes(host: &Host) -> Result<()> {
         };
         result = result.and(deleted);
         if new != *old {
-            // The `test` operation prevents a stale cache from re-adding a removed annotation.
+            // The JSON patch `test` operation prevents a stale cached Node from re-adding a removed
+            // annotation.
             let path = format!("/metadata/annotations/{}", key.replace('/', "~1"));
             let patch = json!([{"op": "test", "path": path, "value": old},
                 {"op": "replace", "path": path, "value": new}]);

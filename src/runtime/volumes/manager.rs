@@ -29,7 +29,7 @@ use crate::runtime::{Host, Node, NodeConfig, SharedHost, csi, stats};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::RESTART;
 
-/// Backoff after a failed operation (as upstream).
+/// Backoff after a failed volume operation (as upstream).
 pub(crate) const RETRY: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(120));
 
@@ -51,7 +51,8 @@ pub(crate) struct Manager {
 #[derive(Clone)]
 struct PodMountTask {
     stop: CancellationToken,
-    /// Set once all volumes are mounted; closed when the task has ended.
+    /// The host paths of the pod's volumes, sent once all are mounted. The channel closes when the pod's
+    /// mount task ends.
     mounted: watch::Receiver<Option<Volumes>>,
 }
 
@@ -68,7 +69,7 @@ impl Node {
     }
 }
 
-/// Whether the manager provides this volume.
+/// Whether the volume manager handles this volume: a PVC, generic ephemeral, NFS or CSI volume.
 pub(crate) fn is_managed(volume: &core::Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
@@ -128,7 +129,8 @@ impl Manager {
     }
 }
 
-/// Loads the state and starts the node-wide tasks. Call it before any pod worker runs.
+/// Loads the persisted mount records and starts the volume manager's node-wide tasks. Call it before any
+/// pod worker runs.
 pub(crate) fn start(host: &SharedHost) {
     host.volume_manager().records.load(&host.config);
     csi::registry::start(host);
@@ -139,7 +141,8 @@ pub(crate) fn start(host: &SharedHost) {
     start_sync_loop(host, "CSI node status", |host| csi::node_status::sync(host).boxed());
 }
 
-/// Runs `sync` when the Node object or the manager's state changes, and with backoff after errors.
+/// Starts a sync loop that runs when the Node object or the volume manager's state changes, and retries
+/// errors with backoff.
 fn start_sync_loop(
     host: &SharedHost,
     name: &'static str,
@@ -210,7 +213,8 @@ fn spawn_mount_task(host: &SharedHost, model: &PodModel) -> PodMountTask {
     PodMountTask { stop, mounted }
 }
 
-/// Unmounts a pod's subpaths and managed volumes. Its directory must stay until this succeeds.
+/// Unmounts a pod's subPaths and its PVC, NFS and CSI volumes. The pod's directory must not be removed
+/// until this succeeds.
 pub(crate) async fn unmount_pod_volumes(host: &Host, uid: &str) -> Result<(), String> {
     let manager = host.volume_manager();
     let _lock = manager.acquire_named_lock(uid).await;
@@ -221,8 +225,8 @@ pub(crate) async fn unmount_pod_volumes(host: &Host, uid: &str) -> Result<(), St
     })
 }
 
-/// Retries unmounting the volumes of deleted pods. After a reboot they are found before their CSI driver
-/// has registered, and their replacement pods wait for the volumes.
+/// Retries unmounting the volumes of deleted pods. After a reboot, the first attempt may run before the
+/// CSI driver has registered, and replacement pods wait for these volumes.
 async fn unmount_orphaned_volumes(host: &Host) -> Result<()> {
     let manager = host.volume_manager();
     let (uids, mut result) = (manager.unreleased.lock().clone(), Ok(()));
@@ -243,7 +247,7 @@ async fn unmount_all(host: &Host, uid: &str) -> Result<(), String> {
     let manager = host.volume_manager();
     let task = manager.pods.lock().remove(uid);
     if let Some(mut task) = task {
-        // Wait for the operation in progress, or its mount could outlive the unmount.
+        // Wait for the pod's mount task to stop, or a mount in progress could complete after the unmount.
         task.stop.cancel();
         while task.mounted.changed().await.is_ok() {}
     }

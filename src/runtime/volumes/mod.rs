@@ -104,7 +104,7 @@ fn prepare_volume(
 
 /// Unmounts everything below a pod's directory, then removes the directory.
 pub fn clean(pod_dir: &Path) -> std::io::Result<()> {
-    // The kubelet never creates a symlink here, so its target is not ours to remove.
+    // The kubelet never creates a pod directory as a symlink, so a symlink's target must not be removed.
     match pod_dir.is_symlink() {
         true => std::fs::remove_file(pod_dir),
         false => host::remove(pod_dir),

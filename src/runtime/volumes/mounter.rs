@@ -32,14 +32,14 @@ struct Mounter {
     /// A watch on each of the pod's claims, by claim name.
     claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
     mounted: Volumes,
-    /// The time of the next republish, by volume name.
+    /// When to call NodePublishVolume again for a CSI driver with `requiresRepublish`, by volume name.
     republish: BTreeMap<String, Instant>,
     started: Instant,
     /// The number of consecutive failed syncs.
     failures: u32,
 }
 
-/// Runs until `tasks` are stopped; sends the paths once all volumes are mounted.
+/// Runs a pod's mount task until it is stopped, and sends the volumes' host paths once all are mounted.
 pub(super) async fn run(
     host: SharedHost,
     model: PodModel,
@@ -159,8 +159,8 @@ impl Mounter {
     }
 }
 
-/// Returns the volume to mount. It is resolved from the API until the first successful mount, so that a
-/// corrected PersistentVolume takes effect; after that the stored record is used.
+/// Returns the mount record for a pod's volume. It is resolved from the API until the first successful
+/// mount, so that a corrected PersistentVolume takes effect; after that the persisted record is used.
 async fn desired_mount_record(
     host: &Host,
     model: &PodModel,
@@ -229,7 +229,8 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
             target
         }
     };
-    // As upstream, only the first pod applies `fsGroup`, so files do not change under a running pod.
+    // As upstream, `fsGroup` is applied only for the first pod that mounts the volume, so file ownership
+    // does not change under a running pod.
     let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
     let is_local =
         matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });

@@ -53,8 +53,8 @@ pub(crate) struct MountRecord {
     pub state: MountProgress,
 }
 
-/// The progress of a mount. `staged` and `published` assume that the CSI call took effect unless it has
-/// definitely failed.
+/// The progress of mounting a volume. It counts as staged or published unless the NodeStageVolume or
+/// NodePublishVolume call has definitely failed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MountProgress {
@@ -84,7 +84,8 @@ impl MountRecord {
         }
     }
 
-    /// Upstream's mount point for this pod, relative to the node's directory.
+    /// The volume's mount point for this pod, in upstream's directory layout and relative to the node's
+    /// directory.
     pub fn target(&self) -> PathBuf {
         let (pod, name) = (&self.pod, &self.name);
         PathBuf::from(match self.source {
@@ -107,7 +108,7 @@ impl MountRecord {
 pub(crate) struct MountRecords(Mutex<BTreeMap<String, Vec<MountRecord>>>);
 
 impl MountRecords {
-    /// Loads the records that the previous process persisted.
+    /// Loads the mount records that the previous kubelet process persisted.
     pub fn load(&self, config: &NodeConfig) {
         for entry in fs::read_dir(config.data_dir.join("pods")).into_iter().flatten().flatten() {
             let file = entry.path().join(FILE);
@@ -140,7 +141,7 @@ impl MountRecords {
         self.filter(|one| (one.pod != record.pod || one.volume != record.volume) && one.id() == id)
     }
 
-    /// Stores a record durably, if it has changed.
+    /// Persists a mount record, if it has changed.
     pub async fn put(&self, config: &NodeConfig, record: &MountRecord) -> Result<()> {
         let mut records = self.records_for_pod(&record.pod);
         if records.contains(record) {
@@ -156,7 +157,8 @@ impl MountRecords {
         Ok(())
     }
 
-    /// Removes a record. A full disk does not stop this: a stale record only repeats an unmount.
+    /// Removes a mount record. A failure to persist that, as on a full disk, is tolerated: a stale record
+    /// only causes a repeated unmount.
     pub async fn remove(&self, config: &NodeConfig, record: &MountRecord) {
         let mut records = self.records_for_pod(&record.pod);
         records.retain(|one| one.volume != record.volume);

@@ -36,12 +36,12 @@ pub(super) fn claim_name(model: &PodModel, volume: &core::Volume) -> Option<Stri
     })
 }
 
-/// Whether the pod asks for this claim read-only.
+/// Whether a pod's PVC volume source sets `readOnly`.
 pub(super) fn claims_read_only(volume: &core::Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
-/// Builds the record for a volume that is not mounted yet.
+/// Builds the mount record for a pod's volume that is not mounted yet.
 pub(super) async fn resolve_mount_record(
     host: &Host,
     model: &PodModel,
@@ -141,7 +141,7 @@ async fn mount_record_from_claim(
         );
     }
     let mut record = new_mount_record(model, volume, persistent_volume_source(host, &spec)?);
-    // A pod that names a claim twice gets one mount, which is writable if either use is.
+    // A pod that lists the same PVC in two volumes gets one mount, which is writable if either volume is.
     let uses = model.spec().volumes.iter().flatten();
     let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
     record.read_only |= uses.all(claims_read_only);

@@ -14,7 +14,7 @@ use super::host;
 /// How long `mount` may take. Programs that write to a file system are never interrupted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Runs `work` on a blocking thread, in the current span.
+/// Runs a closure on tokio's blocking thread pool, in the current tracing span.
 pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -31,7 +31,7 @@ pub(super) fn host_command(name: &str) -> Command {
     command
 }
 
-/// Runs a program; an exit code that is not in `good` is an error that holds its output.
+/// Runs a host program. An unexpected exit code is returned as an error with the program's output.
 pub(super) async fn run(command: &mut Command, good: &[i32]) -> Result<Output> {
     let name = command.as_std().get_program().to_string_lossy().into_owned();
     let output = match command.output().await {

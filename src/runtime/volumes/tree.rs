@@ -107,7 +107,8 @@ fn set_group_ownership(root: &Path, group: u32, trust_root: bool) -> Result<()> 
         }
         Ok(())
     })?;
-    // As upstream, the pod still starts. For example, NFS with root_squash rejects every change.
+    // As upstream, the pod starts even if `fsGroup` could not be applied. For example, NFS with
+    // root_squash rejects every ownership change.
     if let Some(error) = last_error {
         tracing::warn!(path = %root.display(), %error, "failed to apply fsGroup to some files");
     }

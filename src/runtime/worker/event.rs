@@ -54,7 +54,7 @@ pub enum OperationResult {
     Kill {
         /// The container's name.
         name: String,
-        /// The container's state afterwards, if it could be inspected.
+        /// The container's state after the stop attempt, if it could be inspected.
         container: Option<Container>,
     },
     /// The teardown of sandbox, network and volumes has finished.
@@ -72,7 +72,8 @@ pub enum OperationResult {
     Written(Result<Box<core::Pod>, Status>),
     /// The request to delete the pod has finished.
     Deleted(Result<(), Status>),
-    /// The operation with this key was dropped without a result, by a panic or by shutdown.
+    /// An operation was dropped without a result, by a panic or by shutdown. Holds the key that
+    /// identifies the operation.
     Lost(String),
 }
 

@@ -46,7 +46,8 @@ impl Worker {
         for unit in &self.model.units {
             let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };
             if plan::is_running(Some(container)) {
-                // Leave the waiting reason to the operation in progress, if there is one.
+                // Clear a running container's waiting reason, unless an operation on the container is
+                // still in progress.
                 if !self.busy.contains(unit.name()) {
                     self.waiting.remove(unit.name());
                 }
@@ -61,7 +62,7 @@ impl Worker {
         self.probers.retain(|(id, _), _| live.contains(id));
         for (unit, container) in exited {
             if !self.termination_messages.contains_key(&container.id) {
-                // A placeholder, so that the message is read only once.
+                // Insert an empty placeholder, so that the termination message is read only once.
                 self.termination_messages.insert(container.id.clone(), String::new());
                 let (host, model) = (self.host.clone(), self.model.clone());
                 self.spawn_operation(
@@ -147,7 +148,8 @@ impl Worker {
                 if let Some(container) = container {
                     self.update_container(&name, container);
                 }
-                // Delay the next attempt, which would otherwise fail again immediately.
+                // If the container is still running, delay the next kill attempt, which would otherwise
+                // fail again immediately.
                 if plan::is_running(plan::newest(&self.attempts, &name)) {
                     self.retry_after(&name, RETRY);
                 }
@@ -229,7 +231,8 @@ impl Worker {
     }
 }
 
-/// Returns a container's health before its first probe. An adopted container keeps its API status.
+/// Returns a container's probe results before its first probe runs. A container adopted after a kubelet
+/// restart keeps those in the pod's status.
 fn initial_health(model: &PodModel, unit: &PodContainer, container: &Container) -> Health {
     let probed = container_spec::supports_probes(unit.kind);
     let old = model.old_status(unit.name()).filter(|old| {

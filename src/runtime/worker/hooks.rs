@@ -66,7 +66,8 @@ async fn supervise_command(
         result = &mut end => {
             caller.send(result).ok();
         }
-        // Keep the streams open until the kill: once they close, Docker may lose track of the process.
+        // Keep the exec's streams open until its process is killed: once they close, Docker may lose
+        // track of the process.
         () = caller.closed() => {
             if let Err(error) = engine.exec_kill(&id).await {
                 tracing::debug!(%container, %error, "failed to kill a cancelled exec command");

@@ -226,7 +226,7 @@ mod tests {
     use crate::stdx::tasks::Tasks;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// Starts a server that sends the next response on each connection.
+    /// Starts a mock HTTP server that answers each connection with the next canned response.
     async fn start_mock_server(responses: Vec<&'static str>) -> u16 {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

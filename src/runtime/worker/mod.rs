@@ -87,7 +87,7 @@ pub struct Worker {
     model: Arc<PodModel>,
     /// The tracing span that adds the pod's name to the logs of the worker and its tasks.
     span: Span,
-    /// The cluster revision at which `model` was observed.
+    /// The store revision at which the worker's copy of the pod was observed.
     revision: u64,
     gone: bool,
     first_seen: Timestamp,
@@ -116,7 +116,8 @@ pub struct Worker {
     cancel_starts: CancellationToken,
     grace: i64,
     ended: bool,
-    /// Whether the pod's containers have been listed yet. Nothing is planned before that.
+    /// Whether the pod's containers have been listed from the container engine. No operation is planned
+    /// before that.
     observed: bool,
 }
 
@@ -133,7 +134,8 @@ impl Worker {
         let model = Arc::new(PodModel::new(pod.object));
         let first_seen = host.clock.now();
         let grace = model.grace_seconds();
-        // If a container was ever created there was a sandbox, even if the engine has neither any more.
+        // If any container was ever created, the pod had a sandbox, even if both have since been removed
+        // from the container engine.
         let had_sandbox = model.units.iter().any(|unit| model.was_created(unit.name()));
         let mut worker = Self {
             host,
@@ -331,7 +333,7 @@ impl Worker {
         }
         if self.model.pod.is_deleting() {
             if !before.pod.is_deleting() {
-                // Deletion does not wait for retry delays.
+                // Pod deletion does not wait for the retry delays of failed operations.
                 self.retry_at.clear();
             }
             self.cancel_starts.cancel();
@@ -380,7 +382,8 @@ impl Worker {
         }
     }
 
-    /// Plans, starts the due operations and reports the status. Returns the time of the next sync.
+    /// Syncs the pod: plans and starts the due operations, and reports the pod's status. Returns the time
+    /// of the next sync.
     fn sync(&mut self) -> Option<Timestamp> {
         let deadline = self.enforce_active_deadline();
         let now = self.host.clock.now();

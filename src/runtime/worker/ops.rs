@@ -228,7 +228,7 @@ impl StartContainerOperation {
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
             failed.container = self.host.engine.inspect(&id).await.ok().map(Box::new);
-            // The container counts as exited, so the restart backoff applies.
+            // A container that failed to start counts as exited, so the restart backoff applies.
             failed.retry = Some(self.host.clock.now());
             return Err(failed);
         }

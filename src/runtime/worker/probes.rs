@@ -17,7 +17,7 @@ use crate::runtime::pod::env;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
 
-/// Attempts per period for a probe that errors (as upstream).
+/// Maximum attempts per probe period if the probe cannot be run (as upstream).
 const ATTEMPTS: usize = 3;
 /// The longest gRPC health response that is read.
 const GRPC_BYTES_MAX: usize = 10 * 1024;
@@ -62,7 +62,7 @@ pub enum Outcome {
     Success,
     /// The probe failed, with this output.
     Failure(String),
-    /// The probe could not be run. This does not count towards either threshold.
+    /// The probe could not be run. This counts towards neither `successThreshold` nor `failureThreshold`.
     Error(String),
 }
 
@@ -75,7 +75,8 @@ pub struct ThresholdTracker {
 }
 
 impl ThresholdTracker {
-    /// Records an outcome. Returns the new result if it has just changed.
+    /// Records one probe success or failure. Returns the probe's new result if a threshold was just
+    /// reached and changed it.
     pub fn record(&mut self, good: bool, probe: &core::Probe) -> Option<bool> {
         self.consecutive =
             if self.last == Some(good) { self.consecutive.saturating_add(1) } else { 1 };
@@ -290,7 +291,8 @@ async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
     let result = tokio::select! { result = call => result, end = connection => Err(end.err().map_or("closed".to_owned(), |error| error.to_string())),
     };
     match result {
-        // The 5-byte frame header, then field 1 with the value SERVING.
+        // A healthy gRPC response is the 5-byte frame header, then protobuf field 1 with the value
+        // SERVING.
         Ok(bytes) if bytes.get(5..7) == Some(&[0x08, 0x01]) => Outcome::Success,
         Ok(_) => fail("responded with \"NOT_SERVING\"".to_owned()),
         Err(error) => fail(error),

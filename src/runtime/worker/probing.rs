@@ -70,7 +70,8 @@ impl Worker {
             publish.send_replace(good);
             kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
         });
-        // A result is reported only once, so wait for queue space instead of dropping it.
+        // A probe result change is reported only once, so wait for space in the pod worker's event queue
+        // instead of dropping it.
         let deliver = async move {
             while results.changed().await.is_ok() {
                 let good = *results.borrow_and_update();

@@ -56,8 +56,8 @@ impl Worker {
         let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
-        // Skip a patch that was already sent at this revision and changed nothing; resending it would
-        // loop forever.
+        // Skip a status patch that was already sent for this revision of the pod and changed nothing;
+        // resending it would loop forever.
         let last_patch = (self.revision, patch.clone());
         if self.last_patch.as_ref() == Some(&last_patch) {
             return true;

@@ -60,7 +60,7 @@ pub(super) async fn set_up_pod(
     let sandbox = async {
         let created = ensure_sandbox(host, model, attempt, existing, stop).await;
         created.inspect_err(|error| {
-            // The failure is not worth an event if the pod is terminating.
+            // Do not emit a failure Event for a terminating pod.
             if !stop.is_cancelled() {
                 let message = format!("Failed to create pod sandbox: {error}");
                 host.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
@@ -108,8 +108,8 @@ async fn ensure_sandbox(
     match host.network.attach(&model.reference(), &netns, &model.host_ports()).await {
         Ok(addresses) => Ok((container, addresses.ips)),
         Err(error) => {
-            // Remove a new sandbox, so that the retry starts clean. Keep an existing one: its containers
-            // may be running with a working network.
+            // Remove a newly created sandbox, so that the retry starts clean. Keep a pre-existing
+            // sandbox: its containers may be running with a working network.
             if is_new {
                 host.engine.remove(&container.id).await.ok();
             }
@@ -169,7 +169,7 @@ async fn write_pod_network_files(
         false => String::new(),
     };
     let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
-    // Write in place, because running containers have this inode bind-mounted.
+    // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
     let resolver = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
     let resolver = etc_files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
@@ -250,7 +250,7 @@ async fn get_service_account_token(
     let expires = time::parse(meta::text(&response, &["status", "expirationTimestamp"]));
     let lifetime =
         expires.map_or(RETRY, |expires| expires.duration_since(now).try_into().unwrap_or(RETRY));
-    // As upstream, renew at 80% of the lifetime, and at least daily.
+    // As upstream, renew a service account token at 80% of its lifetime, and at least daily.
     let due = lifetime.mul_f64(0.8).min(Duration::from_secs(24 * 3600)).max(RETRY);
     Ok((token, now + due))
 }

@@ -52,7 +52,8 @@ pub struct StartPermit<'a> {
 }
 
 impl StartPermit<'_> {
-    /// Runs `work` under the permit. If it takes too long, the permit is released and `work` continues.
+    /// Runs a sandbox or container start while holding the permit. After a timeout, the permit is
+    /// released and the start continues.
     pub async fn run<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         if let Ok(done) = tokio::time::timeout(PERMIT_TIMEOUT, &mut work).await {

@@ -9,7 +9,7 @@ use crate::runtime::pod::model::tests::pod_model_from_spec;
 use crate::runtime::tests::Fixture;
 use crate::stdx::tasks::Tasks;
 
-/// The only container of the pod.
+/// Returns the test pod's only container, in the Running state.
 fn running_container() -> Container {
     let labels = [(labels::CONTAINER, "main"), (labels::ATTEMPT, "0")];
     Container {

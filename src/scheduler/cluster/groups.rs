@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use super::podset::{NamespaceLabels, PodSet, SetIndex};
 use crate::scheduler::pod::PodInfo;
 
-/// Maximum number of groups. The least recently used is evicted and recounted when needed.
+/// Maximum number of label selector lists with cached pod counts. The least recently used is evicted and
+/// recounted when needed.
 pub const GROUPS_MAX: usize = 4_096;
 
 /// The number of pods on one node that match a group's selectors.
@@ -23,13 +24,13 @@ pub struct PodCounts {
 
 #[derive(Debug)]
 struct PodSelectorGroup {
-    /// A pod belongs to the group if it matches all of these.
+    /// The pod selectors that a pod must all match to be counted.
     sets: Vec<PodSet>,
     rows: HashMap<usize, PodCounts>,
     last_used: u64,
 }
 
-/// An LRU cache of pod groups with their per-node counts.
+/// An LRU cache of the per-node counts of the pods that match each list of selectors.
 #[derive(Debug, Default)]
 pub struct Groups {
     groups: Vec<Option<PodSelectorGroup>>,
@@ -40,7 +41,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Returns the id of the group of pods that match all of `sets`, if it is cached.
+    /// Returns the id of the cached pod counts for a list of selectors, if there are any.
     pub fn find(&mut self, sets: &[PodSet]) -> Option<usize> {
         let id = *self.ids.get(sets)?;
         self.uses += 1;
@@ -80,7 +81,8 @@ impl Groups {
         id
     }
 
-    /// Iterates over the node index and pod counts of each node that has pods in group `id`.
+    /// Iterates over the nodes that have pods matching a cached selector list, yielding each node's index
+    /// and pod counts.
     pub fn rows(&self, id: usize) -> impl Iterator<Item = (usize, PodCounts)> {
         let group = self.groups.get(id).and_then(Option::as_ref);
         group.into_iter().flat_map(|group| group.rows.iter().map(|(row, counts)| (*row, *counts)))
@@ -97,7 +99,7 @@ impl Groups {
         }
     }
 
-    /// Evicts the groups that use a namespace selector. Called when namespace labels change.
+    /// Evicts the pod counts that depend on a namespace selector. Called when namespace labels change.
     pub fn forget_selected_namespaces(&mut self) {
         let by_label =
             |group: &PodSelectorGroup| group.sets.iter().any(|set| !set.namespace_selector.nothing);

@@ -90,7 +90,8 @@ impl Cluster {
         self.groups.forget_selected_namespaces();
     }
 
-    /// Returns the id of the group of pods that match all of `sets`, counting it if needed.
+    /// Returns the id of the per-node counts of the pods that match all given selectors, computing the
+    /// counts if they are not cached.
     pub fn group(&mut self, sets: Vec<PodSet>) -> usize {
         match self.groups.find(&sets) {
             Some(id) => id,

@@ -16,9 +16,9 @@ pub type NamespaceLabels = HashMap<String, BTreeMap<String, String>>;
 /// Selects pods by namespace and labels.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodSet {
-    /// Namespaces by name.
+    /// The names of the selected namespaces.
     pub namespaces: BTreeSet<String>,
-    /// Additional namespaces, by label.
+    /// Selects additional namespaces by their labels.
     pub namespace_selector: Selector,
     /// The selector for the pod's labels.
     pub labels: Selector,
@@ -31,7 +31,7 @@ impl PodSet {
         Self { namespaces, namespace_selector: Selector::nothing(), labels }
     }
 
-    /// Whether `pod` is in the set.
+    /// Whether the pod's namespace and labels match this selector.
     pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
         let namespace = &pod.key.0;
         let inside = self.namespaces.contains(namespace)
@@ -50,7 +50,7 @@ pub fn selector_of(selector: Option<&LabelSelector>) -> Selector {
             "NotIn" => Operator::NotIn,
             "Exists" => Operator::Exists,
             "DoesNotExist" => Operator::DoesNotExist,
-            // Validation rejects other operators.
+            // API validation rejects any other label selector operator.
             _ => return Selector::nothing(),
         };
         let values = requirement.values.iter().flatten().cloned().collect();
@@ -112,12 +112,12 @@ impl LabelIndex {
 #[derive(Debug, Default)]
 pub struct SetIndex {
     namespaces: HashMap<String, LabelIndex>,
-    /// Sets with a namespace selector.
+    /// The index of the pod selectors that have a namespace selector.
     any_namespace: LabelIndex,
 }
 
 impl SetIndex {
-    /// Indexes a set under `id`.
+    /// Adds a pod selector to the index under `id`.
     pub fn insert(&mut self, id: usize, set: &PodSet) {
         if !set.namespace_selector.nothing {
             self.any_namespace.bucket_for_selector(&set.labels).push(id);
@@ -132,7 +132,7 @@ impl SetIndex {
         }
     }
 
-    /// Removes a set from the index.
+    /// Removes a pod selector from the index.
     pub fn remove(&mut self, id: usize, set: &PodSet) {
         if !set.namespace_selector.nothing {
             self.any_namespace.remove(id, &set.labels);
@@ -147,7 +147,7 @@ impl SetIndex {
         }
     }
 
-    /// Returns the ids of the sets that may match `pod`, without duplicates. Confirm each with
+    /// Returns the ids of the pod selectors that may match `pod`, without duplicates. Confirm each with
     /// [`PodSet::matches`].
     pub fn candidates(&self, pod: &PodInfo) -> Vec<usize> {
         let mut found = Vec::new();

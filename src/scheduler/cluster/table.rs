@@ -14,10 +14,10 @@ use super::topology::Topology;
 use crate::reconcile::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
 
-/// The resources that have their own columns.
+/// The resources whose per-node amounts are stored in arrays, for fast fit checks.
 const COLUMNS: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// The data of one node that is not stored in columns.
+/// The per-node data that is not stored in the node table's resource arrays.
 #[derive(Debug, Default)]
 struct NodeDetails {
     node: Option<Arc<Node>>,
@@ -32,7 +32,7 @@ struct NodeDetails {
 /// A container image that is present on at least one node.
 #[derive(Debug, Default)]
 pub struct Image {
-    /// Its size in bytes.
+    /// The image size in bytes.
     pub size: i64,
     /// The indexes of the nodes that have the image.
     pub rows: HashSet<usize>,
@@ -52,7 +52,7 @@ pub struct NodeTable {
     non_zero_requested: [Vec<i64>; 2],
     pods_max: Vec<i64>,
     pods: Vec<i64>,
-    /// Per node index: the value of `generation` when the node or its pods last changed.
+    /// Per node index: the table's generation counter when the node or its pods last changed.
     generations: Vec<u64>,
     generation: u64,
     /// The index of each pod's node, by pod uid.
@@ -88,7 +88,7 @@ impl<'a> NodeRow<'a> {
         }
     }
 
-    /// The sum of its pods' requests for a resource.
+    /// The sum of the requests of the node's pods for a resource.
     pub fn requested(&self, resource: &str) -> i64 {
         match COLUMNS.iter().position(|name| *name == resource) {
             Some(column) => self.table.requested[column][self.index],
@@ -247,7 +247,7 @@ impl NodeTable {
         }
     }
 
-    /// Adds a bound or assumed pod that is not in the table yet. Returns the node's row.
+    /// Adds a bound or assumed pod that is not in the node table yet. Returns the index of its node.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
         let row = self.node_row_index(node);
         self.adjust_requested(row, &info, 1);
@@ -257,7 +257,7 @@ impl NodeTable {
         row
     }
 
-    /// Removes a pod. Returns its row and the cached pod.
+    /// Removes a pod. Returns the index of its node and the cached pod.
     pub fn remove_pod(&mut self, uid: &str) -> Option<(usize, Arc<PodInfo>)> {
         let row = self.row_by_pod.remove(uid)?;
         let info = self.details[row].pods.remove(uid)?;
@@ -292,8 +292,8 @@ impl NodeTable {
         rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &**pod)))
     }
 
-    /// Adds (`sign` 1) or subtracts (-1) a pod's requests and host ports without changing the generation.
-    /// Called directly only for dry runs that are reverted at once.
+    /// Adds (`sign` 1) or subtracts (-1) a pod's requests and host ports on a node, without changing the
+    /// node's generation. Called directly only for dry runs that are reverted at once.
     pub fn adjust_requested(&mut self, row: usize, info: &PodInfo, sign: i64) {
         for (resource, amount) in &info.requests {
             match COLUMNS.iter().position(|name| name == resource) {

@@ -86,9 +86,9 @@ fn parse_affinity_term(namespace: &str, term: &PodAffinityTerm) -> Term {
 /// The effect of an existing pod's term on an incoming pod that it selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// The incoming pod is filtered out of the domain.
+    /// The incoming pod may not run in the existing pod's topology domain.
     Forbids,
-    /// The domain's score goes up or down.
+    /// The scores of the nodes in the existing pod's topology domain go up or down.
     Weighs,
 }
 
@@ -169,7 +169,8 @@ impl Terms {
         id
     }
 
-    /// Returns the terms of assigned pods that select `pod` and have this effect.
+    /// Returns the affinity terms of assigned pods that select `pod`: either the terms that filter nodes
+    /// or those that score them.
     pub fn terms_selecting_pod(
         &self,
         pod: &PodInfo,

@@ -97,12 +97,13 @@ impl Topology {
         (domain != NO_DOMAIN).then_some(domain as usize)
     }
 
-    /// The exclusive upper bound of domain ids for a key index.
+    /// The exclusive upper bound of the topology domain ids for a topology key.
     pub fn domains(&self, key: usize) -> usize {
         self.columns[key].nodes.len()
     }
 
-    /// Drops all keys if [`TOPOLOGY_KEYS_MAX`] is reached, which invalidates key indexes.
+    /// Drops all cached topology keys if [`TOPOLOGY_KEYS_MAX`] is reached, which invalidates their
+    /// indexes.
     pub fn trim(&mut self) {
         if self.columns.len() >= TOPOLOGY_KEYS_MAX {
             *self = Self::default();

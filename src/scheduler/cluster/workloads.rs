@@ -114,7 +114,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Extracts the fields that preemption needs.
+    /// Extracts the PodDisruptionBudget fields that preemption needs.
     pub fn of(budget: &PodDisruptionBudget) -> Self {
         let spec = budget.spec.as_ref();
         let labels = selector_of(spec.and_then(|spec| spec.selector.as_ref()));
@@ -127,8 +127,8 @@ impl Budget {
         }
     }
 
-    /// Whether preempting `pod` counts against the budget. As upstream, an empty selector matches no pod
-    /// here.
+    /// Whether preempting `pod` counts against this PodDisruptionBudget. As in upstream's preemption, an
+    /// empty selector matches no pod.
     pub fn applies_to_pod(&self, pod: &PodInfo) -> bool {
         let labelled = pod.labels().is_some_and(|labels| !labels.is_empty());
         labelled

@@ -149,7 +149,7 @@ fn hard_spread_keeps_zones_even() {
     world.run(web_pod("2", json!({})), "b1");
     let text = fit_error(&mut world, &web_pod("4", hard(json!({"minDomains": 3}))));
     assert!(text.contains("1 node(s) didn't match pod topology spread constraints (missing"));
-    // Zone a has two pods and zone b one; with `matchLabelKeys` none of them matches.
+    // Zone a has two pods and zone b one, but with `matchLabelKeys` none of them counts towards the skew.
     world.cluster.remove_pod("3");
     world.run(web_pod("6", json!({})), "a1");
     assert_eq!(world.best_node_unless_tied(&web_pod("5", hard(json!({})))), "b1");
@@ -243,7 +243,7 @@ fn anti_affinity_is_symmetric() {
     let mut world = SchedulerFixture::with(&["a/a1", "a/a2", "b/b1"]);
     let anti_affinity = affinity_spec("podAntiAffinity", "web", ZONE, json!({}));
     world.run(pod_with_labels("db", "10m", json!({"app": "db"}), anti_affinity.clone()), "a1");
-    // The web pod has no terms, but the database has anti-affinity to it.
+    // The web pod has no affinity terms, but the database pod has anti-affinity to it.
     assert_eq!(world.best_node_unless_tied(&web_pod("1", json!({}))), "b1");
     world.run(web_pod("1", json!({})), "b1");
     assert_eq!(

@@ -15,11 +15,11 @@ use crate::scheduler::pod::PodInfo;
 
 pub struct InterPodAffinity;
 
-/// Counts by topology key and domain.
+/// Counts of matching pods, by topology key and topology domain.
 #[derive(Default)]
 struct DomainCounts {
     keys: Vec<(usize, Vec<i64>)>,
-    /// The sum of all counts.
+    /// The sum of the pod counts over all topology domains.
     total: i64,
 }
 
@@ -41,7 +41,7 @@ impl DomainCounts {
         counts.zip(domain).map_or(0, |((_, counts), domain)| counts[domain])
     }
 
-    /// Sums the counts of the node's topology domains over all topology keys.
+    /// Sums the pod counts of the node's topology domains over all topology keys.
     fn sum_over_node_domains(&self, cluster: &Cluster, row: usize) -> i64 {
         let topology = cluster.table.topology();
         let at = |(key, counts): &(usize, Vec<i64>)| Some(counts[topology.domain(*key, row)?]);
@@ -60,7 +60,7 @@ impl DomainCounts {
 struct AffinityState {
     pod: PodInfo,
     affinity: Affinity,
-    /// The topology key indexes of `affinity.required` and `affinity.forbidden`.
+    /// The topology key indexes of the incoming pod's required affinity and anti-affinity terms.
     required: Vec<usize>,
     forbidden: Vec<usize>,
     /// Existing pods that match all required affinity terms.
@@ -89,7 +89,8 @@ impl AffinityState {
         {
             return true;
         }
-        // The first pod of a group with affinity to itself may be scheduled anywhere.
+        // If no existing pod matches, a pod that matches its own affinity terms may be scheduled
+        // anywhere, so that a workload's first replica can start.
         self.affinity_counts.total == 0
             && matches_all_terms(&self.affinity.required, &self.pod, cluster)
     }

@@ -1,6 +1,6 @@
 //! Rejects every node except the one in `spec.nodeName`.
 //!
-//! Such a pod is already bound, but the check is one of those that kubelet admission makes.
+//! A pod with `spec.nodeName` is already bound, but kubelet admission makes this check too.
 
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{FilterFailure, Plugin};

@@ -27,14 +27,14 @@ pub struct PodTopologySpread;
 
 /// A topology spread constraint, prepared for one scheduling cycle.
 struct Constraint {
-    /// The index of its topology key.
+    /// The index of the constraint's topology key.
     key: usize,
     by_host: bool,
     max_skew: i64,
     min_domains: usize,
     pods: PodSet,
-    /// The id of the cached pod counts for its selector. `None` for an empty selector, which matches no
-    /// pods here.
+    /// The id of the cached pod counts for the constraint's selector. `None` for an empty selector, which
+    /// matches no pods in topology spreading.
     group: Option<usize>,
     honors_affinity: bool,
     honors_taints: bool,
@@ -47,7 +47,7 @@ fn constraint_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> 
     let keys = constraint.match_label_keys.iter().flatten();
     let same: BTreeMap<String, String> = keys.filter_map(value).collect();
     for requirement in Selector::from_pairs(&same).requirements {
-        // The API server has usually merged these into the selector already.
+        // The API server has usually merged `matchLabelKeys` into the selector already.
         if !selector.requirements.contains(&requirement) {
             selector.requirements.push(requirement);
         }
@@ -110,7 +110,8 @@ impl Constraint {
         base.into()
     }
 
-    /// Whether the node passes the node inclusion policies. A feasible node always does.
+    /// Whether the node passes the constraint's `nodeAffinityPolicy` and `nodeTaintsPolicy`. A feasible
+    /// node always does.
     fn includes_node(
         &self,
         pod: &PodInfo,
@@ -246,8 +247,8 @@ impl Plugin for PodTopologySpread {
         if constraints.is_empty() {
             return None;
         }
-        // With explicit constraints, nodes that lack a topology label are ignored; with the defaults they
-        // are not.
+        // With explicit spread constraints, nodes that lack a topology label are ignored in scoring; with
+        // the default constraints they are scored.
         let topology = cluster.table.topology();
         let strict = !pod_spread_constraints(pod).is_empty();
         let is_eligible = |row: usize| !strict || has_all_keys(topology, &constraints, row);

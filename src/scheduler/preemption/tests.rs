@@ -10,7 +10,7 @@ fn pod_with_priority(name: &str, cpu: &str, priority: i32) -> Arc<PodInfo> {
     pod(name, cpu, json!({"priority": priority}))
 }
 
-/// The node and the victims, as in "a: first second".
+/// Formats the nominated node and the victims' names, as in "a: first second".
 fn format_node_and_victims(why: &Unschedulable) -> String {
     let Nomination::Node(node) = &why.nominate else { panic!("{why:?}") };
     let victims: Vec<&str> = why.victims.iter().map(|victim| victim.uid.as_str()).collect();
@@ -28,7 +28,7 @@ fn the_node_with_the_least_important_victims_is_chosen() {
     let why = world.expect_unschedulable(&incoming);
     assert_eq!(why.message, "0/3 nodes are available: 3 Insufficient cpu.");
     assert_eq!(format_node_and_victims(&why), "a: a2");
-    // This pod needs a whole node, and b's highest victim priority is lower than a's.
+    // This pod needs a whole node, and the highest victim priority is lower on node b than on node a.
     assert_eq!(
         format_node_and_victims(&world.expect_unschedulable(&pod_with_priority("p", "4", 100))),
         "b: b1"
@@ -91,7 +91,7 @@ fn budgets_are_respected_if_another_victim_exists() {
         format_node_and_victims(&world.expect_unschedulable(&pod_with_priority("p", "1", 100))),
         "a: web"
     );
-    // The budget is violated if there is no other candidate.
+    // Preemption violates the PodDisruptionBudget if there is no other candidate node.
     world.cluster.budgets.insert(key, Budget::of(&budget(0)));
     world.run(pod_with_priority("other", "4", 500), "b");
     assert_eq!(

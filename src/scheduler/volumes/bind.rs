@@ -34,7 +34,8 @@ pub(in crate::scheduler) struct Reservation {
 }
 
 impl VolumePluginState {
-    /// Chooses the volumes of a pod on its node; `None` if it has no claims.
+    /// Chooses PersistentVolumes for a pod's PVCs on the selected node; returns `None` if the pod has no
+    /// PVCs.
     pub(in crate::scheduler) fn reserve(
         &self,
         pod: &PodInfo,
@@ -43,7 +44,8 @@ impl VolumePluginState {
         if pod_claim_keys(&pod.pod).is_empty() {
             return None;
         }
-        // If the caches have changed since the filters ran, `unbound_claim` reports the error.
+        // If the informer caches have changed since the filters ran and no volumes fit now,
+        // `find_unbound_claim` reports the error later.
         let choices =
             self.caches.nodes.get("", node).and_then(|node| {
                 self.volume_requirements(&pod.pod).ok()?.choose_volumes(&node).ok()
@@ -63,7 +65,7 @@ impl VolumePluginState {
     }
 
     /// Returns the name of a PVC that is still unbound, or an error if binding can no longer succeed.
-    /// `written` holds the revision of the API write for each entry of `reservation.choices`.
+    /// `written` holds the revision of the API write that started each PVC's binding.
     fn find_unbound_claim(
         &self,
         pod: &PodInfo,

@@ -12,7 +12,7 @@ use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};
 use crate::scheduler::pod::PodInfo;
 
-/// A pod's ReadWriteOncePod claims, and the number of uses by other pods.
+/// A pod's ReadWriteOncePod PVCs, and how many times other pods use them.
 struct ReadWriteOncePod {
     claims: BTreeSet<ObjectKey>,
     uses: i64,

@@ -39,7 +39,7 @@ pub(super) struct VolumePluginState {
     capacities: Informer<CSIStorageCapacity>,
     /// By pod uid: assumed volume bindings that the caches may not contain yet.
     reservations: Mutex<HashMap<String, Arc<Reservation>>>,
-    /// Limits the concurrent writes of pods that wait for volumes.
+    /// Limits the concurrent API writes for pods that wait for volume binding.
     writes: Semaphore,
 }
 
@@ -164,7 +164,8 @@ impl Scheduler {
         if queue.is_empty() {
             return;
         }
-        // Every volume plugin registers for node events, so this reaches all pods that they rejected.
+        // Every volume plugin registers for node events, so a node event reaches all pods that a volume
+        // plugin rejected.
         queue.on_cluster_event(&[EventKind::Node], now, |_, by| by.contains(&plugin));
         self.wake.notify_one();
     }

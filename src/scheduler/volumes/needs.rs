@@ -1,5 +1,5 @@
-//! What a pod's claims require of a node: bound volumes must be reachable from it, and each other
-//! claim needs an available volume there or a class that can provision one.
+//! What a pod's PVCs require of a node. Bound PersistentVolumes must be reachable from the node, and each
+//! unbound PVC needs an available PersistentVolume there or a StorageClass that can provision one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -43,17 +43,18 @@ pub(super) struct PodClaims {
 /// The ways in which an unbound claim can be satisfied.
 struct BindingOptions {
     claim: Arc<PersistentVolumeClaim>,
-    /// Existing volumes, the best first.
+    /// The existing PersistentVolumes that match the PVC, best match first.
     volumes: Vec<Arc<PersistentVolume>>,
     /// The StorageClass, if it can provision a volume dynamically.
     class: Option<Arc<StorageClass>>,
-    /// The node selected for provisioning, if it has started.
+    /// The PVC's selected node, if dynamic provisioning has started.
     selected: Option<String>,
-    /// Topologies with enough capacity, if the driver reports capacity.
+    /// The node topologies with enough storage capacity, if the CSI driver publishes CSIStorageCapacity
+    /// objects.
     with_capacity: Option<Vec<Selector>>,
 }
 
-/// A pod's claims, prepared for comparison with nodes.
+/// The requirements that a pod's PVCs place on a node.
 pub(super) struct VolumeRequirements {
     bound: Vec<Arc<PersistentVolume>>,
     unbound: Vec<BindingOptions>,
@@ -107,7 +108,7 @@ impl VolumePluginState {
         let mut reserved =
             self.caches.bound_volume(&claim).or_else(|| self.caches.find_prebound_volume(&claim));
         let selected = claim.annotation(SELECTED_NODE);
-        // Ignore a deleted node, or the claim would be stuck forever.
+        // Ignore a selected-node annotation that names a deleted node, or the PVC would be stuck forever.
         let mut selected = selected.filter(|node| self.caches.nodes.get("", node).is_some());
         let (reservations, mut taken) = (self.reservations.lock(), HashSet::new());
         for reservation in reservations.values() {

@@ -46,12 +46,12 @@ pub enum Frame {
     /// Aborts a stream in both directions.
     RstStream {
         id: u32,
-        /// A [`Reset`] code.
+        /// The RST_STREAM status code; see [`Reset`].
         status: u32,
     },
     /// A liveness check, which the peer echoes.
     Ping {
-        /// Even from a server, odd from a client.
+        /// The ping ID: even if the server sent the ping, odd if the client did.
         id: u32,
     },
     /// Announces that the connection is closing.

@@ -22,7 +22,7 @@ const WORDS: &str = "options,head,post,put,delete,trace,accept,accept-charset,ac
     proxy-authorization,range,referer,retry-after,server,te,trailer,transfer-encoding,upgrade,\
     user-agent,vary,via,warning,www-authenticate,method,get,status,200 OK,version,HTTP/1.1,url,\
     public,set-cookie,keep-alive,origin";
-/// The second part of the dictionary, stored verbatim.
+/// The second part of the SPDY/3 zlib dictionary, stored without length prefixes.
 const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
     417502504505203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad \
     Request401 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented\

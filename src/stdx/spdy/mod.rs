@@ -41,9 +41,9 @@ pub const LINGER: Duration = Duration::from_secs(5);
 /// The role of this end of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Opens streams with odd IDs.
+    /// The client, which opens streams with odd IDs.
     Client,
-    /// Opens streams with even IDs.
+    /// The server, which opens streams with even IDs.
     Server,
 }
 
@@ -60,7 +60,7 @@ type Outgoing = (Frame, Option<OwnedSemaphorePermit>);
 
 /// The connection's state for one stream.
 struct StreamState {
-    /// `None` once the peer has sent FIN.
+    /// The queue of received data for the stream's reader; `None` once the peer has sent FIN.
     unread: Option<mpsc::Sender<Bytes>>,
     /// Whether we have sent FIN.
     finished: bool,
@@ -279,7 +279,8 @@ fn new_stream(
     Stream { id, headers, receiver, sender }
 }
 
-/// Runs a SPDY connection over `reader` and `writer` while `work` runs, then flushes and closes it.
+/// Runs a SPDY connection over `reader` and `writer` for as long as the session future `work` runs, then
+/// flushes and closes the connection.
 ///
 /// If the peer closes the connection first, a server drops `work` and returns `None`. A client lets
 /// `work` consume the data already received, so `work` must finish once its streams end and

@@ -82,7 +82,7 @@ async fn dropping_a_stream_resets_it() {
         connection.next().await.unwrap().refuse();
         connection.next().await.is_none()
     };
-    // The server's work is dropped when the client closes the connection.
+    // The server's session future is dropped when the client closes the connection.
     assert_eq!(run_client_and_server(client, server).await, (Some(true), None));
 }
 

@@ -1,28 +1,30 @@
 //! Buffers applied changes before they are written to RocksDB.
 //!
-//! The log already holds these changes, and most of them soon become obsolete as keys are overwritten and
-//! history is compacted. They are therefore written only after their history has been compacted, so a hot
-//! key costs few rows and an event costs none. They are written earlier if the log grows too long, and at
-//! shutdown. After a crash the state on disk may be minutes old (days on an idle cluster), and replaying
-//! the log restores the rest, including history.
+//! The Raft log already holds these changes, and most of them soon become obsolete as keys are
+//! overwritten and MVCC history is compacted. They are therefore written only after their history has
+//! been compacted, so a hot key costs few RocksDB rows and a watch event costs none. They are written
+//! earlier if the Raft log grows too long, and at shutdown. After a crash the state on disk may be
+//! minutes old (days on an idle cluster), and replaying the Raft log restores the rest, including
+//! history.
 
 use std::collections::VecDeque;
 
 use crate::store::state::machine::{AppliedEffects, State};
 use crate::store::txn::Keyspace;
 
-/// The size up to which consecutive changes are merged into one chunk. Small in tests, which write
-/// little.
+/// The size up to which the changes of consecutive Raft entries are merged into one batch. It is small in
+/// tests, which write little.
 const CHUNK_BYTES: usize = if cfg!(test) { 4 * 1024 } else { 512 * 1024 };
-/// The maximum size of one write. Readers of the log are blocked while it runs.
+/// The maximum size of one RocksDB write. Readers of the Raft log are blocked while it runs.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The buffer limit. Above it, the oldest changes are written even if their history is not compacted. A
-/// critically full disk pauses these writes, but then only deletions are applied.
+/// The maximum size of the buffered changes. Above it, the oldest changes are written to RocksDB even if
+/// their history is not compacted. A critically full disk pauses these writes, but then only deletions
+/// are applied.
 const BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The changes of consecutive log entries.
+/// The changes made by applying consecutive Raft log entries.
 struct ChangeBatch {
-    /// The state after these entries, without its keys and history.
+    /// The state machine's metadata after applying the batch's Raft entries, without keys and history.
     after: State,
     applied: AppliedEffects,
     bytes: usize,
@@ -33,7 +35,7 @@ struct ChangeBatch {
 pub(crate) struct DeferredWrites(VecDeque<ChangeBatch>);
 
 impl DeferredWrites {
-    /// Buffers the changes that led to `state`.
+    /// Buffers the changes made by newly applied Raft entries, with the resulting state.
     pub(crate) fn buffer_changes(&mut self, state: &State, applied: AppliedEffects) {
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let next = ChangeBatch { after: state.without_data(), applied, bytes };
@@ -43,7 +45,7 @@ impl DeferredWrites {
         }
     }
 
-    /// Removes about [`WRITE_BYTES_MAX`] of the oldest changes at most, and returns them with the
+    /// Takes the oldest buffered changes, up to about [`WRITE_BYTES_MAX`], and returns them with the
     /// resulting state. Unless `all` is set, changes are taken only if their history is compacted or the
     /// buffer is over its limit.
     pub(crate) fn take_oldest_changes(
@@ -69,7 +71,7 @@ impl DeferredWrites {
         taken.map(|taken| taken.without_compacted(now))
     }
 
-    /// Discards all changes, after the entire state has been written.
+    /// Discards all buffered changes, after the entire state has been written to RocksDB.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
@@ -82,7 +84,7 @@ impl ChangeBatch {
         self.bytes += next.bytes;
     }
 
-    /// Whether all of this chunk's events are compacted, except perhaps the last one of each keyspace,
+    /// Whether all revisions in this batch are compacted, except perhaps the last one of each keyspace,
     /// which may be retained forever.
     fn is_compacted(&self, now: &State) -> bool {
         Keyspace::ALL.into_iter().all(|keyspace| {
@@ -91,9 +93,10 @@ impl ChangeBatch {
         })
     }
 
-    /// Omits the history that has been compacted since. A member that restarts from these rows has less
-    /// history than the others had at that index, until it replays the compaction. In the meantime,
-    /// transactions are validated against `logical_compacted`, so their outcomes are the same.
+    /// Omits the history that was compacted after this batch was applied. A member that restarts from the
+    /// written batch has less history than the other members had at that Raft index, until it replays the
+    /// compaction. In the meantime, transactions are validated against the replicated compaction revision
+    /// (`logical_compacted`), so all members reach the same outcomes.
     fn without_compacted(mut self, now: &State) -> (State, AppliedEffects) {
         for keyspace in Keyspace::ALL {
             let space = self.after.keyspace_state_mut(keyspace);
@@ -147,7 +150,8 @@ mod tests {
         let (mut log, mut disk, mut disk_states) = (Vec::new(), Rows::new(), Vec::new());
         let mut without_history = 0;
         for index in 1..=16_u64 {
-            // This only succeeds if the revision is not compacted.
+            // A read at a past revision succeeds only if that revision is still available after
+            // compaction.
             let read = Op::Look { at: Some(state.keyspace_state(Keyspace::Etcd).compacted) };
             let read_txn = Txn::new(Keyspace::Etcd).then(read).then(Op::put("l", "v"));
             let txns = Keyspace::ALL.into_iter().map(put).chain([read_txn]).collect();

@@ -32,14 +32,14 @@ const GROWTH_BYTES: u64 = 256 * 1024;
 /// If the oldest segments hold at most this many live bytes, their rows are copied to the new segment, so
 /// that a few long-lived rows do not prevent the reuse of a file.
 const COPY_FORWARD_BYTES_MAX: u64 = 64 * 1024;
-/// The size of one record when all rows are rewritten.
+/// The target size of each record written during a full rewrite of the WAL.
 const REWRITE_RECORD_BYTES: usize = 1024 * 1024;
 /// The log is rewritten on open if it has more than this many segments beyond those that its data would
 /// fill. Each process start adds a segment, and each segment needs a file descriptor.
 const SPARSE_SEGMENTS_MAX: u64 = 16;
-/// The number of unused files that are retained for reuse.
+/// The number of obsolete segment files that are retained for reuse.
 const SPARE_FILES_MAX: usize = 2;
-/// Records are aligned to this, so that they can be found after a corrupt one.
+/// The alignment of WAL records in bytes, which lets recovery find the records after a corrupt one.
 const ALIGNMENT: usize = 64;
 const EXTENSION: &str = "rows";
 
@@ -54,7 +54,7 @@ struct RecordHeader {
     length: u32,
     /// The segment's generation. Later segments have higher generations.
     generation: u64,
-    /// The oldest generation that still holds live rows.
+    /// The generation (sequence number) of the oldest segment that still holds live rows.
     oldest: u64,
     /// The generation and end offset of the previous segment.
     previous: (u64, u32),
@@ -104,7 +104,7 @@ impl RecordHeader {
     }
 }
 
-/// Changes that are written as one record.
+/// Row changes that are written atomically as one WAL record.
 #[derive(Default)]
 pub(super) struct ChangeBatch(Writer);
 
@@ -140,7 +140,7 @@ struct Segment {
     length: u64,
     /// The end offset of the last record.
     end: u64,
-    /// The total size of its live rows.
+    /// The total size of the rows in this segment that have not been overwritten or deleted.
     live: u64,
 }
 
@@ -159,20 +159,20 @@ type Record = (usize, RecordHeader);
 /// The result of scanning the segment files on open.
 #[derive(Default)]
 struct ScanResult {
-    /// The records of each generation, up to the first gap.
+    /// The records of each segment, by generation, up to the first torn or corrupt record.
     records: BTreeMap<u64, Vec<Record>>,
-    /// The newest generation that is missing synced data, with an error message.
+    /// The generation of the newest segment that has lost synced data, with an error message.
     corrupt: Option<(u64, String)>,
 }
 
-/// A directory of segments.
+/// The write-ahead log (WAL): a directory of segment files.
 pub(super) struct Journal(Mutex<JournalState>);
 
 struct JournalState {
     dir: PathBuf,
     /// The segments in use, by generation.
     segments: BTreeMap<u64, Segment>,
-    /// Files that can be reused.
+    /// Obsolete segment files that can be reused.
     spare: Vec<Segment>,
     rows: BTreeMap<Box<[u8]>, RowPosition>,
     /// The generation of the newest segment. `created_here` says whether this process created it.
@@ -269,7 +269,7 @@ impl Journal {
         value.map_err(|error| inner.read_error(&error))
     }
 
-    /// Calls `row` for each row from `from` on, in key order, until it returns false.
+    /// Visits the rows in key order, starting at key `from`, until the visitor returns false.
     pub(super) fn scan(&self, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let inner = self.0.lock();
         // Adjacent rows are usually in the same segment.
@@ -344,7 +344,7 @@ impl JournalState {
         done.map_err(|error| self.write_error(&error))
     }
 
-    /// Finds the records of a file's newest generation.
+    /// Finds a segment file's current records, ignoring stale ones from the file's earlier use.
     fn scan_segment(&mut self, mut segment: Segment, files: &mut ScanResult) -> Result<(), Error> {
         let bytes = fs::read(&segment.path).map_err(|error| self.read_error(&error))?;
         let mut found = parse_valid_records(&bytes);
@@ -357,7 +357,7 @@ impl JournalState {
             follows
         });
         let contiguous = contiguous.count();
-        // Only unsynced records may follow the first gap.
+        // Only unsynced records may follow a torn record; otherwise the segment is corrupt.
         if found[contiguous..].iter().any(|(_, header)| header.synced as usize > end) {
             let text = format!("{}: the record at byte {end} is damaged", segment.path.display());
             files.corrupt = files.corrupt.take().max(Some((generation, text)));
@@ -380,7 +380,8 @@ impl JournalState {
         let newest =
             records.last_key_value().map(|(last, found)| (*last, found[found.len() - 1].1));
         self.oldest = newest.map_or(0, |(_, header)| header.oldest);
-        // A file that was being reused has a gap if its new first record was torn.
+        // Ignore corruption in obsolete segments: a reused file looks corrupt if its first write was
+        // torn.
         if let Some((_, text)) = corrupt.filter(|(generation, _)| *generation >= self.oldest) {
             return Err(Error::Corrupt(text));
         }

@@ -41,7 +41,7 @@ pub struct Pod {
 }
 
 impl Pod {
-    /// Connects to a port in the pod. The error is sent to the client.
+    /// Connects to a port in the pod. On failure, returns the error message for the port-forward client.
     async fn connect(&self, port: u16) -> Result<TcpStream, String> {
         let pid = match self.host.engine.inspect(&self.sandbox).await {
             Ok(found) => match found.state {
@@ -61,7 +61,7 @@ impl Pod {
     }
 }
 
-/// Validates a stream's headers and returns its port.
+/// Validates a SPDY stream's headers and returns the pod port to forward to.
 fn port_from_headers(stream: &Stream) -> Result<u16, String> {
     let text = stream.header("port");
     if text.is_empty() {
@@ -186,7 +186,7 @@ async fn close_expired_streams(unpaired: &mut HashMap<String, PendingStream>) {
     }
 }
 
-/// Forwards one connection until it closes.
+/// Forwards one TCP connection between the client and a pod's port until it closes.
 async fn forward_connection(pod: &Pod, port: u16, data: Stream, mut errors: Stream) {
     match pod.connect(port).await {
         Ok(socket) => copy_bidirectional(socket, data).await,
@@ -196,7 +196,8 @@ async fn forward_connection(pod: &Pod, port: u16, data: Stream, mut errors: Stre
     errors.sender.finish();
 }
 
-/// Copies data in both directions. Each direction closes independently; a stream reset ends both.
+/// Copies data between the pod's socket and the SPDY data stream. Each direction closes independently; a
+/// stream reset ends both.
 async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
     let Stream { mut receiver, mut sender, .. } = data;
     let (mut from_pod, mut to_pod) = socket.split();

@@ -111,7 +111,7 @@ pub async fn remote_command(
     }
 }
 
-/// Spawns a session in the current span, and cancels it when the kubelet shuts down.
+/// Spawns a streaming session in the current tracing span, and cancels it when the kubelet shuts down.
 pub(in crate::runtime) fn spawn_session(
     host: &Host,
     name: String,

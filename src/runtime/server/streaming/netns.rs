@@ -28,7 +28,7 @@ async fn create_tcp_sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]
         Ok([socket(AddressFamily::INET), socket(AddressFamily::INET6)])
     };
     std::thread::Builder::new().name("pod socket".to_owned()).spawn(move || {
-        // The caller may have been cancelled.
+        // Ignore a send error: the task that waits for the sockets may have been cancelled.
         done.send(make()).ok();
     })?;
     result.await.map_err(io::Error::other)?

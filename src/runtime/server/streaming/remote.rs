@@ -21,7 +21,7 @@ pub const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum size of an incomplete resize message; a longer one is discarded.
 const SIZE_BYTES_MAX: usize = 4096;
 
-/// The supported protocols, newest first.
+/// The supported exec and attach protocols over SPDY, newest first.
 pub const PROTOCOLS: [&str; 4] =
     ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
 
@@ -33,7 +33,8 @@ pub fn version(protocol: &str) -> u8 {
     }
 }
 
-/// Accepts the streams of a session. Returns `None` if the client disconnects or times out.
+/// Accepts the SPDY streams of an exec or attach session. Returns `None` if the client disconnects or
+/// times out.
 pub async fn client(
     connection: &mut Connection,
     options: StreamOptions,
@@ -109,7 +110,8 @@ struct ClientOutputStreams {
     stdout: Option<Sender>,
     stderr: Option<Sender>,
     result: Option<Sender>,
-    /// Kept open, because clients treat the close of an input stream as the end of the session.
+    /// The stdin and resize streams. They are kept open, because clients treat the close of an input
+    /// stream as the end of the session.
     _inputs: [Option<Sender>; 2],
 }
 

@@ -64,7 +64,7 @@ pub struct Client {
     pub sizes: BoxStream<'static, Size>,
     /// The client's output channels.
     pub outputs: Box<dyn Outputs>,
-    /// The protocol version. From version 4, the exit status is sent as a Status object.
+    /// The remote command protocol version. From version 4, the exit status is sent as a Status object.
     pub version: u8,
 }
 
@@ -100,7 +100,7 @@ pub enum Process {
     },
 }
 
-/// The outcome of a session.
+/// The outcome of an exec or attach session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionOutcome {
     /// The process exited with this code.
@@ -114,7 +114,8 @@ fn nonzero_exit_message(code: i32) -> String {
 }
 
 impl SessionOutcome {
-    /// Encodes the outcome for a protocol version. Returns `None` if nothing is to be sent.
+    /// Encodes the exit status for the error stream in the given protocol version. Returns `None` if
+    /// nothing is to be sent.
     pub fn result(&self, version: u8) -> Option<Vec<u8>> {
         match (version, self) {
             (4.., end) => Some(end.to_api_status().to_string().into_bytes()),
@@ -194,8 +195,8 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, c
     }
 }
 
-/// The streams of a process. If they are dropped while an exec is running, its client has disconnected
-/// and the process is notified. Otherwise it could block forever on stdin or stdout.
+/// The stdio streams of a container process. Dropping them while an exec is running means that the client
+/// has disconnected, so the process is signalled. Otherwise it could block forever on stdin or stdout.
 struct ProcessStreams {
     host: SharedHost,
     exec: Option<String>,
@@ -243,7 +244,7 @@ async fn signal_disconnected_exec(
     let since = tokio::time::Instant::now();
     loop {
         match output.next().await {
-            // Output written before the disconnect.
+            // Ignore output that the process probably wrote before the client disconnected.
             Some(Ok(_)) if since.elapsed() < IN_FLIGHT_WINDOW => {}
             Some(Ok(_)) => return engine.exec_unread(exec, tty).await,
             _ => return Ok(()),

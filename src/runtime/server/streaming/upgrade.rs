@@ -75,8 +75,8 @@ fn switching_protocols_response(to: &'static str) -> Response<NodeBody> {
     response
 }
 
-/// Builds the response to a SPDY upgrade, selecting the client's first protocol that is in `known`. The
-/// returned protocol is `None` if the response is an error.
+/// Builds the response to a SPDY upgrade, selecting the first protocol offered by the client that the
+/// server supports. The returned protocol is `None` if the response is an error.
 pub fn to_spdy(
     headers: &HeaderMap,
     known: &[&'static str],

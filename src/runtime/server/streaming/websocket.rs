@@ -64,7 +64,8 @@ const PROTOCOLS: [Protocol; 5] = [
 ];
 
 impl Protocol {
-    /// Selects the best offered protocol up to `version`. With no offer, it selects version 1.
+    /// Selects the preferred subprotocol among those the client offers, up to a maximum version. With no
+    /// offer, it selects version 1.
     pub fn choose(offered: &[String], version: u8) -> Option<Self> {
         if offered.is_empty() {
             return Some(Self { name: "", ..PROTOCOLS[3] });
@@ -132,8 +133,8 @@ impl Outgoing {
     }
 }
 
-/// Runs `work` over the channel protocol, then flushes the send queue. A client disconnect cancels
-/// `work`.
+/// Runs a session over the WebSocket channel protocol, then flushes the send queue. A client disconnect
+/// cancels the session.
 pub async fn channels<F: Future<Output = ()>>(
     upgraded: Upgraded,
     protocol: Protocol,
@@ -169,7 +170,7 @@ async fn receive_messages(
             return;
         }
         if let Some(message) = protocol.decode_message(&message) {
-            // Messages that arrive after `work` has finished are discarded.
+            // Client messages that arrive after the session has finished are discarded.
             received.send(message).await.ok();
         }
     }

@@ -27,7 +27,7 @@ pub enum Sandbox {
         /// The attempt number of the next sandbox.
         next: u32,
     },
-    /// A sandbox is running, but this process has not yet set up its network and volumes.
+    /// A sandbox is running, but this kubelet process has not yet set up its network and volumes.
     Found,
     /// The sandbox is running and its network is attached.
     Ready {
@@ -61,9 +61,9 @@ pub enum FailedProbe {
 /// A container's restart backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartBackoff {
-    /// The current delay.
+    /// The current CrashLoopBackOff delay.
     pub delay: Duration,
-    /// When the delay was set.
+    /// When the CrashLoopBackOff delay was set.
     pub since: Timestamp,
 }
 
@@ -76,7 +76,7 @@ pub enum TerminationReason {
     Failed,
 }
 
-/// The input of [`plan`].
+/// The state of a pod, from which [`plan`] computes the next operations.
 pub struct PodState<'a> {
     /// The pod and its containers.
     pub model: &'a PodModel,
@@ -135,7 +135,7 @@ pub enum Step {
         name: String,
         /// The backoff delay.
         delay: Duration,
-        /// The time of the restart.
+        /// When the backoff expires and the container may restart.
         until: Timestamp,
     },
     /// Remove the sandbox and release the network and volumes.
@@ -149,7 +149,7 @@ pub enum Step {
 pub struct Plan {
     /// The operations, which may run concurrently.
     pub steps: Vec<Step>,
-    /// When to plan again even if no event arrives.
+    /// When to sync the pod again even if no event arrives.
     pub wake: Option<Timestamp>,
 }
 
@@ -239,8 +239,8 @@ pub fn is_pod_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Contai
     failed_init || model.of(ContainerKind::Regular).all(is_done)
 }
 
-/// Whether a container belongs to the current sandbox. Containers created by older versions have no
-/// sandbox label and are assumed to.
+/// Whether a container belongs to the pod's current sandbox. A container that an older clusterd release
+/// created has no sandbox label and counts as belonging to it.
 fn is_in_current_sandbox(state: &PodState<'_>, container: &Container) -> bool {
     match (&state.sandbox, container.labels.get(labels::SANDBOX_ID)) {
         (Sandbox::Ready { id, .. }, Some(of)) => of == id,
@@ -248,8 +248,9 @@ fn is_in_current_sandbox(state: &PodState<'_>, container: &Container) -> bool {
     }
 }
 
-/// Whether initialization is complete, which is the case once a regular container has been created. Init
-/// containers run again for a new sandbox, because their network and in-memory changes are lost.
+/// Whether the pod is initialized, which is the case once a regular container has been created. Init
+/// containers run again for a new sandbox, because their changes to the old sandbox's network and memory
+/// are lost.
 fn is_pod_initialized(state: &PodState<'_>) -> bool {
     let first = matches!(state.sandbox, Sandbox::Ready { first: true, .. });
     state.model.of(ContainerKind::Regular).any(|unit| {

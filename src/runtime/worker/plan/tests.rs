@@ -192,7 +192,8 @@ fn init_containers_rerun_in_a_new_sandbox() {
     assert!(case.planned_steps().is_empty());
     case.attempts.get_mut("i").unwrap()[1].state = exited_state(0, 999);
     assert_eq!(case.planned_steps(), ["start c 1"]);
-    // Containers from a version without the sandbox label must not cause init containers to rerun.
+    // Containers that an older release created without the sandbox label must not cause init containers
+    // to rerun.
     for container in case.attempts.values_mut().flatten() {
         container.labels.remove(labels::SANDBOX_ID);
     }

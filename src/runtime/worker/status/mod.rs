@@ -31,7 +31,7 @@ pub struct Waiting {
     pub message: String,
 }
 
-/// The input of [`status`].
+/// The pod worker's state, from which [`status`] computes the pod's status.
 pub struct StatusInputs<'a> {
     /// The pod and its containers.
     pub model: &'a PodModel,
@@ -101,7 +101,8 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     status.phase = Some(phase);
     let rejected = status.message.as_deref().is_some_and(|text| text.starts_with(REJECTED));
     if rejected && !inputs.model.units.iter().any(|unit| inputs.model.was_created(unit.name())) {
-        // As upstream. A waiting container would hide the pod's reason in the STATUS column.
+        // As upstream, a rejected pod has no container statuses: a waiting reason would hide the pod's
+        // reason in kubectl's STATUS column.
         (status.init_container_statuses, status.container_statuses) = (None, None);
     }
     status
@@ -443,14 +444,15 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
             continue;
         }
         let change = match (field.as_str(), value, before) {
-            // These lists merge by key: send only changed conditions, and replace IP lists entirely.
+            // Conditions and IP lists have a strategic merge key: send only changed conditions, and
+            // replace IP lists entirely.
             ("conditions", Value::Array(list), Some(Value::Array(before))) => {
                 let changed: Vec<Value> = list
                     .iter()
                     .filter(|one| !before.contains(one))
                     .map(|one| condition_patch(before, one))
                     .collect();
-                // Only the order differs.
+                // If no condition has changed, the lists differ only in order and need no patch.
                 if changed.is_empty() {
                     continue;
                 }

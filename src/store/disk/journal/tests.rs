@@ -62,7 +62,7 @@ fn rows_survive_reopening_and_segments_are_reused() {
         put(&journal, &key(number), &value, number % 3 == 0);
         expected.insert(key(number), value);
         if number % 50 == 49 {
-            // Truncate all but the last few.
+            // Delete all but the last few rows, as Raft log truncation does.
             write_changes(&journal, &[Change::DeleteRange(&key(0), &key(number - 5))], false);
             expected.retain(|row, _| row[0] != b'e' || *row >= key(number - 5));
             assert_eq!(read_all_rows(&journal), expected);
@@ -230,7 +230,7 @@ fn corrupt_last_record_is_rejected_once_marked_synced() {
 fn interrupted_rewrite_leaves_a_valid_log() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
-    // Together these are larger than a segment.
+    // Together, these two rows are larger than a segment.
     for (number, length) in [(0, 1_000_000), (1, 1_500_000)] {
         put(&journal, &[number], &vec![number; length], true);
     }
@@ -297,7 +297,8 @@ fn writes_fail_after_the_first_failure() {
         let mut changes = ChangeBatch::default();
         changes.add(&Change::Put(b"b", b"1"));
         assert!(matches!(journal.write(changes, true), Err(Error::Disk(_))));
-        // The second write would succeed on disk.
+        // Restore the writable file: the journal must reject the second write even though it would
+        // succeed on disk.
         swap(good.try_clone().unwrap());
     }
     assert_eq!(read_all_rows(&journal).len(), 1);
@@ -307,7 +308,7 @@ fn writes_fail_after_the_first_failure() {
 fn unreadable_sector_counts_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
     drop(Journal::open(dir.path()).unwrap());
-    // Reading this file at offset 0 fails with EIO, because that address is never mapped.
+    // Reading `/proc/self/mem` at offset 0 fails with EIO, because that address is never mapped.
     std::os::unix::fs::symlink("/proc/self/mem", dir.path().join("00000001.rows")).unwrap();
     let text = expect_corruption_error(dir.path());
     assert!(text.contains("os error 5"), "{text}");
