@@ -153,7 +153,7 @@ pub struct Server {
 /// An invalid configuration; the process exits with code 64.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     #[error("cannot read the configuration file {path}")]
     Read {
         /// The path of the configuration file.
@@ -162,7 +162,7 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The file has invalid syntax, an unknown key or an unsupported value.
+    /// The configuration file has invalid syntax, an unknown key or an unsupported value.
     #[error("configuration file {path}: {what}")]
     File {
         /// The path of the configuration file.
@@ -170,7 +170,7 @@ pub enum Error {
         /// A description of the problem.
         what: String,
     },
-    /// A value is invalid or conflicts with another.
+    /// A setting is invalid or conflicts with another setting.
     #[error("{0}")]
     Value(String),
 }

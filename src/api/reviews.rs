@@ -28,7 +28,7 @@ enum AuthReviewKind {
     SelfSubjectRules,
 }
 
-/// (group, resource) of each review.
+/// The API group and resource of TokenReview and the other authentication and authorization review kinds.
 const REVIEWS: [(&str, &str, AuthReviewKind); 6] = [
     ("authentication.k8s.io", "tokenreviews", AuthReviewKind::Token),
     ("authentication.k8s.io", "selfsubjectreviews", AuthReviewKind::SelfSubject),

@@ -20,15 +20,16 @@ pub struct Route {
     pub name: String,
     /// The subresource, or "" if there is none.
     pub subresource: String,
-    /// What follows the subresource (the path behind `…/proxy`), with its leading slash.
+    /// The rest of the URL path after the subresource, with its leading slash, such as the path after
+    /// `…/proxy`.
     pub rest: String,
 }
 
-/// The subresources of a Namespace. Any other segment after its name is a namespaced resource.
+/// The subresources of a Namespace. Any other segment after `/namespaces/NAME/` is a namespaced resource.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
-/// Parses a method and path. `watch` is the query parameter, and `named` is the `metadata.name` that the
-/// field selector requires.
+/// Parses a request's method and path. `watch` is the `?watch=` parameter, and `named` is the object name
+/// from a `metadata.name=` field selector, if any.
 pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> Route {
     let other = || Route { verb: method.as_str().to_lowercase(), ..Route::default() };
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
@@ -81,7 +82,8 @@ fn verb_for_method(method: &Method) -> &'static str {
     }
 }
 
-/// Returns the path after its first `segments`, unmodified: a trailing slash matters to a proxy target.
+/// Returns a URL path without its leading `segments` segments. The rest is not normalized, because a
+/// trailing slash matters to a proxy backend.
 fn path_after_segments(path: &str, segments: usize) -> &str {
     let start = path.len() - path.trim_start_matches('/').len();
     let mut slashes = path[start..].match_indices('/').map(|(at, _)| start + at);

@@ -179,7 +179,7 @@ async fn serve_health_checks(
     Ok(health_check_response(&route, &lines, query.has("verbose")))
 }
 
-/// Logs the reasons of failed checks. The response withholds them, because anonymous users can read it.
+/// Logs why health checks failed. The response omits the reasons, because anonymous users can read it.
 fn log_failed_health_checks(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) {
     for (check, state) in lines {
         let Err(reason) = state else { continue };

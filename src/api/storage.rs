@@ -8,18 +8,19 @@ use bytes::Bytes;
 
 use crate::object::Value;
 
-/// An additional key that is checked or written in an object's transaction.
+/// A second store key that is checked or written in the same transaction as an object, such as an
+/// allocation record.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Companion {
     /// An object's [`key`], or any key under a prefix that no resource uses.
     pub key: Bytes,
-    /// The revision that the key must have. 0 means that it must not exist.
+    /// Transaction precondition: the revision that the key must have. 0 means that it must not exist.
     pub expected: u64,
-    /// The operation on the key.
+    /// Whether the transaction writes, deletes or only checks the key.
     pub change: CompanionChange,
 }
 
-/// The operation on a [`Companion`] key.
+/// What an object's transaction does to an additional key ([`Companion`]).
 #[derive(Clone, Debug, PartialEq)]
 pub enum CompanionChange {
     /// Writes the value. If it is an object, its `metadata.resourceVersion` is filled in.
@@ -32,13 +33,13 @@ pub enum CompanionChange {
 
 /// Reads from a snapshot of the store, for strategies, admission and authorization.
 pub trait Lookup: Send + Sync {
-    /// A value and the revision of its last change.
+    /// Returns the value stored under `key` and the revision of its last change.
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)>;
     /// Calls `each` with every key under `prefix` and its value, in order, until it returns `false`.
     fn scan(&self, prefix: &[u8], each: &mut dyn FnMut(&Bytes, &Bytes) -> bool);
 }
 
-/// The key of one object.
+/// Returns the store key of an object.
 pub fn key(resource: &str, group: &str, namespace: &str, name: &str) -> Bytes {
     let mut key = prefix(resource, group);
     key.push_str(namespace);

@@ -14,11 +14,11 @@ use crate::object::{Value, meta};
 /// The part of each object that is included in its row (`?includeObject=`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Include {
-    /// No object.
+    /// Table rows do not include the object.
     Nothing,
-    /// The object's metadata, as a PartialObjectMetadata.
+    /// Table rows include the object's metadata, as a PartialObjectMetadata.
     Metadata,
-    /// The full object.
+    /// Table rows include the full object.
     Object,
 }
 
@@ -61,7 +61,7 @@ pub fn columns(kind: &Kind) -> Value {
     name.into_iter().chain(rest).collect()
 }
 
-/// One object's row.
+/// Builds the Table row for one object.
 pub fn row(kind: &Kind, object: Value, include: Include, version: &str, now: Timestamp) -> Value {
     let mut cells = kind.strategy.cells(&object, now);
     if !has_own_name(kind) {
@@ -79,7 +79,7 @@ pub fn row(kind: &Kind, object: Value, include: Include, version: &str, now: Tim
     row
 }
 
-/// `PartialObjectMetadata` of an object.
+/// Converts an object to a `PartialObjectMetadata`.
 pub fn metadata(mut object: Value, version: &str) -> Value {
     json!({
         "kind": "PartialObjectMetadata",
@@ -88,7 +88,8 @@ pub fn metadata(mut object: Value, version: &str) -> Value {
     })
 }
 
-/// Builds a Table of `objects`. A watch sets `with_columns` only for its first event.
+/// Builds a Table of `objects`. `with_columns` includes the column definitions, which a watch sends only
+/// in its first event.
 pub fn table(
     kind: &Kind,
     objects: &[Bytes],

@@ -27,7 +27,7 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-/// Serves an authorized request to a resource that has no kind in the registry.
+/// Serves an authorized request to a virtual (never stored) resource, such as TokenReview.
 pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     if incoming.attributes.gvr.as_ref().is_some_and(|gvr| gvr.group == metrics::GROUP) {
         return metrics::handle(api, incoming).await;
@@ -88,7 +88,7 @@ fn find_virtual_resource<'a>(api: &'a Api, attributes: &Attributes) -> Option<&'
     })
 }
 
-/// Handles a create, and returns the response object and its kind.
+/// Handles a create of a virtual resource, and returns the response object and its kind.
 pub async fn create(
     api: &Arc<Api>,
     attributes: &Attributes,

@@ -24,7 +24,8 @@ use crate::stdx::ids;
 
 const FIRST_LINE: &str = "clusterd snapshot, format 1\n";
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
-/// Maximum size of a part, before and after compression. The store's parts are much smaller.
+/// Maximum size of one part (record) of a snapshot file, before and after compression. The parts of a
+/// store export are much smaller.
 const PART_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The compression level. At level 3, one core compresses more than 100 MB/s.
 const LEVEL: Compression = Compression::new(3);
@@ -76,9 +77,9 @@ pub struct KeyDerivation {
 pub enum SnapshotPart {
     /// The name and content of a small file.
     File(String, String),
-    /// A chunk of the store's export.
+    /// A chunk of the exported key-value store.
     Store(Vec<u8>),
-    /// Marks the end of the content.
+    /// Marks the end of the snapshot's content.
     End,
 }
 
@@ -86,7 +87,7 @@ pub enum SnapshotPart {
 pub struct Passphrase(Vec<u8>);
 
 impl Passphrase {
-    /// Takes the content of a passphrase file, without the trailing newline.
+    /// Creates a passphrase from the content of a passphrase file, dropping the trailing newline.
     pub fn from_file_content(text: &str) -> anyhow::Result<Self> {
         let text = text.trim_end_matches(['\r', '\n']);
         ensure!(!text.is_empty(), "the passphrase is empty");
@@ -119,7 +120,8 @@ fn decode_salt(text: &str) -> Option<[u8; SALT_BYTES]> {
     (text.len() == 2 * SALT_BYTES).then_some(bytes)
 }
 
-/// Encrypts the parts. The header's hash is the associated data, so the header is authenticated too.
+/// Encrypts a snapshot's parts. The header's hash is the AEAD associated data, so the header is
+/// authenticated too.
 struct SnapshotCipher {
     key: Key,
     header: Vec<u8>,
@@ -145,7 +147,8 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the header, with key derivation parameters if there is a passphrase.
+    /// Starts a snapshot file by writing its header, with key derivation parameters if there is a
+    /// passphrase.
     pub fn begin(out: W, header: &Header, passphrase: Option<&Passphrase>) -> anyhow::Result<Self> {
         let derivation =
             || KeyDerivation { salt: ids::hex(&random::<SALT_BYTES>()), rounds: ROUNDS };
@@ -167,7 +170,7 @@ impl<W: Write> Writer<W> {
         self.out.write_all(bytes)
     }
 
-    /// Compresses and writes a part.
+    /// Compresses one part (record) and appends it to the snapshot file.
     pub fn part(&mut self, part: &SnapshotPart) -> anyhow::Result<()> {
         let mut compressed = DeflateEncoder::new(Vec::new(), LEVEL);
         match part {
@@ -186,7 +189,7 @@ impl<W: Write> Writer<W> {
         self.write_compressed_part(&compressed.finish()?)
     }
 
-    /// Writes an already compressed part, as returned by [`Reader::compressed`].
+    /// Appends an already compressed part, as returned by [`Reader::read_compressed_part`].
     pub fn write_compressed_part(&mut self, compressed: &[u8]) -> anyhow::Result<()> {
         let mut encrypted = Vec::new();
         let written = match &mut self.cipher {
@@ -203,7 +206,8 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes the checksum. The last part must have been [`SnapshotPart::End`].
+    /// Finishes the snapshot file by writing its checksum. The last part must have been
+    /// [`SnapshotPart::End`].
     pub fn end(mut self) -> anyhow::Result<W> {
         self.write_and_checksum(&[0; 4])?;
         let checksum = self.checksum.finalize();
@@ -223,7 +227,7 @@ pub struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the header.
+    /// Opens a snapshot by reading its header.
     pub fn open(mut input: R) -> anyhow::Result<Self> {
         let mut first = vec![0; FIRST_LINE.len()];
         let known = input.read_exact(&mut first).is_ok() && first == FIRST_LINE.as_bytes();
@@ -256,7 +260,8 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
-    /// Returns the next part as stored, or `None` at the end after verifying the checksum.
+    /// Returns the snapshot's next part without decrypting or decompressing it, or `None` at the end
+    /// after verifying the checksum.
     fn read_raw_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         const TRUNCATED: &str = "the snapshot is truncated";
         let mut length = [0; 4];
@@ -283,7 +288,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(part))
     }
 
-    /// Returns the next part decrypted but still compressed, or `None` at the end.
+    /// Returns the snapshot's next part, decrypted but still compressed, or `None` at the end.
     pub fn read_compressed_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let Some(part) = self.read_raw_part()? else { return Ok(None) };
         if self.header.passphrase.is_none() {
@@ -299,7 +304,7 @@ impl<R: Read> Reader<R> {
         )
     }
 
-    /// Returns the next part, or `None` at the end of a complete snapshot.
+    /// Returns the snapshot's next decoded part, or `None` at the end of a complete snapshot.
     pub fn part(&mut self) -> anyhow::Result<Option<SnapshotPart>> {
         let compressed = self.read_compressed_part()?.context("the snapshot has no end marker")?;
         let mut plain = Vec::new();
@@ -329,7 +334,8 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Reads to the end. Returns the corruption error if there is one, otherwise `error`.
+    /// After `error`, reads the rest of the snapshot to check for corruption. Returns the corruption
+    /// error, as the likelier cause, or else `error`.
     pub(super) fn prefer_corruption_error(&mut self, error: anyhow::Error) -> anyhow::Error {
         let mut rest = std::iter::from_fn(|| self.read_raw_part().transpose());
         rest.find_map(Result::err).unwrap_or(error)

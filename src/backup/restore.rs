@@ -25,19 +25,19 @@ use crate::store::{self, Import, KeyRange, Keyspace};
 pub const KEYS: &str = "keys.json";
 /// The file inside a snapshot that holds the cluster settings.
 pub const SETTINGS: &str = "settings.json";
-/// The configuration file of the master that took the snapshot.
+/// The file inside a snapshot that holds the configuration of the master that took it.
 pub const CONFIG: &str = "config.yaml";
 /// The name under which the old master's configuration file is restored. It is never loaded
 /// automatically, because it may refer to another machine.
 const OLD_CONFIG: &str = "restored-config.yaml";
-/// The names and addresses of the old masters, one per line.
+/// The file that lists the host names and addresses of the pre-restore masters, one per line.
 const OLD_NAMES: &str = "restored-names";
-/// The staging directory.
+/// The name of the staging directory in which a restore is built.
 pub const RESTORING: &str = "restoring";
-/// The name of the staging directory once it is complete.
+/// The name to which the staging directory is renamed to commit the restore.
 const RESTORED: &str = "restored";
 
-/// The content of a snapshot other than the store.
+/// The files in a snapshot, as opposed to its store export.
 #[derive(Default)]
 struct SnapshotFiles {
     keys: Option<Shared>,
@@ -51,7 +51,8 @@ pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
     install_committed_restore(data)?;
     let staging = data.join(RESTORING);
     if data.join(STORE).exists() {
-        // The operator went back to the old store. Remove the partial restore, which contains secrets.
+        // The operator abandoned the restore for the old store. Remove the staged files, which contain
+        // secrets.
         return remove_dir(&staging);
     }
     ensure!(
@@ -71,8 +72,9 @@ pub fn restored_master_names(data: &Path) -> anyhow::Result<Vec<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// Restores a snapshot into `data`, on which no server or agent may be running. Blocks. Returns the
-/// snapshot's header and the path of its configuration file, if it has one.
+/// Restores a snapshot into the data directory `data`, which no running server or agent may be using.
+/// Does blocking I/O. Returns the snapshot's header and the path of its configuration file, if it has
+/// one.
 pub fn restore(
     input: Box<dyn Read + Send>,
     passphrase: Option<&Passphrase>,
@@ -118,7 +120,7 @@ pub fn restore(
     Ok((reader.header().clone(), files.config.map(|_| data.join(OLD_CONFIG))))
 }
 
-/// Builds the content of `data`, except the keys, in the staging directory `staging`.
+/// Builds the restored data directory, except for the CA and signing keys, in the staging directory.
 fn stage_data_dir(
     data: &Path,
     staging: &Path,
@@ -238,7 +240,7 @@ mod tests {
         bytes
     }
 
-    /// Removes the store's parts from a snapshot, which is only detected when the store is built.
+    /// Removes the store export from a snapshot. A restore detects that only when it builds the store.
     fn snapshot_without_store(complete: &[u8]) -> Vec<u8> {
         let mut reader = Reader::open(complete).unwrap();
         let mut writer = Writer::begin(Vec::new(), reader.header(), None).unwrap();
@@ -265,7 +267,7 @@ mod tests {
         for name in old {
             std::fs::write(data.join(name), "old").unwrap();
         }
-        // An empty directory, as left by an unmounted disk.
+        // An empty store directory, like the mount point of an unmounted disk.
         std::fs::create_dir(data.join(STORE)).unwrap();
         let rejected =
             restore(reader_from_bytes(snapshot_without_store(&complete)), None, data, |_| Ok(()))

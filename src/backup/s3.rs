@@ -27,11 +27,11 @@ use super::http_client::HttpClient;
 use super::storage::{OpenedSnapshot, Producer};
 use crate::api::query::Query;
 
-/// Size of an upload part. This is S3's minimum; an upload has at most 10,000 parts.
+/// Size of each part of a multipart upload. This is S3's minimum; an upload has at most 10,000 parts.
 const CHUNK_BYTES: usize = 5 * 1024 * 1024;
 /// Validity of a presigned URL, longer than any single request takes.
 const SIGNATURE_TTL: Duration = Duration::from_secs(15 * 60);
-/// Maximum size of a response other than a snapshot.
+/// Maximum size of an S3 response body, except for snapshot downloads.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 const REGION: &str = "us-east-1";
 
@@ -40,7 +40,7 @@ const REGION: &str = "us-east-1";
 pub struct Bucket {
     bucket: rusty_s3::Bucket,
     prefix: String,
-    /// A credentials file that overrides the environment.
+    /// The path of an S3 credentials file, which takes precedence over environment variables.
     credentials: Option<String>,
     http: HttpClient,
 }
@@ -187,14 +187,14 @@ impl Bucket {
         }
     }
 
-    /// Deletes an object.
+    /// Deletes an object from the bucket.
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
         let (credentials, key) = (self.credentials()?, self.object_key(name));
         let action = self.bucket.delete_object(Some(&credentials), &key);
         self.send_signed_request(Method::DELETE, action, "").await.map(drop)
     }
 
-    /// Opens an object. Reading from the result blocks.
+    /// Starts downloading an S3 object. The returned reader does blocking I/O.
     pub async fn open(&self, name: &str) -> anyhow::Result<OpenedSnapshot> {
         let (credentials, key) = (self.credentials()?, self.object_key(name));
         let action = self.bucket.get_object(Some(&credentials), &key);
@@ -203,7 +203,7 @@ impl Bucket {
         Ok(OpenedSnapshot { reader: Box::new(blocking_body_reader(response)), size })
     }
 
-    /// Uploads the output of `produce`.
+    /// Uploads the snapshot that `produce` writes as the S3 object `name`.
     pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
         let (credentials, key) = (self.credentials()?, self.object_key(name));
         let mut chunks = chunks::spawn_producer(produce, CHUNK_BYTES);
@@ -212,8 +212,8 @@ impl Bucket {
             let action = self.bucket.put_object(Some(&credentials), &key);
             return self.send_signed_request(Method::PUT, action, first).await.map(drop);
         };
-        // Sign the URL here, because the S3 crate's action sends `uploads=1` and some servers reject a
-        // value for that parameter.
+        // Sign the CreateMultipartUpload URL here, because the S3 crate sends `uploads=1` and some
+        // servers reject a value for that parameter.
         let url = sign(
             &Timestamp::now(),
             rusty_s3::Method::Post,
@@ -240,7 +240,7 @@ impl Bucket {
     }
 }
 
-/// A multipart upload.
+/// An S3 multipart upload in progress.
 struct MultipartUpload<'a> {
     bucket: &'a Bucket,
     credentials: Credentials,

@@ -26,13 +26,13 @@ use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Op, Store, Txn};
 
-/// Key of the last snapshot's time and location, separated by a space.
+/// The store key whose value is the last snapshot's time and location, separated by a space.
 const LAST_SNAPSHOT_KEY: &str = "snapshots/last";
 /// A snapshot time further in the future than this is attributed to a wrong clock and ignored.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 /// Maximum sleep before the wall clock is read again, because it may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
-/// Backoff after a failure. Each attempt may read the whole store.
+/// The retry backoff after a failed snapshot. Each attempt may read the whole store.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(15 * 60));
 
 /// The configuration of automatic snapshots.
@@ -42,7 +42,7 @@ pub struct ScheduleConfig {
     /// The number of snapshots to retain.
     pub keep: usize,
     pub storage: Storage,
-    /// The location as configured. A different string counts as a different location.
+    /// The snapshot directory or S3 URL as configured. Any other spelling counts as a different location.
     pub location: String,
     /// The passphrase file, which is read for each snapshot.
     pub passphrase_file: Option<PathBuf>,
@@ -81,8 +81,9 @@ async fn run(source: &Source, plan: &ScheduleConfig, term: u64) -> anyhow::Resul
     }
 }
 
-/// Returns the location as recorded in the store. It includes the cluster ID, because the record may have
-/// been restored from another cluster, whose snapshots do not count.
+/// Returns the string that identifies the snapshot location in the last-snapshot record. It includes the
+/// cluster ID, because the record may have been restored from another cluster, whose snapshots do not
+/// count.
 fn location_id(store: &Store, plan: &ScheduleConfig) -> String {
     let shared = format!("{} {}", store.cluster_id(), plan.location);
     match plan.storage {
@@ -121,8 +122,8 @@ fn time_until_due(
     Some(Duration::try_from(due.duration_since(now)).unwrap_or(Duration::ZERO))
 }
 
-/// Takes a snapshot unless the storage has a recent one that the store did not record. Returns the
-/// snapshot's time.
+/// Takes a snapshot, unless the directory or bucket already has a recent one that is missing from the
+/// last-snapshot record. Returns the snapshot's time.
 async fn ensure_snapshot(
     source: &Source,
     plan: &ScheduleConfig,
@@ -371,7 +372,7 @@ mod tests {
             test_source_and_schedule(dir.path(), clock.clone(), pki, true, &tasks).await;
         let term = |source: &Source| source.store.leadership().borrow().term;
         let first = ensure_snapshot(&original, &plan, term(&original)).await.unwrap();
-        // The copy has the same keys, settings and location, but its own cluster ID.
+        // The second cluster has the same keys, settings and snapshot location, but its own cluster ID.
         let store = open_other_master_store(dir.path(), &original.store, "copy", &tasks).await;
         let copy = Source { store, ..original.clone() };
         assert_eq!(last_snapshot_time(&copy.store, &plan), None);

@@ -33,11 +33,12 @@ use crate::object::{Value, time};
 use crate::stdx::clock::SharedClock;
 use crate::store::{Error, Export, KeyRange, Keyspace, Store};
 
-/// The download path. It is a non-resource URL that only cluster administrators may request.
+/// The URL path for downloading a snapshot. Only cluster administrators may request this non-resource
+/// URL.
 pub const PATH: &str = "/clusterd/v1/snapshot";
-/// Approximate size of a part of the store's export.
+/// Approximate size of the chunks into which the store's export is split in a snapshot.
 const PART_BYTES: usize = 1024 * 1024;
-/// Chunk size of the response body.
+/// Size of the chunks in which a snapshot download is streamed.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The state of a master from which snapshots are taken.
@@ -73,8 +74,8 @@ impl Source {
         names
     }
 
-    /// Captures the current state, including every acknowledged write. With `stale`, it captures the
-    /// local state instead, which needs no quorum.
+    /// Captures a snapshot that includes every acknowledged write. With `stale`, it captures this
+    /// master's possibly outdated state instead, which needs no quorum.
     pub async fn take(&self, stale: bool) -> anyhow::Result<Snapshot> {
         if !stale {
             self.store
@@ -89,7 +90,7 @@ impl Source {
             (restore::SETTINGS, self.settings.to_string()),
         ];
         if let Some(path) = &self.config {
-            // The file is only for reference, so a snapshot without it is still complete.
+            // The configuration file is only for reference, so a snapshot without it is still complete.
             match std::fs::read_to_string(path) {
                 Ok(text) => files.push((restore::CONFIG, text)),
                 Err(error) => {
@@ -119,7 +120,7 @@ impl Source {
 }
 
 impl Snapshot {
-    /// Writes the snapshot. Blocks.
+    /// Writes the snapshot file, using blocking I/O.
     pub fn write(
         mut self,
         out: &mut dyn Write,

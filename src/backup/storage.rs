@@ -27,7 +27,7 @@ const SUFFIX: &str = ".snapshot";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// The marker after the revision in the name of a manual snapshot.
 const MANUAL: &str = "manual";
-/// Length of the cluster ID prefix in a name.
+/// The number of leading cluster ID digits in a snapshot's name.
 const CLUSTER_DIGITS: usize = 8;
 const MIB: u64 = 1024 * 1024;
 /// Free space that writing a snapshot must leave. The store may be on the same file system, and it
@@ -47,7 +47,8 @@ pub struct Name {
     pub cluster: String,
     pub revision: u64,
     pub taken_at: Timestamp,
-    /// Taken with `snapshot save`, and therefore never pruned automatically.
+    /// Whether the snapshot was taken with `snapshot save`. Such snapshots are never pruned
+    /// automatically.
     pub manual: bool,
 }
 
@@ -82,7 +83,7 @@ impl Name {
             revision: revision.strip_prefix('r')?.parse().ok()?,
             manual: parts.next() == Some(MANUAL),
         };
-        // Accept only the canonical spelling.
+        // Reject a name that parses but is not formatted exactly as clusterd would write it.
         (name.to_string() == text).then_some(name)
     }
 }
@@ -101,14 +102,14 @@ impl fmt::Display for Name {
 /// A function that writes a snapshot to the given writer.
 pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
-/// An opened snapshot.
+/// A snapshot file or S3 object that is open for reading.
 pub struct OpenedSnapshot {
     pub reader: Box<dyn Read + Send>,
-    /// The size in bytes, if it is known.
+    /// The snapshot's size in bytes, if it is known.
     pub size: Option<u64>,
 }
 
-/// A directory or a bucket.
+/// The place where snapshots are stored: a local directory or an S3 bucket.
 #[derive(Clone)]
 pub enum Storage {
     /// A local directory, accessible only to its owner.
@@ -125,7 +126,7 @@ impl Storage {
         }
     }
 
-    /// Returns the sorted snapshots with their sizes in bytes.
+    /// Lists the stored snapshots with their sizes in bytes, by cluster and then oldest first.
     pub async fn list(&self) -> anyhow::Result<Vec<(Name, u64)>> {
         let files = match self {
             Self::Directory(dir) => list_files_with_sizes(dir)?,
@@ -137,7 +138,7 @@ impl Storage {
         Ok(found)
     }
 
-    /// Stores the output of `produce` atomically.
+    /// Atomically stores the snapshot that `produce` writes.
     pub async fn save(&self, name: &Name, produce: Producer) -> anyhow::Result<()> {
         match self {
             Self::Directory(dir) => {
@@ -149,7 +150,7 @@ impl Storage {
         }
     }
 
-    /// Opens a snapshot. Reading from the result blocks.
+    /// Opens a stored snapshot. The returned reader does blocking I/O.
     pub async fn open(&self, name: &Name) -> anyhow::Result<OpenedSnapshot> {
         match self {
             Self::Directory(dir) => open_file(&dir.join(name.to_string())),
@@ -168,9 +169,9 @@ impl Storage {
         }
     }
 
-    /// Deletes all but the newest `keep` snapshots of each cluster and returns the deleted names. If
-    /// `taken`, a new automatic snapshot, is given, only automatic snapshots of its cluster are pruned
-    /// and it is never deleted itself.
+    /// Deletes all but the newest `keep` snapshots of each cluster and returns the deleted names. After a
+    /// scheduled snapshot, `taken` names it: then only automatic snapshots of its cluster are pruned, and
+    /// never `taken` itself.
     pub async fn prune(&self, keep: usize, taken: Option<&Name>) -> anyhow::Result<Vec<Name>> {
         let names = self.list().await?.into_iter().map(|(name, _)| name);
         let is_candidate =
@@ -199,7 +200,7 @@ impl fmt::Display for Storage {
     }
 }
 
-/// Writes a snapshot file. Blocks.
+/// Writes a snapshot file, using blocking I/O.
 fn write_file(
     dir: &Path,
     name: &str,

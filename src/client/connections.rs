@@ -105,14 +105,14 @@ fn is_safe_to_retry(response: &HttpResponse) -> bool {
 /// Connections to the API servers of one cluster, authenticated as one user.
 pub(super) struct Connections {
     pub servers: Servers,
-    /// Headers added to every request, except for `Host`.
+    /// The headers added to every request. `Host` is not among them, because it depends on the server.
     headers: HeaderMap,
     /// The TLS configuration and its generation, which increases when credentials are rotated.
     tls: RwLock<(TlsConnector, u64)>,
     idle: Mutex<Vec<PooledConnection>>,
     /// The highest revision that any server has reported.
     max_revision: AtomicU64,
-    /// Limits the warning about a superseded master to one per process.
+    /// Ensures that the warning about a stale, pre-restore master is logged only once.
     warned: Once,
     tasks: Tasks,
 }
@@ -125,8 +125,8 @@ impl Connections {
         Self { servers, headers, tls, idle, max_revision, warned, tasks }
     }
 
-    /// Uses `tls` for new connections. Existing ones are closed after their current request, because the
-    /// old certificate will expire.
+    /// Switches new connections to the TLS configuration `tls`. Existing ones are closed after their
+    /// current request, because the old certificate will expire.
     pub fn set_tls(&self, tls: TlsConnector) {
         {
             let mut current = self.tls.write();
@@ -221,7 +221,7 @@ impl Connections {
             let _guard = server.monitor_guard();
             let sending = pooled.sender.try_send_request(self.request_for_server(&server, request));
             match self.wait_while_healthy(&server, sending).await {
-                // Even if the superseded master executed the write, the current cluster did not.
+                // Even if a stale, pre-restore master executed the write, the current cluster did not.
                 Ok(response)
                     if !is_unavailable(&response) && self.is_superseded(&server, &response) =>
                 {
@@ -263,8 +263,8 @@ impl Connections {
         result_from_failures(failures)
     }
 
-    /// Waits for the request `sending` to complete, and health-checks its server meanwhile. The checks
-    /// are skipped if there is no other server to fail over to.
+    /// Waits for an in-flight request to complete, and health-checks its server meanwhile. The checks are
+    /// skipped if there is no other server to fail over to.
     async fn wait_while_healthy<T>(
         &self,
         server: &Arc<Server>,
@@ -275,7 +275,7 @@ impl Connections {
             let has_others = self.servers.all().len() > 1;
             tokio::select! {
                 result = &mut sending => return result,
-                // Closing the connections also makes `sending` fail.
+                // Closing an unhealthy server's connections also fails the in-flight request.
                 () = tokio::time::sleep(HEALTH_CHECK_INTERVAL), if has_others => {
                     self.disconnect_if_unhealthy(server).await;
                 }
@@ -283,7 +283,8 @@ impl Connections {
         }
     }
 
-    /// Records the revision in `response`, and returns whether the server has been superseded.
+    /// Records the revision that a response reports, and returns whether it is so far behind that the
+    /// server must predate a restore or quorum-loss recovery.
     fn is_superseded(&self, server: &Server, response: &HttpResponse) -> bool {
         let value = response.headers().get(REVISION).and_then(|value| value.to_str().ok());
         let Some(revision) = value.and_then(|value| value.parse::<u64>().ok()) else {
@@ -292,7 +293,8 @@ impl Connections {
         let max_revision = self.max_revision.fetch_max(revision, Ordering::Relaxed);
         let superseded = max_revision.saturating_sub(revision) > SUPERSEDED_REVISION_GAP;
         if superseded {
-            // Callers that wait for a master do not log the cause, so log it here, but only once.
+            // Callers that retry until a master is reachable do not log errors, so log this one here,
+            // once.
             self.warned.call_once(|| { let error = ConnectError::Superseded;
 tracing::warn!(server = server.url, %error, "ignoring responses from an API server"); });
         }

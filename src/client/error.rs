@@ -12,7 +12,7 @@ use crate::object::status::Status;
 /// The start of kubectl's message for a transport error.
 const TRANSPORT_PREFIX: &str = "Unable to connect to the server";
 
-/// Why a server gave no usable response.
+/// The reason why an API server gave no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     /// The TCP connection or TLS handshake failed.
@@ -49,7 +49,7 @@ pub(super) fn transport_error(error: impl std::fmt::Display) -> Status {
     Status::failure(503, "ServiceUnavailable", format!("{TRANSPORT_PREFIX}: {error}"))
 }
 
-/// Where a failed request went wrong.
+/// Classifies a failed request as a client-side, transport or API error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
     /// The client rejected the request without sending it.

@@ -33,7 +33,7 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::ids;
 use client::FakeClient;
 
-/// Number of changes retained. A watch that is further behind gets a 410.
+/// Number of changes retained in the watch history. A watch that is further behind gets a 410.
 const HISTORY_CHANGES_MAX: usize = 100_000;
 /// Number of requests retained in the request log.
 const LOG_REQUESTS_MAX: usize = 100_000;
@@ -41,11 +41,11 @@ const LOG_REQUESTS_MAX: usize = 100_000;
 /// A logged write request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The name of the user who sent it.
+    /// The name of the user who sent the request.
     pub user: String,
-    /// "create", "update", "patch", "delete" or "deletecollection".
+    /// The request's verb: "create", "update", "patch", "delete" or "deletecollection".
     pub verb: &'static str,
-    /// The object or collection that it addressed.
+    /// The object or collection that the request addressed.
     pub target: Target,
 }
 
@@ -66,7 +66,7 @@ struct FakeServerInner {
 
 /// Objects of one resource by namespace and name.
 type Collection = BTreeMap<(String, String), Arc<StoredObject>>;
-/// Group and resource. All versions of a resource share one collection.
+/// A resource's key: its group and name. All versions of a resource share one collection.
 type Key = (String, String);
 
 #[derive(Default)]
@@ -74,7 +74,7 @@ struct FakeServerState {
     revision: u64,
     collections: BTreeMap<Key, Collection>,
     history: VecDeque<ObjectChange>,
-    /// History is compacted up to and including this revision.
+    /// The revision up to which (inclusive) the watch history has been compacted.
     compacted: u64,
     log: VecDeque<Request>,
     gate: Option<Gate>,
@@ -159,7 +159,7 @@ impl FakeServer {
         Arc::new(FakeClient { server: self.clone(), user: user.to_owned() })
     }
 
-    /// Installs the hook `gate`, which sees each write request and rejects it by returning a Status.
+    /// Installs a hook that sees each write request and may reject it by returning a Status.
     pub fn set_gate(
         &self,
         gate: impl Fn(&Request, &Value) -> Option<Status> + Send + Sync + 'static,

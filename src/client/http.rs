@@ -29,7 +29,7 @@ use crate::stdx::tasks::Tasks;
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// Maximum size of a watch event. A larger one yields an error.
+/// Maximum size of a watch event. A larger event causes a watch error.
 const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// client-go's error message for a request on a single object without a name.
 pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
@@ -299,7 +299,7 @@ impl Client for Http {
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        // Objects are posted to their collection, and subresources to their object.
+        // A create POSTs to the collection's path; a subresource create POSTs below the object's path.
         let path = match target.subresource.is_empty() {
             true => request_path(&Target { name: String::new(), ..target.clone() }),
             false => object_path(target)?,

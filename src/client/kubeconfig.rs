@@ -24,13 +24,14 @@ pub const MASTERS: &str = "clusterd.io/masters";
 /// The addresses of a cluster's API servers and the credentials for them.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// The URL of the first server, such as `https://127.0.0.1:6443`.
+    /// The URL of the API server to try first, such as `https://127.0.0.1:6443`.
     pub server: String,
     /// URLs of further servers, used when `server` is unreachable.
     pub others: Vec<String>,
     /// The trusted CA certificates, in PEM.
     pub authority: Vec<u8>,
-    /// The name expected in the certificate of `server`, if it is not its host.
+    /// The name to verify in the API server's certificate, if it differs from the URL's host
+    /// (`tls-server-name`).
     pub tls_server_name: Option<String>,
     /// PEM client certificate chain and key.
     pub identity: Option<(Vec<u8>, Vec<u8>)>,
@@ -53,7 +54,7 @@ pub enum Error {
     Content(PathBuf, String),
 }
 
-/// Reads `path`; `context` overrides its `current-context`.
+/// Loads the kubeconfig at `path`. `context`, if given, overrides its `current-context`.
 pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
     let body = std::fs::read(path).map_err(|error| Error::Read(path.to_owned(), error))?;
     let invalid = |reason: String| Error::Content(path.to_owned(), reason);
@@ -101,7 +102,7 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
     })
 }
 
-/// Returns the server URLs in the [`MASTERS`] extension.
+/// Returns the URLs of all masters from a kubeconfig cluster's `clusterd.io/masters` extension.
 fn master_urls(cluster: &Value) -> Vec<String> {
     let all = cluster.get("extensions").and_then(Value::as_array).into_iter().flatten();
     let matching = all.filter(|extension| text(extension, &["name"]) == MASTERS);

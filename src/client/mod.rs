@@ -25,16 +25,16 @@ pub use connections::REVISION;
 use crate::object::status::Result;
 use crate::object::{Gvr, Value};
 
-/// The address of an object, subresource or collection.
+/// Identifies the object, subresource or collection that an API request addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
     /// The group, version and resource.
     pub gvr: Gvr,
-    /// `None` for cluster-scoped resources and for lists over all namespaces.
+    /// The namespace, or `None` for cluster-scoped resources and for lists over all namespaces.
     pub namespace: Option<String>,
     /// The object name, or "" for a collection.
     pub name: String,
-    /// "" for the object itself, or "status", "scale", "binding", …
+    /// The subresource, such as "status" or "scale", or "" for the object itself.
     pub subresource: String,
 }
 
@@ -68,9 +68,9 @@ pub struct ListOptions {
     pub label_selector: String,
     /// A field selector in query string syntax, or "" to match everything.
     pub field_selector: String,
-    /// "" (most recent), "0" (any) or a revision.
+    /// The `resourceVersion` parameter: "" (most recent), "0" (any) or a revision.
     pub resource_version: String,
-    /// "", "Exact" or "NotOlderThan".
+    /// The `resourceVersionMatch` parameter: "", "Exact" or "NotOlderThan".
     pub resource_version_match: String,
     /// Maximum number of items per page, or 0 for no limit.
     pub limit: u64,
@@ -93,16 +93,16 @@ pub struct WriteOptions {
     pub field_manager: String,
     /// For server-side apply: take ownership of conflicting fields.
     pub force: bool,
-    /// "", "Ignore", "Warn" or "Strict".
+    /// The `fieldValidation` parameter: "", "Ignore", "Warn" or "Strict".
     pub field_validation: String,
 }
 
 /// How a deletion propagates to dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// Dependents are deleted afterwards.
+    /// The owner is deleted at once, and the garbage collector deletes its dependents afterwards.
     Background,
-    /// Dependents are deleted first.
+    /// The dependents are deleted before their owner.
     Foreground,
     /// Dependents are orphaned.
     Orphan,
@@ -126,13 +126,13 @@ pub struct DeleteOptions {
 /// The supported patch types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchKind {
-    /// `application/json-patch+json`.
+    /// A JSON patch (`application/json-patch+json`).
     Json,
-    /// `application/merge-patch+json`.
+    /// A JSON merge patch (`application/merge-patch+json`).
     Merge,
-    /// `application/strategic-merge-patch+json`.
+    /// A strategic merge patch (`application/strategic-merge-patch+json`).
     Strategic,
-    /// `application/apply-patch+yaml`.
+    /// A server-side apply patch (`application/apply-patch+yaml`).
     Apply,
 }
 
@@ -168,7 +168,7 @@ pub enum WatchEvent {
     Modified(Bytes),
     /// The object was deleted or stopped matching. Holds its last state, at the revision of the event.
     Deleted(Bytes),
-    /// All events up to a revision have been sent.
+    /// A watch bookmark: all events up to its revision have been sent.
     Bookmark {
         /// The revision from which the watch can be resumed.
         resource_version: u64,
@@ -220,7 +220,7 @@ pub type SharedClient = Arc<dyn Client>;
 pub struct User {
     /// The user name, such as "system:admin".
     pub name: String,
-    /// A unique id, or "".
+    /// The user's UID, or "" if it has none.
     pub uid: String,
     /// The groups that the user belongs to.
     pub groups: Vec<String>,

@@ -21,11 +21,11 @@ use crate::object::status::Result;
 /// Identifies a pod. The UID distinguishes it from a later pod with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PodRef {
-    /// `metadata.namespace`.
+    /// The pod's namespace.
     pub namespace: String,
-    /// `metadata.name`.
+    /// The pod's name.
     pub name: String,
-    /// `metadata.uid`.
+    /// The pod's UID.
     pub uid: String,
 }
 
@@ -42,22 +42,23 @@ pub struct PortMapping {
     /// The host address to bind, or `None` for all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<Ipv4Addr>,
-    /// "TCP", "UDP" or "SCTP".
+    /// The port's protocol: "TCP", "UDP" or "SCTP".
     pub protocol: String,
-    /// The host's port.
+    /// The port on the node (`hostPort`).
     pub host_port: u16,
-    /// The pod's port.
+    /// The port in the pod (`containerPort`).
     pub pod_port: u16,
 }
 
 /// Sets up the interface, address and routes of pods, like a CNI plugin. Implemented by `net`.
 #[async_trait]
 pub trait PodNetwork: Send + Sync + 'static {
-    /// Attaches the network namespace at `netns` (such as `/proc/PID/ns/net`) of `pod`.
+    /// Connects a pod's network namespace, at the path `netns` (such as `/proc/PID/ns/net`), to the pod
+    /// network.
     ///
     /// The call is idempotent, also after a process restart or with the namespace of a recreated sandbox:
-    /// it repairs whatever is missing. A pod keeps its addresses as long as its namespace is the same.
-    /// The host `ports` are forwarded to the pod until it is detached.
+    /// it repairs whatever is missing. A pod keeps its addresses as long as its network namespace is the
+    /// same. The host `ports` are forwarded to the pod until it is detached.
     async fn attach(
         &self,
         pod: &PodRef,
@@ -65,8 +66,8 @@ pub trait PodNetwork: Send + Sync + 'static {
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses>;
 
-    /// Releases all network resources of the pod `uid`. Succeeds if there are none, or if the namespace
-    /// no longer exists.
+    /// Releases all network resources of the pod `uid`. Succeeds if there are none, or if its network
+    /// namespace no longer exists.
     async fn detach(&self, uid: &str) -> anyhow::Result<()>;
 
     /// Returns the UIDs of the attached pods, so that the kubelet can detach deleted ones.
@@ -79,7 +80,7 @@ pub type SharedPodNetwork = Arc<dyn PodNetwork>;
 /// The streaming body of a kubelet API request or response. It may never end, as with `logs --follow`.
 pub type NodeBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// Creates a body from a buffer.
+/// Creates a kubelet API request or response body from an in-memory buffer.
 pub fn full_body(bytes: impl Into<Bytes>) -> NodeBody {
     http_body_util::Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
@@ -101,7 +102,7 @@ pub type Connection = Box<dyn ByteStream>;
 /// joins the two upgraded connections itself.
 #[async_trait]
 pub trait NodeStreams: Send + Sync + 'static {
-    /// Sends `request` to the node `node`. The caller has authorized it already.
+    /// Sends a request to the kubelet API of `node`. The caller must already have authorized it.
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>>;
 
     /// Opens a TCP connection from `node`, typically to one of its pods. The default implementation

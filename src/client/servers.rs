@@ -34,7 +34,8 @@ pub struct Server {
     /// A reference count of the pending writes and health checks that are monitoring this server's
     /// health.
     monitors: Arc<()>,
-    /// Cancelled to close all open connections. Each connection holds a clone.
+    /// A token that is cancelled to close all open connections to this server. Each connection holds a
+    /// clone.
     disconnect_token: Mutex<Arc<CancellationToken>>,
 }
 
@@ -73,7 +74,7 @@ impl Server {
         self.disconnect_token.lock().clone()
     }
 
-    /// Closes all open connections. New ones can still be opened.
+    /// Closes all open connections to this server. New ones can still be opened.
     pub(super) fn disconnect(&self) {
         std::mem::take(&mut *self.disconnect_token.lock()).cancel();
     }
@@ -87,7 +88,7 @@ impl Server {
     /// Returns the server and its [`Self::monitor_guard`] if it has open connections and no task is
     /// health-checking it yet.
     fn start_monitoring(self: &Arc<Self>) -> Option<(Arc<Self>, Arc<()>)> {
-        // Hold the lock until the guard is taken, so that only one check starts.
+        // Hold the lock until the monitor guard is taken, so that only one health check starts.
         let disconnect_token = self.disconnect_token.lock();
         let is_needed =
             Arc::strong_count(&disconnect_token) > 1 && Arc::strong_count(&self.monitors) == 1;
@@ -117,8 +118,8 @@ impl Servers {
         self.order.read().clone()
     }
 
-    /// Replaces the list, keeping the preferred server first. Connections to removed servers are closed,
-    /// because a removed master serves stale data.
+    /// Replaces the list of API servers, keeping the preferred one first. Connections to removed servers
+    /// are closed, because a removed master serves stale data.
     pub fn replace(&self, urls: &[String]) -> anyhow::Result<()> {
         let updated: anyhow::Result<_> = urls.iter().map(|url| Server::parse(url, None)).collect();
         let mut updated = Self::new(updated?).order.into_inner();
@@ -140,15 +141,15 @@ impl Servers {
         Ok(())
     }
 
-    /// Moves `server` to the front. Returns the other servers that the caller must health-check, each
-    /// with its monitor guard. They get no more requests, so a hang would otherwise stall their open
-    /// streams unnoticed.
+    /// Moves `server` to the front of the failover order. Returns the other servers that the caller must
+    /// health-check, each with its monitor guard. They get no more requests, so a hang would otherwise
+    /// stall their open streams unnoticed.
     pub(super) fn prefer(&self, server: &Arc<Server>) -> Vec<(Arc<Server>, Arc<()>)> {
         self.move_to(server, 0);
         self.order.read().iter().skip(1).filter_map(Server::start_monitoring).collect()
     }
 
-    /// Moves `server` to the end.
+    /// Moves `server` to the end of the failover order.
     pub(super) fn demote(&self, server: &Arc<Server>) {
         self.move_to(server, usize::MAX);
     }
@@ -156,7 +157,7 @@ impl Servers {
     fn move_to(&self, server: &Arc<Server>, index: usize) {
         let is_same = |known: &Arc<Server>| Arc::ptr_eq(known, server);
         let current = self.order.read().iter().position(is_same);
-        // It is almost always in position already, so avoid the write lock.
+        // The server is almost always at this index already, so avoid the write lock.
         if current.is_none_or(|current| current == index) {
             return;
         }
@@ -169,7 +170,7 @@ impl Servers {
     }
 }
 
-/// Runs hedged attempts over `choices` and returns the first success, or all errors.
+/// Tries each of `choices` in order as a hedged request, and returns the first success or all errors.
 ///
 /// The next attempt starts when one fails or after `delay`, and earlier attempts keep running. A dead
 /// server therefore costs one delay, and a slow one can still win if the others are no faster.

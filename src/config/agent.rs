@@ -66,7 +66,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Checks the constraints that the flag parser cannot.
+    /// Checks the constraints on the agent's flags that the flag parser cannot enforce.
     pub fn validate(&self) -> Result<(), Error> {
         let invalid = |what: String| Err(Error::Value(what));
         if self.proxy_mode == ProxyMode::Ipvs {

@@ -9,17 +9,17 @@ use serde_json::{Map, Value};
 
 use super::{DATA_DIR, Error, default_config_file, read_file};
 
-/// The locations configured by the environment and the configuration file.
+/// The data and snapshot directories, as set by the environment and the configuration file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LocalPaths {
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The file's `snapshot-dir`, if it is set.
+    /// The configuration file's `snapshot-dir`, if it is set.
     pub snapshot_dir: Option<String>,
 }
 
 impl LocalPaths {
-    /// Reads the environment and the default configuration file.
+    /// Finds the data and snapshot directories from the environment and the default configuration file.
     pub fn find() -> Result<Self, Error> {
         let file = default_config_file().map(|path| read_file(&path)).transpose()?;
         let from_env = std::env::var_os("CLUSTERD_DATA_DIR").map(PathBuf::from);

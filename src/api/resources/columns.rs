@@ -28,7 +28,7 @@ pub(super) const fn boolean_column(name: &'static str) -> Column {
     Column { kind: "boolean", ..string_column(name) }
 }
 
-/// The Name column, for kinds that position or format it themselves.
+/// The Name column, for kinds that set its position or format themselves.
 pub(super) const fn name_column(priority: i32) -> Column {
     Column { name: "Name", kind: "string", format: "name", priority }
 }
@@ -39,27 +39,27 @@ pub(super) const AGE: Column = string_column("Age");
 /// The creation timestamp column, for kinds without specific columns.
 pub(super) const CREATED_AT: Column = Column { kind: "date", ..string_column("Created At") };
 
-/// The source of a table cell's value.
+/// Describes how a table cell's value is derived from an object.
 #[derive(Clone, Copy)]
 pub(super) enum CellSource {
-    /// The string at a path, or "" if missing.
+    /// The cell shows the string at this field path, or "" if it is missing.
     Text(&'static [&'static str]),
-    /// The value at a path, or the given placeholder if it is missing or empty.
+    /// The cell shows the value at this field path, or the given placeholder if it is missing or empty.
     Or(&'static [&'static str], &'static str),
-    /// The integer at a path, or 0 if missing.
+    /// The cell shows the integer at this field path, or 0 if it is missing.
     Int(&'static [&'static str]),
-    /// The boolean at a path, or false if missing.
+    /// The cell shows the boolean at this field path, or false if it is missing.
     Bool(&'static [&'static str]),
-    /// The length of the list or map at a path.
+    /// The cell shows the length of the list or map at this field path.
     Count(&'static [&'static str]),
-    /// Time since creation.
+    /// The cell shows the time since the object was created.
     Age,
-    /// A value computed from the whole object.
+    /// The cell shows a value that this function computes from the whole object.
     Computed(fn(&Value) -> Value),
 }
 
 impl CellSource {
-    /// The cell of [`CREATED_AT`].
+    /// The cell for the "Created At" column: the object's creation timestamp.
     pub(super) const CREATED_AT: Self = Self::Text(&["metadata", "creationTimestamp"]);
 }
 

@@ -1,6 +1,7 @@
-//! A strategy declared as data: a name format, validation rules, immutable fields and table columns.
+//! An API strategy that is declared as data: a name format, validation rules, immutable fields and table
+//! columns.
 //!
-//! About two thirds of the built-in kinds need nothing more.
+//! About two thirds of the built-in kinds use it instead of implementing their own strategy.
 
 use jiff::Timestamp;
 
@@ -21,7 +22,7 @@ pub(super) struct DeclarativeStrategy {
     pub(super) rules: Rules,
     /// Validation rules for status updates.
     pub(super) status_rules: Rules,
-    /// Dotted paths of the immutable fields.
+    /// The fields that an update may not change, as paths such as `spec.selector`.
     pub(super) immutable: &'static [&'static str],
     /// Applies the kind's defaults.
     pub(super) defaults: fn(&mut Value),
@@ -37,7 +38,7 @@ pub(super) struct DeclarativeStrategy {
     pub(super) patient_updates: bool,
     /// Returns the initial status of a new object, if the kind has one.
     pub(super) new_status: fn() -> Option<Value>,
-    /// Table columns after Name, and their cells.
+    /// The `kubectl get` columns that follow Name, and the source of each column's value.
     pub(super) columns: &'static [Column],
     pub(super) cells: &'static [CellSource],
     /// Dotted paths of the additional fields that field selectors support.
@@ -45,7 +46,8 @@ pub(super) struct DeclarativeStrategy {
 }
 
 impl DeclarativeStrategy {
-    /// The base for other strategies: a DNS subdomain name, no rules, and an Age column.
+    /// The default strategy, whose fields other kinds override: a DNS subdomain name, no validation
+    /// rules, and an Age column.
     pub(super) const DEFAULT: Self = Self {
         name: names::validate_dns_subdomain,
         rules: &[],

@@ -12,7 +12,8 @@ pub(super) fn set_default(map: &mut Map, name: &str, value: impl Into<Value>) {
     }
 }
 
-/// Like [`set_default`], but also replaces `""` and 0. For Go fields without `omitempty`.
+/// Sets a field's default if it is missing, null, `""` or 0. Used for fields whose Go type lacks
+/// `omitempty`.
 pub(super) fn set_default_if_zero(map: &mut Map, name: &str, value: impl Into<Value>) {
     if map.get(name).is_none_or(|old| old.is_null() || old == "" || old == 0) {
         map.insert(name.to_owned(), value.into());
@@ -41,7 +42,7 @@ pub(super) fn existing_map_mut<'a>(value: &'a mut Value, path: &[&str]) -> Optio
     path.iter().try_fold(value, |value, step| value.get_mut(step))?.as_object_mut()
 }
 
-/// Returns the values of the selectable fields at the dotted paths `names`.
+/// Returns an object's values for the given field selector paths, such as `spec.nodeName`.
 pub(super) fn selectable_field_values(
     object: &Value,
     names: &'static [&'static str],

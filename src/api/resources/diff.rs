@@ -5,10 +5,10 @@
 
 use crate::object::Value;
 
-/// Maximum size of the LCS table. Beyond it, everything between the common prefix and suffix is shown as
-/// replaced.
+/// Maximum cells in the longest-common-subsequence table. For a larger diff, all lines between the common
+/// prefix and suffix are shown as replaced.
 const TABLE_CELLS_MAX: usize = 4_000_000;
-/// Unchanged lines around a change.
+/// The number of unchanged context lines shown around each change in a diff.
 const CONTEXT_LINES: usize = 3;
 
 /// Returns the unified diff from `old` to `new`.

@@ -29,7 +29,7 @@ pub(super) struct Field<'p, 'v> {
 }
 
 impl<'p, 'v> Field<'p, 'v> {
-    /// Starts at the top of an object, with an empty path.
+    /// Returns a cursor at the root of an object, with an empty field path.
     pub(super) fn root(value: &'v Value) -> Self {
         Self { parent: None, step: PathElement::Name(""), value }
     }
@@ -103,7 +103,7 @@ impl<'p, 'v> Field<'p, 'v> {
         self.value.as_str().unwrap_or("")
     }
 
-    /// Returns the integer value, if it is one.
+    /// Returns the field's value if it is an integer.
     pub(super) fn as_integer(&self) -> Option<i64> {
         self.value.as_i64()
     }

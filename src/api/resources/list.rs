@@ -71,7 +71,7 @@ const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_RUNTIME: &str = "runtime classes are not honoured yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
-/// Returns a row for every persisted kind.
+/// Returns the table of built-in kinds, with one row for each kind that is persisted.
 pub(super) fn built_in_kind_rows() -> Vec<BuiltInKindRow> {
     let mut rows = core_kind_rows();
     rows.extend(workload_kind_rows());

@@ -39,13 +39,13 @@ use super::built_in;
 use super::kind::{Kind, Strategy, Subresource};
 use crate::object::{Gvk, names};
 
-/// The verbs of a persisted resource, in discovery's order.
+/// The verbs that a persisted resource supports, in the order that API discovery lists them.
 const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
 const REPLICAS: (&[&str], &[&str]) = (&["spec", "replicas"], &["status", "replicas"]);
-/// The scale and status subresources. `spec.selector` is a LabelSelector, or a plain map in a
-/// ReplicationController.
+/// The scale and status subresources of a scalable workload. Its `spec.selector` is a LabelSelector, or a
+/// plain map in a ReplicationController.
 const SCALE: &[Subresource] = &[
     Subresource::Scale { spec: REPLICAS.0, status: REPLICAS.1, selector: &["spec", "selector"] },
     Subresource::Status,
@@ -120,7 +120,8 @@ impl BuiltInKindRow {
         Self { storage: (self.gvk.0, version), ..self }
     }
 
-    /// Shares storage with the core resource of the same name.
+    /// Stores this kind's objects under the core group's resource of the same name, as for events.k8s.io
+    /// Events.
     fn stored_in_core(self) -> Self {
         Self { storage: ("", "v1"), ..self }
     }
@@ -160,13 +161,13 @@ pub fn all() -> Vec<Kind> {
 /// A virtual resource: served by a dedicated handler and never persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Virtual {
-    /// Group, version, kind.
+    /// The resource's API group, version and kind.
     pub gvk: (&'static str, &'static str, &'static str),
-    /// The plural name.
+    /// The plural resource name, such as "tokenreviews".
     pub resource: &'static str,
     /// The singular name, such as "tokenreview".
     pub singular: &'static str,
-    /// The short names, such as "cs".
+    /// The resource's short names, such as "cs" for componentstatuses.
     pub short_names: &'static [&'static str],
     /// Whether the resource is namespaced.
     pub namespaced: bool,
@@ -254,7 +255,7 @@ mod tests {
     use crate::object::Value;
     use serde_json::json;
 
-    /// (resource, kind, namespaced) by "group/version".
+    /// Maps "group/version" to its resources, each as (resource, kind, namespaced).
     type Known = BTreeMap<String, BTreeSet<(&'static str, &'static str, bool)>>;
 
     macro_rules! add_all {

@@ -21,21 +21,22 @@ pub(super) enum FieldValidationRule {
     NonNegative,
     /// The integer must be within this inclusive range.
     Range(i64, i64),
-    /// The field is required and must have this format.
+    /// The field is required and must pass this string format check, such as DNS label.
     RequiredFormat(Format),
-    /// If not empty, the field must have this format.
+    /// If not empty, the field must pass this string format check.
     OptionalFormat(Format),
-    /// A valid `metav1.LabelSelector`.
+    /// The field must be a valid `metav1.LabelSelector`.
     Selector,
-    /// A map of valid label keys and values.
+    /// The field must be a map of valid label keys and values.
     Labels,
-    /// A non-negative quantity.
+    /// The field must be a non-negative resource quantity.
     Quantity,
-    /// A custom validation function.
+    /// The field is validated by this function.
     Check(fn(&Field, &mut Errors)),
 }
 
-/// Rules by field path. `[]` selects every list item, as in `spec.ports[].name`.
+/// A table of (field path, validation rule) pairs. In a path, `[]` selects every list item, as in
+/// `spec.ports[].name`.
 pub(super) type Rules = &'static [(&'static str, FieldValidationRule)];
 
 /// Validates an object against `rules`.
@@ -45,7 +46,7 @@ pub(super) fn validate_object(object: &Value, rules: Rules) -> Errors {
     out
 }
 
-/// Like [`validate_object`], with paths relative to `field`.
+/// Validates a nested field against rules whose paths are relative to that field.
 pub(super) fn validate_relative_to(field: &Field, rules: Rules, out: &mut Errors) {
     for (path, rule) in rules {
         apply_rule_at_path(field, path, rule, out);

@@ -1,4 +1,4 @@
-//! Test helpers that call a strategy as the request handlers do.
+//! Test helpers that run a kind's defaulting, preparation and validation as the API request handlers do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

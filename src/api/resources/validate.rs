@@ -28,14 +28,15 @@ pub(super) fn string_format(field: &Field, format: Format, out: &mut Errors) {
     }
 }
 
-/// Like [`string_format`], but accepts an empty or missing string.
+/// Validates a string's format, unless the string is empty or missing.
 pub(super) fn optional_format(field: &Field, check: Format, out: &mut Errors) {
     if !field.str_or_empty().is_empty() {
         string_format(field, check, out);
     }
 }
 
-/// Like [`string_format`], for a field that is a pointer upstream: it may be unset, but not empty.
+/// Validates the format of a string that is a pointer in upstream's Go type: it may be unset, but not
+/// empty.
 pub(super) fn format_if_set(field: &Field, check: Format, out: &mut Errors) {
     if field.is_set() {
         string_format(field, check, out);
@@ -111,7 +112,7 @@ pub(super) fn non_negative(field: &Field, out: &mut Errors) {
     }
 }
 
-/// Applies [`non_negative`] to the child fields `names`.
+/// Rejects a negative integer in any of the child fields `names`.
 pub(super) fn all_non_negative(parent: &Field, names: &[&str], out: &mut Errors) {
     for name in names {
         non_negative(&parent.get(name), out);
@@ -141,7 +142,7 @@ pub(super) fn port_number_or_name(field: &Field, out: &mut Errors) {
     }
 }
 
-/// Requires one of [`PROTOCOLS`].
+/// Requires a port protocol of TCP, UDP or SCTP.
 pub(super) fn protocol(field: &Field, out: &mut Errors) {
     require_one_of(field, PROTOCOLS, out);
 }
@@ -223,7 +224,7 @@ pub(super) fn selector_matches(selector: &Field, template: &Field, out: &mut Err
     template_matches_selector(&parsed, template, out);
 }
 
-/// Like [`selector_matches`], for a parsed selector.
+/// Checks that an already parsed selector matches the labels of a pod template.
 pub(super) fn template_matches_selector(selector: &Selector, template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
@@ -232,7 +233,8 @@ pub(super) fn template_matches_selector(selector: &Selector, template: &Field, o
     }
 }
 
-/// Parses a quantity. Returns `None` if it is missing or malformed; the decoder rejects the latter.
+/// Parses a resource quantity. Returns `None` if it is missing or malformed; request decoding has already
+/// rejected malformed ones.
 pub(super) fn parse_quantity(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
@@ -285,14 +287,14 @@ pub(super) fn is_native_resource(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Rejects a change from `old` to `new`.
+/// Reports a "field is immutable" error if the new value differs from the old one.
 pub(super) fn immutable(new: &Field, old: &Field, out: &mut Errors) {
     if !semantic_eq(new.value(), old.value()) {
         out.push(new.invalid(IMMUTABLE));
     }
 }
 
-/// Like [`immutable`], for the values at `path` in two objects.
+/// Reports a "field is immutable" error if the new and old objects differ at `path`.
 pub(super) fn immutable_at(new: &Value, old: &Value, path: &[&str], out: &mut Errors) {
     let (new, old) =
         (meta::at(new, path).unwrap_or(&Value::Null), meta::at(old, path).unwrap_or(&Value::Null));
@@ -301,8 +303,8 @@ pub(super) fn immutable_at(new: &Value, old: &Value, path: &[&str], out: &mut Er
     }
 }
 
-/// Semantic equality as in Go: a missing value equals null, an empty list and an empty map. Quantities
-/// compare as strings, which the decoder has made canonical.
+/// Compares two values like apimachinery's `Semantic.DeepEqual`: a missing value equals null, an empty
+/// list and an empty map. Quantities compare as strings, because decoding has made them canonical.
 pub(super) fn semantic_eq(a: &Value, b: &Value) -> bool {
     let is_empty = |value: &Value| match value {
         Value::Null => true,
@@ -348,7 +350,7 @@ pub(super) fn parse_percentage(field: &Field) -> Option<i64> {
     field.str_or_empty().strip_suffix('%')?.parse().ok().filter(|percent: &i64| *percent >= 0)
 }
 
-/// Returns the number in an integer or percentage, or 0 if there is none.
+/// Returns the numeric part of an IntOrString, such as 25 for "25%", or 0 if there is none.
 pub(super) fn int_or_percent_number(field: &Field) -> i64 {
     parse_percentage(field).or(field.as_integer()).unwrap_or(0)
 }
@@ -385,7 +387,8 @@ pub(super) fn reject_dot_dot_segments(field: &Field, out: &mut Errors) {
     }
 }
 
-/// Like [`relative_volume_path`], and also rejects the ".." prefix that the atomic writer reserves.
+/// Validates a file path inside a volume: relative, without ".." elements, and without the ".." prefix
+/// that the kubelet's atomic writer reserves.
 pub(super) fn non_reserved_volume_path(field: &Field, out: &mut Errors) {
     relative_volume_path(field, out);
     if field.str_or_empty().starts_with("..") && !field.str_or_empty().starts_with("../") {

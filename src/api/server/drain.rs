@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::api::body::{Body, Reply};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
-/// How long a response waits for the rest of the request; then the connection is closed.
+/// How long to wait for the rest of an unread request body before giving up and closing the connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Takes over a request body that the handler dropped before reading all of it.
@@ -31,7 +31,8 @@ struct TrackedBody {
 }
 
 impl RequestBodyDrainer {
-    /// Tracks the body of an HTTP/1.1 request that has one.
+    /// Wraps the body of an HTTP/1.1 request so that it can be drained later. Returns `None` if the
+    /// request has no body or uses another HTTP version.
     pub(super) fn track(request: &mut Request<Body>) -> Option<Self> {
         if request.version() != Version::HTTP_11 || request.body().is_end_stream() {
             return None;
@@ -89,7 +90,8 @@ impl http_body::Body for TrackedBody {
 impl Drop for TrackedBody {
     fn drop(&mut self) {
         if let Some(unread) = self.unread.take() {
-            // Sending fails if the response went out while a proxy handler was still reading the body.
+            // The channel is closed if the response was sent while a proxy handler was still reading the
+            // body.
             let _ = unread.send(std::mem::take(&mut self.body));
         }
     }

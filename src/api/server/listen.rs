@@ -38,7 +38,8 @@ const HTTP1_HEAD_BYTES_MAX: usize = 1024 * 1024;
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Maximum concurrent streams per HTTP/2 connection (upstream's `--http2-max-streams-per-connection`).
 const STREAMS_MAX: u32 = 250;
-/// The limit of pending stream resets, above which the connection is closed (CVE-2023-44487).
+/// The limit of pending HTTP/2 stream resets, above which the connection is closed (Rapid Reset,
+/// CVE-2023-44487).
 const RESETS_MAX: usize = 100;
 /// The HTTP/2 flow control window of a stream, in bytes. A connection gets four times as much.
 const WINDOW_BYTES: u32 = 256 * 1024;
@@ -49,7 +50,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 pub struct Listener {
     /// The listening socket. The caller binds it, so that port 0 works and a port in use fails early.
     pub socket: TcpListener,
-    /// From [`crate::api::pki::server_config`]: requests client certificates without verifying them.
+    /// The TLS configuration from [`crate::api::pki::server_config`]. It requests client certificates and
+    /// leaves verifying them to the authenticators.
     pub tls: Arc<rustls::ServerConfig>,
     /// The protocols other than HTTP that are served on this socket.
     pub protocols: Vec<Arc<dyn Protocol>>,
@@ -58,7 +60,7 @@ pub struct Listener {
 /// A protocol that shares the API port with HTTP and is selected by ALPN.
 #[async_trait]
 pub trait Protocol: Send + Sync {
-    /// Returns the ALPN name, which the TLS configuration must offer.
+    /// Returns the protocol's ALPN identifier, which the TLS configuration must offer.
     fn name(&self) -> &'static [u8];
     /// Serves one connection until it closes. `user` was authenticated by client certificate.
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr);

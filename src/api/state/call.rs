@@ -1,4 +1,4 @@
-//! An authorized request to one kind, as handlers see it.
+//! The context of an authorized API request, which is passed to the resource handlers.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::api::kind::{Kind, Write};
 use crate::api::storage;
 use crate::object::Status;
 
-/// An authorized request to one served kind.
+/// The context of an authorized API request: its resource kind, user and warnings.
 pub struct Call {
     /// The server's shared state.
     pub api: Arc<Api>,
@@ -18,7 +18,7 @@ pub struct Call {
     pub attributes: Attributes,
     /// The request ID, source address and user agent.
     pub request: RequestContext,
-    /// Warnings for the client, in order.
+    /// The messages to return in `Warning` response headers, in order.
     pub warnings: parking_lot::Mutex<Vec<String>>,
 }
 
@@ -36,7 +36,7 @@ impl Call {
         Ok(Self { api, kind, attributes, request, warnings: parking_lot::Mutex::default() })
     }
 
-    /// Returns the request data for the kind's strategy.
+    /// Returns the request context that the kind's strategy needs to prepare and validate a write.
     pub fn write(&self) -> Write<'_> {
         Write {
             kind: &self.kind,
@@ -63,7 +63,8 @@ impl Call {
         storage::key(resource, group, namespace, name)
     }
 
-    /// Returns a copy of this call for the object `name`, without warnings and with the same request ID.
+    /// Returns a copy of this request context for the object `name`, without warnings and with the same
+    /// request ID.
     pub fn for_name(&self, name: &str) -> Self {
         let mut attributes = self.attributes.clone();
         name.clone_into(&mut attributes.name);

@@ -14,7 +14,7 @@ use crate::object::status::{Result, Status};
 pub const READS_MAX: usize = 400;
 /// The limit of concurrent writes (upstream's `--max-mutating-requests-inflight`).
 pub const WRITES_MAX: usize = 200;
-/// The `Retry-After` of a rejected request.
+/// The `Retry-After` value in the 429 response to a request over the limit.
 const RETRY_AFTER_SECONDS: u32 = 1;
 
 /// Limits the number of concurrent read and write requests.

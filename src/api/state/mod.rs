@@ -1,7 +1,7 @@
 //! The state that all requests share ([`Api`]), and the traits through which other components plug in.
 //!
-//! Handlers depend on this module, never the other way round. A handler that needs state of its own
-//! gets it from [`Api::extension`].
+//! Handlers depend on this module, never the other way round. A handler that needs state of its own gets
+//! it from `Api::get_or_init_extension`.
 
 mod call;
 pub(crate) mod endpoint;
@@ -38,7 +38,7 @@ use crate::stdx::tasks::Tasks;
 /// A health check for `/healthz`, `/readyz` and `/livez`.
 #[async_trait]
 pub trait Check: Send + Sync {
-    /// Returns the name that the verbose response shows.
+    /// Returns the health check's name, as shown in a `?verbose` response.
     fn name(&self) -> &'static str;
     /// Runs the check, and returns the reason if it fails.
     async fn check(&self) -> Result<(), String>;
@@ -67,7 +67,7 @@ pub struct Document {
 pub struct Parts {
     /// The object store.
     pub data: ObjectStore,
-    /// The served kinds.
+    /// The resource kinds that the API server serves.
     pub kinds: Vec<Kind>,
     /// The resources that are computed rather than stored.
     pub virtuals: Vec<Virtual>,
@@ -102,7 +102,8 @@ pub struct Parts {
 pub struct Api {
     /// The object store.
     pub data: ObjectStore,
-    /// The served kinds. A request keeps the registry that it started with.
+    /// The registry of served resource kinds. An in-flight request keeps using the version of it that was
+    /// current when the request started.
     pub registry: ArcSwap<Registry>,
     /// The source of timestamps and latencies.
     pub clock: SharedClock,
@@ -129,7 +130,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Builds the state without starting any task; see [`Api::new`].
+    /// Builds the API server's shared state without starting its background tasks; see [`Api::new`].
     pub(super) fn from_parts(parts: Parts) -> Self {
         Self {
             data: parts.data,
@@ -157,8 +158,8 @@ impl Api {
         }
     }
 
-    /// Returns this server's instance of `T`, which is created on first use. Higher modules keep their
-    /// caches and connection pools here, so that this module need not know their types.
+    /// Returns this server's singleton of type `T`, creating it on first use. Handler modules keep their
+    /// caches and connection pools here, so that this module need not depend on their types.
     pub(super) fn get_or_init_extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
     }
@@ -169,7 +170,7 @@ impl Api {
         self.held.send_replace(true);
     }
 
-    /// Starts serving all requests after [`Api::hold`].
+    /// Lifts the startup restriction of [`Api::hold`], so that network clients can use the whole API.
     pub fn release(&self) {
         self.held.send_replace(false);
     }
@@ -182,7 +183,8 @@ impl Api {
         *self.held.borrow()
     }
 
-    /// Waits up to [`START_WAIT`] for [`Api::release`], and returns whether it was called.
+    /// Waits up to [`START_WAIT`] for the server to start serving the whole API ([`Api::release`]), and
+    /// returns whether it has.
     pub(super) async fn is_released_soon(&self) -> bool {
         let mut held = self.held.subscribe();
         tokio::time::timeout(START_WAIT, held.wait_for(|held| !held)).await.is_ok()

@@ -17,7 +17,8 @@ use crate::api::router::Route;
 
 /// Upper bounds of the duration histogram's buckets in seconds (a subset of upstream's).
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.0, 15.0, 60.0];
-/// The limit of time series. Further requests are counted without resource labels.
+/// Maximum number of request metric time series. Requests that would create more are counted without
+/// resource labels.
 const SERIES_MAX: usize = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -35,7 +36,7 @@ struct StatusCodeLabel {
     code: u16,
 }
 
-/// `apiserver_request_total` and `apiserver_request_duration_seconds`.
+/// The metrics `apiserver_request_total` and `apiserver_request_duration_seconds`.
 pub struct RequestMetrics {
     registry: prometheus_client::registry::Registry,
     totals: Family<(StatusCodeLabel, RequestMetricLabels), Counter>,
@@ -58,7 +59,7 @@ impl Default for RequestMetrics {
 }
 
 impl RequestMetrics {
-    /// Records a completed request. `known` is its [`subresource`], or `None` if the resource is not
+    /// Records a completed request. `known` is its `subresource` label, or `None` if the resource is not
     /// served, so that arbitrary names from clients do not create time series.
     pub fn count(
         &self,
@@ -81,7 +82,7 @@ impl RequestMetrics {
     }
 }
 
-/// The subresource that a route names, if its kind has it, else "".
+/// Returns the `subresource` metric label: the requested subresource if the kind has it, otherwise "".
 pub fn subresource(registry: &Registry, route: &Route) -> &'static str {
     let kind = route.gvr.as_ref().and_then(|gvr| registry.resource(gvr));
     kind.and_then(|kind| kind.subresource(&route.subresource)).map_or("", Subresource::name)

@@ -36,7 +36,7 @@ pub async fn bind_by_name(
     bind(&call, &body, dry_run).await
 }
 
-/// Binds the pod that `call` names to the target node of the Binding `body`.
+/// Binds the requested pod to the target node of the Binding in `body`.
 pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let name = call.attributes.name.as_str();
     if meta::name(body) != name {

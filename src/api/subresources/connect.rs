@@ -1,5 +1,5 @@
-//! Admission of CONNECT requests, whose object is the options in their URL (PodExecOptions and the
-//! like).
+//! Admission of CONNECT requests, such as exec. The admitted object is built from the URL's query
+//! parameters, for example a PodExecOptions.
 
 use serde_json::json;
 

@@ -20,15 +20,17 @@ use crate::object::status::{Cause, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
 use crate::store::KeyRange;
 
-/// The size limit of a budget's `status.disruptedPods` (upstream's `MaxDisruptedPodSize`).
+/// Maximum number of entries in a PodDisruptionBudget's `status.disruptedPods` (upstream's
+/// `MaxDisruptedPodSize`).
 const DISRUPTED_PODS_MAX: usize = 2000;
 /// How often the eviction of a Pending pod is attempted before a conflict is returned (upstream's
 /// `EvictionsRetry`).
 const ATTEMPTS_MAX: u32 = 20;
-/// The `Retry-After` while a budget's status is out of date.
+/// The `Retry-After` of an eviction that is rejected because the PodDisruptionBudget's status is out of
+/// date.
 const RETRY_AFTER_SECONDS: u32 = 10;
 
-/// Evicts the pod that `call` names.
+/// Evicts the pod named in the request path.
 pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let name = call.attributes.name.as_str();
     if meta::name(body) != name {
@@ -50,7 +52,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             break pod;
         }
         attempts -= 1;
-        // A Pending pod may start running in the meantime, and then its budget applies.
+        // A Pending pod may start running before it is deleted, and then its PodDisruptionBudget applies.
         let is_pending =
             meta::text(&pod, &["status", "phase"]) == "Pending" && !meta::is_deleting(&pod);
         match remove(call, name, with_version_precondition(&options, is_pending.then_some(&pod)))
@@ -141,8 +143,8 @@ fn budgets_matching_pod(call: &Call, pod: &Value) -> Result<Vec<Value>> {
     Ok(found)
 }
 
-/// Returns whether the pod is unready and may be evicted without using a disruption: either enough pods
-/// are healthy, or the policy is AlwaysAllow.
+/// Returns whether an unready pod may be evicted without decrementing `disruptionsAllowed`: either enough
+/// pods are healthy, or `unhealthyPodEvictionPolicy` is AlwaysAllow.
 fn can_evict_unhealthy_pod(budget: &Value, pod: &Value) -> bool {
     let conditions = meta::at(pod, &["status", "conditions"]).and_then(Value::as_array);
     let ready = conditions
@@ -158,7 +160,7 @@ fn can_evict_unhealthy_pod(budget: &Value, pod: &Value) -> bool {
         || (number("currentHealthy") >= desired && desired > 0)
 }
 
-/// Decrements the budget's allowed disruptions, or returns 429.
+/// Decrements a PodDisruptionBudget's `disruptionsAllowed`, or returns 429 if no disruption is allowed.
 async fn consume_allowed_disruption(
     call: &Call,
     budget: &Value,
@@ -221,7 +223,7 @@ fn disruption_allowed_condition(budget: &Value) -> Option<&Value> {
     conditions.iter().find(|it| it["type"] == "DisruptionAllowed")
 }
 
-/// Explains why a budget allows no disruption.
+/// Returns the message that explains why a PodDisruptionBudget blocks an eviction.
 fn denial_message(budget: &Value) -> String {
     let name = meta::name(budget);
     let number = |field| meta::at(budget, &["status", field]).and_then(Value::as_i64).unwrap_or(0);

@@ -27,7 +27,8 @@ use crate::object::{Gvk, Value, meta};
 
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-/// Serves a special subresource. Returns `None` if the generic handlers serve it.
+/// Serves a subresource that has a dedicated handler. Returns `None` for those that the generic handlers
+/// serve, such as `status`.
 pub async fn handle(call: &Call, request: &mut Request) -> Option<Result<Reply>> {
     Some(match call.attributes.subresource.as_str() {
         "log" | "exec" | "attach" | "portforward" => streams::handle(call, request).await,
@@ -42,7 +43,8 @@ pub async fn handle(call: &Call, request: &mut Request) -> Option<Result<Reply>>
     })
 }
 
-/// Serves an HTTP POST whose body has another kind than the parent, such as an Eviction.
+/// Serves a POST to a subresource whose body is of a different kind than the parent object, such as an
+/// Eviction of a Pod.
 async fn handle_post(call: &Call, request: &mut Request) -> Result<Reply> {
     let negotiated = request.negotiate(FORMATS)?;
     let options = request.query.write("CreateOptions")?;

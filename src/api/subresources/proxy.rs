@@ -35,7 +35,7 @@ use crate::object::{Value, meta};
 
 /// How long a pod may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest page whose links are rewritten, in bytes; a larger one is a 502.
+/// Maximum size of a proxied HTML page whose links are rewritten; a larger page gets a 502.
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Hop-by-hop headers, which a proxy must not forward.
 pub(crate) const HOP_BY_HOP: [&str; 7] = [
@@ -52,7 +52,7 @@ pub(crate) const HOP_BY_HOP: [&str; 7] = [
 struct ProxyTarget {
     https: bool,
     at: SocketAddr,
-    /// The pod's node. The pod's IP may be reachable only from there.
+    /// The name of the pod's node. The pod's IP may be reachable only from that node.
     node: String,
 }
 
@@ -202,8 +202,8 @@ fn target_ref_pod_name<'a>(address: &'a Value, namespace: &str) -> Option<&'a st
     (target("kind") == "Pod" && target("namespace") == namespace).then(|| target("name"))
 }
 
-/// Returns the node of an endpoint's pod, if that pod really has the address. Users can write Endpoints,
-/// so other addresses are not proxied to.
+/// Returns the node of an endpoint's target pod, but only if that pod has the endpoint's IP. Users can
+/// write arbitrary IPs into Endpoints, and those must not be proxied to.
 fn node_of_endpoint(call: &Call, view: &crate::store::View, address: &Value) -> Option<String> {
     let namespace = call.attributes.namespace.as_str();
     let name = target_ref_pod_name(address, namespace)?;

@@ -4,7 +4,7 @@
 //! all other bytes must be preserved. The attributes are those of apimachinery's
 //! `util/proxy/transport.go`.
 
-/// The attributes that hold a URL, by tag.
+/// The HTML attributes that hold a URL, by tag name.
 const LINKS: [(&str, &[&str]); 19] = [
     ("a", &["href"]),
     ("applet", &["codebase"]),
@@ -27,7 +27,7 @@ const LINKS: [(&str, &[&str]); 19] = [
     ("video", &["poster", "src"]),
 ];
 
-/// The addresses that are needed to rewrite a link.
+/// The proxy path, backend address and client host that are needed to rewrite a link.
 pub struct LinkRewriteContext<'a> {
     /// The proxy's path on this server, as in `/api/v1/namespaces/a/pods/b/proxy`.
     pub prefix: &'a str,

@@ -85,7 +85,8 @@ fn container_names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
     list.into_iter().flatten().map(|one| meta::text(one, &["name"])).collect()
 }
 
-/// Returns the requested container, or the pod's only one. The errors are upstream's.
+/// Returns the name of the requested container, or of the pod's only container if none was requested.
+/// Error messages match upstream.
 fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
     let containers = container_names(pod, "containers");
     let (init, ephemeral) =

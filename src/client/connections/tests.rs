@@ -26,9 +26,9 @@ enum MockMasterBehavior {
     Respond(u16),
     /// Responds with 200 and reports this revision.
     ReportRevision(u64),
-    /// Responds once the gate is opened. Health checks succeed immediately.
+    /// The mock delays its responses until the test releases them. Health checks succeed immediately.
     Slow,
-    /// Like `Slow`, but also stalls TLS handshakes, like a stopped process.
+    /// The mock delays its responses and also stalls TLS handshakes, like a stopped process.
     Frozen,
     /// Responds with 503 and `Retry-After`.
     Reject,
@@ -274,7 +274,7 @@ async fn streams_from_a_hung_master_close_after_failover() {
         let mut body = http.send(watch).await.unwrap().into_body();
         first.set_behavior(MockMasterBehavior::Frozen);
         assert_eq!(send(&http, method).await.unwrap(), 200);
-        // Everything now waits on timeouts, so use virtual time.
+        // The rest of the test only waits for timeouts, so pause Tokio's clock to skip them.
         tokio::time::pause();
         let end = tokio::time::timeout(TEST_TIMEOUT, body.frame()).await.expect("the stream ends");
         assert!(end.unwrap().is_err());
@@ -293,7 +293,7 @@ async fn slow_master_keeps_its_streams_while_healthy() {
     let mut body = http.send(watch).await.unwrap().into_body();
     first.set_behavior(MockMasterBehavior::Slow);
     assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
-    // Three requests: the watch, the read and the health check.
+    // The server should receive three requests: the watch, the read and the health check.
     let checked = async {
         while first.request_count() < 3 {
             tokio::task::yield_now().await;

@@ -8,7 +8,7 @@ pub(super) struct FakeClient {
 }
 
 impl FakeClient {
-    /// Logs a write request and returns the error of the [`Gate`] hook, if that rejects it.
+    /// Logs a write request, and fails it if the test's [`Gate`] hook rejects it.
     fn admit(&self, verb: &'static str, target: &Target, body: &Value) -> Result<()> {
         let request = Request { user: self.user.clone(), verb, target: target.clone() };
         let gate = {
@@ -210,8 +210,8 @@ impl Client for FakeClient {
         self.admit("patch", target, &body)?;
         let mut object = self.server.inner.state.lock().find(target)?.value.clone();
         rules::patch(&mut object, kind, &body)?;
-        // Another thread may write between the read and the replace. The object keeps the resource
-        // version that was read, unless the patch sets one, so that case is a conflict.
+        // The patched object keeps the resource version that was read, unless the patch sets one, so a
+        // concurrent write between the read and this replace causes a conflict.
         self.replace(target, object, options.dry_run)
     }
 

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use super::parse_object_key;
 use crate::object::{Value, meta};
 
-/// A file is not compacted until its appended changes exceed this size.
+/// A cache file is not compacted until its appended changes exceed this size.
 const COMPACTION_BYTES_MIN: u64 = 256 * 1024;
 
 /// Serialized objects, keyed by "namespace/name".
@@ -32,7 +32,8 @@ pub type Objects = BTreeMap<String, Bytes>;
 pub struct Journal {
     path: PathBuf,
     file: File,
-    /// Size of the snapshot. `appended_bytes` is the size of the changes after it.
+    /// Size of the snapshot at the start of the cache file. `appended_bytes` is the size of the changes
+    /// after it.
     snapshot_bytes: u64,
     appended_bytes: u64,
     /// The latest unflushed change for each key. `None` is a deletion.
@@ -86,7 +87,7 @@ fn write_object(out: &mut impl Write, key: &str, object: &[u8]) -> std::io::Resu
     out.write_all(b"\n")
 }
 
-/// Reads a file and returns its last committed revision and objects.
+/// Reads a cache file and returns its last committed revision and objects.
 pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
     let mut reader = BufReader::new(File::open(path)?);
     let (mut objects, mut revision) = (Objects::new(), None);
@@ -128,7 +129,7 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
 }
 
 impl Journal {
-    /// Replaces the file with a snapshot of `items`.
+    /// Replaces the cache file with a snapshot of the objects `items`.
     pub fn replace(path: &Path, revision: u64, items: &[Bytes]) -> std::io::Result<Self> {
         let keyed = items.iter().filter_map(|item| Some((parse_object_key(item)?, item.clone())));
         Self::write_snapshot(path, revision, &keyed.collect())
@@ -154,8 +155,8 @@ impl Journal {
         })
     }
 
-    /// Reopens the file for a watch that resumes at revision `from`. Fails, and removes the file, if the
-    /// file ends before that revision.
+    /// Reopens the cache file for a watch that resumes at revision `from`. Fails, and removes the file,
+    /// if its last committed revision is older.
     pub fn resume(path: &Path, from: u64) -> std::io::Result<Self> {
         let resumed = load(path).and_then(|(revision, objects)| {
             if revision < from {
@@ -167,7 +168,7 @@ impl Journal {
         resumed.map_err(|error| discard_file(path, error))
     }
 
-    /// Returns whether there is anything to flush.
+    /// Returns whether the journal has changes that are not yet written to its file.
     pub fn is_dirty(&self) -> bool {
         !self.pending.is_empty() || self.revision != self.flushed_revision
     }
@@ -194,13 +195,13 @@ impl Journal {
         self.revision = self.revision.max(revision);
     }
 
-    /// Appends the pending changes. On error, the file is removed.
+    /// Appends the pending changes to the cache file. On error, the file is removed.
     pub fn flush(&mut self) -> std::io::Result<()> {
         if !self.is_dirty() {
             return Ok(());
         }
         self.append_pending_changes().map_err(|error| {
-            // Do not retry: a later commit line would hide the missing changes.
+            // Do not retry the append: a later commit line would hide the missing changes.
             self.pending.clear();
             self.flushed_revision = self.revision;
             discard_file(&self.path, error)

@@ -41,7 +41,7 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Backoff between attempts to reach an unavailable server.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-/// Interval between scans for unused files.
+/// Interval between scans for unused cache files.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a cache file must be unused before it is removed. A watcher that cannot reach a server
 /// retries at shorter intervals, so its file is kept.
@@ -57,25 +57,25 @@ pub struct CachingClient {
     cache: Arc<CacheDir>,
 }
 
-/// The cache directory and the usage of its files.
+/// The cache directory, and a record of which files in it are in use.
 struct CacheDir {
     dir: PathBuf,
     opened: Instant,
     files: Mutex<HashMap<String, FileUsage>>,
-    /// When a watch last received an event.
+    /// The time at which any watch last received an event.
     last_event: Mutex<Option<Instant>>,
-    /// Held by the one watcher that retries an unavailable server.
+    /// A lock that lets only one watcher at a time retry an unavailable API server.
     retry_lock: tokio::sync::Mutex<()>,
 }
 
 struct FileUsage {
-    /// Whether a watch currently holds the [`FileLock`].
+    /// Whether a watch currently has exclusive write access to this cache file.
     locked: bool,
     last_used: Instant,
 }
 
 impl CachingClient {
-    /// Wraps `inner`, with the cache in `dir`. The directory is created with mode 0700.
+    /// Wraps the client `inner` with a cache in the directory `dir`, which is created with mode 0700.
     pub fn open(inner: SharedClient, dir: &Path, tasks: &Tasks) -> std::io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -143,7 +143,7 @@ fn short_sha256_hex(text: &str) -> String {
 }
 
 impl CacheDir {
-    /// Marks a file as used and tries to lock it for writing.
+    /// Marks a cache file as used and tries to lock it for writing.
     fn try_lock(self: &Arc<Self>, name: &str) -> Option<FileLock> {
         let mut files = self.files.lock();
         let now = Instant::now();
@@ -156,7 +156,7 @@ impl CacheDir {
         Some(FileLock { cache: self.clone(), name: name.to_owned() })
     }
 
-    /// Removes files that have been unused for a while, in particular the Secrets of deleted pods.
+    /// Removes cache files that have been unused for a while, in particular the Secrets of deleted pods.
     fn remove_unused(&self) -> std::io::Result<()> {
         if self.opened.elapsed() < UNUSED_AGE_MAX {
             return Ok(());
@@ -205,13 +205,13 @@ impl Drop for FileLock {
     }
 }
 
-/// A watch whose events are written to a journal.
+/// A watch whose events are also written to a cache file.
 struct RecordingWatch {
     inner: Watch,
     cache: Arc<CacheDir>,
     path: PathBuf,
     lock: Option<FileLock>,
-    /// The initial objects, buffered until the bookmark that ends them.
+    /// The watch's initial objects, buffered until the `initial-events-end` bookmark.
     initial: Option<Vec<bytes::Bytes>>,
     journal: Option<Journal>,
     next_flush: tokio::time::Instant,
@@ -396,7 +396,8 @@ async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     journal_or_warn(tokio::task::spawn_blocking(open).await)
 }
 
-/// Returns a finite watch of the cached objects, or `status` if there is no usable cache.
+/// Returns a watch that replays the cached objects and then ends, or the error `status` if there is no
+/// usable cache.
 async fn replay_cached_objects(path: PathBuf, status: Status) -> Result<Watch> {
     let load = move || journal::load(&path);
     let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;

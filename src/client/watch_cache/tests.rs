@@ -148,7 +148,7 @@ fn failed_journal_removes_its_file() {
     assert!(!path.exists());
 
     let mut journal = Journal::replace(&path, 5, &[]).unwrap();
-    // Block the temporary path, so that the compaction triggered by the large change fails.
+    // Put a directory at the temporary file's path, so that compacting the cache file fails.
     std::fs::create_dir(path.with_extension("new")).unwrap();
     let metadata = json!({"name": "a", "resourceVersion": "6"});
     let large = json!({"metadata": metadata, "data": {"text": "x".repeat(1024 * 1024)}});

@@ -78,8 +78,8 @@ impl Approver {
         })
     }
 
-    /// Deletes the issued bootstrap CSRs for a node name. They reserve the name until the Node exists,
-    /// and would later block a replacement machine.
+    /// Deletes the issued bootstrap CSRs for a node name. Such a CSR reserves the name until the Node
+    /// exists, and if kept would block a replacement machine.
     async fn delete_bootstrap_csrs(&self, name: &str, pass: &Pass) -> Result<()> {
         let common_name = format!("{NODE_PREFIX}{name}");
         for csr in self.requests.list("") {
@@ -152,7 +152,8 @@ impl Controller for Approver {
         "csrapproving"
     }
 
-    /// A single worker, so that the second of two CSRs for one name sees the approval of the first.
+    /// Uses a single worker, so that the second of two CSRs for one node name sees the approval of the
+    /// first.
     fn workers(&self) -> usize {
         1
     }
@@ -246,13 +247,13 @@ mod tests {
             approver.node_name_conflict_message(&csr, &parse(&csr).unwrap())
         };
         assert_eq!(name_conflict("a", &theirs), None);
-        // The name is reserved for a machine that has not registered its Node yet.
+        // The node name is reserved for a machine that has not registered its Node yet.
         let reserved = csr("old", "a", &ours, true).to_value().to_string();
         approver.requests.upsert(Bytes::from(reserved));
         assert!(name_conflict("a", &theirs).unwrap().contains("joining as node \"a\" right now"));
         assert_eq!(name_conflict("a", &ours), None);
         assert_eq!(name_conflict("b", &theirs), None);
-        // The Node exists and is annotated with its key.
+        // The Node exists and is annotated with the hash of its machine's key.
         let id = parse(&csr("x", "b", &ours, false)).unwrap().key_id();
         for (name, annotations) in [("b", json!({IDENTITY_KEY: id})), ("master", json!({}))] {
             let node = json!({"metadata": {"name": name, "annotations": annotations}});

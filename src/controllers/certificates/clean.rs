@@ -16,7 +16,7 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
 
-/// The resync period.
+/// The interval at which all CSRs are checked for expiry.
 const PERIOD: Duration = Duration::from_secs(3600);
 /// How long an issued, denied or failed CSR is retained.
 const FINISHED_TTL: SignedDuration = SignedDuration::from_hours(1);

@@ -17,7 +17,7 @@ pub use sign::{Sign, Signer};
 
 use crate::object::csr::SigningRequest;
 
-/// The signer of nodes' client certificates.
+/// The `signerName` of kubelet client certificates.
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 /// The prefix of the common name in a node's certificate.
 pub const NODE_PREFIX: &str = "system:node:";
@@ -41,8 +41,8 @@ fn requested_key_usages(request: &CertificateSigningRequest) -> &[String] {
     request.spec.usages.as_deref().unwrap_or_default()
 }
 
-/// Whether the usages are exactly digital signature and `purpose`, plus optional key encipherment for RSA
-/// keys.
+/// Whether a CSR's key usages are exactly digital signature and `purpose` (such as client auth), plus
+/// optional key encipherment for RSA keys.
 fn has_usages(given: &[String], purpose: &str) -> bool {
     let known = |one: &str| ["digital signature", "key encipherment", purpose].contains(&one);
     let has = |name: &str| given.iter().any(|one| one == name);

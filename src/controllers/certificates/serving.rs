@@ -31,7 +31,7 @@ struct Approver {
     reserved: Reserved,
 }
 
-/// Runs the approver until `tasks` shut down.
+/// Runs the approver of kubelet serving CSRs until shutdown.
 pub(crate) fn start(context: &ControllerContext, reserved: Reserved, tasks: &Tasks) {
     let (account, informers) = ("certificate-controller", &context.informers);
     let client = (context.client_for)(&format!("{ACCOUNTS}{account}"));
@@ -91,7 +91,7 @@ impl Controller for Approver {
             self.requests.subscribe(move |event| {
                 event.new.into_iter().for_each(|request| of_requests.add(request.key()));
             }),
-            // A request may arrive before its Node, or before the Node's new address.
+            // A CSR may arrive before its Node exists or reports its new address, so also watch Nodes.
             self.nodes.subscribe(move |event| {
                 let [old, new] = [event.old, event.new].map(|node| internal_ip(node?));
                 if old != new {

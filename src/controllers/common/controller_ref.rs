@@ -15,7 +15,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::errors::transient_conflict;
 use crate::reconcile::{Change, Object};
 
-/// The relation between a controller and one object.
+/// Whether a controller keeps, adopts, releases or ignores an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnershipDecision {
     Owned,
@@ -129,7 +129,7 @@ async fn release<C: Object, T: Object>(
     }
 }
 
-/// The object's finalizers with one added or removed, as a merge patch value.
+/// Returns the object's finalizer list with one finalizer added or removed, for use in a merge patch.
 pub fn finalizers_patch_value<T: Object>(object: &T, finalizer: &str, present: bool) -> Value {
     let mut finalizers = object.metadata().finalizers.clone().unwrap_or_default();
     finalizers.retain(|name| name != finalizer);
@@ -139,7 +139,8 @@ pub fn finalizers_patch_value<T: Object>(object: &T, finalizer: &str, present: b
     if finalizers.is_empty() { Value::Null } else { json!(finalizers) }
 }
 
-/// Converts a `LabelSelector`. An invalid one, which validation rejects, matches nothing.
+/// Converts a `LabelSelector` to a matcher. An invalid selector, which API validation rejects, matches
+/// nothing.
 pub fn selector_of(selector: &LabelSelector) -> Selector {
     let value = serde_json::to_value(selector).unwrap_or_default();
     Selector::from_label_selector(&value).unwrap_or_else(|_| Selector::nothing())

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::reconcile::queue::DELAY_MAX;
 
-/// Clamps `seconds` to the range from zero to [`DELAY_MAX`].
+/// Converts seconds to a duration, clamped to the range from zero to [`DELAY_MAX`].
 pub fn from_seconds(seconds: impl Into<i64>) -> Duration {
     let seconds: i64 = seconds.into();
     Duration::from_secs(seconds.max(0).unsigned_abs()).min(DELAY_MAX)

@@ -24,7 +24,7 @@ const DELAY: Backoff =
 /// A pod's failure counts only if the pod is younger than this, since a later failure does not indicate a
 /// create-and-fail loop.
 const EARLY_SECONDS: i64 = 120;
-/// Failures are forgotten this long after the last delay has ended.
+/// An owner's pod failures are forgotten this long after its last backoff delay has ended.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 /// The number of failed pods that a ReplicaSet or ReplicationController keeps for inspection.
 const FAILED_PODS_MAX: usize = 5;
@@ -33,9 +33,9 @@ const FAILED_PODS_MAX: usize = 5;
 struct OwnerBackoff {
     failures: u32,
     until: Duration,
-    /// The owner's generation. A spec change resets the backoff.
+    /// The `metadata.generation` of the pods' owner. A spec change resets the backoff.
     generation: Option<i64>,
-    /// The reason of the last pod failure, until a BackOff event has reported it.
+    /// The reason for the last pod failure, if no BackOff event has reported it yet.
     unreported: Option<String>,
 }
 
@@ -52,7 +52,8 @@ pub fn eviction(pod: &Pod) -> Option<&str> {
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }
 
-/// The reason why a long-running pod has terminated or is evicted; `None` for an ordinary deletion.
+/// Returns the reason why a long-running pod has terminated or is being evicted; `None` for an ordinary
+/// deletion.
 pub fn failure(pod: &Pod) -> Option<&str> {
     let status = pod.status.as_ref().filter(|_| is_terminal(pod) && !pod.is_deleting());
     status.and_then(|it| it.reason.as_deref().or(it.phase.as_deref())).or(eviction(pod))
@@ -74,8 +75,8 @@ impl FailureBackoff {
         Self { by_owner: Arc::default(), clock }
     }
 
-    /// Subscribes to pods whose controller is of kind `kind`, and records a failure for that controller
-    /// the first time `cause` returns a reason for a recently created pod.
+    /// Watches the pods of controllers of this `kind`. The first time that a recently created pod fails,
+    /// as judged by the callback `cause`, records a failure for its controller.
     pub fn watch(
         &self,
         pods: &Informer<Pod>,
@@ -110,7 +111,8 @@ impl FailureBackoff {
         }
     }
 
-    /// How long the owner must wait before it creates pods. One event reports each delay.
+    /// Returns how long the owner must back off before it creates pods. Records one BackOff event per
+    /// delay.
     pub fn wait<T: Object>(&self, pass: &Pass, owner: &T) -> Option<Duration> {
         let mut by_owner = self.by_owner.lock();
         let backoff = by_owner.get_mut(owner.uid())?;

@@ -1,4 +1,4 @@
-//! Informer event handlers that map an object to the keys to enqueue.
+//! Informer event handlers that map a changed object to the work queue keys to reconcile.
 
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{Informer, Subscription};
@@ -14,7 +14,8 @@ pub fn enqueue_self<T: Object>(objects: &Informer<T>, queue: &Queue<ObjectKey>) 
     })
 }
 
-/// Enqueues the [`owner_keys`] of the old and the new object on each event of `dependents`.
+/// Registers a handler that enqueues the owners of a dependent object, before and after each change to
+/// it; see [`owner_keys`].
 pub fn enqueue_owners<O: Object, T: Object>(
     dependents: &Informer<T>,
     owners: &Informer<O>,
@@ -29,8 +30,8 @@ pub fn enqueue_owners<O: Object, T: Object>(
     })
 }
 
-/// Returns the key in an object's ControllerRef if that is of kind `O`. For an orphan, returns the keys
-/// of all `owners` that could adopt it.
+/// Returns the work queue key of an object's controller if that is of kind `O`. For an orphan, returns
+/// the keys of all `owners` that could adopt it.
 pub fn owner_keys<O: Object, T: Object>(
     object: &T,
     owners: &Informer<O>,

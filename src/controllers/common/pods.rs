@@ -25,12 +25,12 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Maximum length of an object name. The API server truncates `generateName` further, to 58.
 const NAME_BYTES_MAX: usize = 253;
 
-/// `status.phase`, or "".
+/// Returns the pod's `status.phase`, or "" if it is unset.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("")
 }
 
-/// `spec.nodeName`, or "".
+/// Returns the pod's `spec.nodeName`, or "" if it is unscheduled.
 pub fn node_name(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("")
 }
@@ -41,7 +41,7 @@ static BY_NODE: IndexBy<Pod> = IndexBy(|pod| {
     if node.is_empty() { Vec::new() } else { vec![node.to_owned()] }
 });
 
-/// Adds the index that [`on_node`] needs.
+/// Adds the `spec.nodeName` index, which [`on_node`] needs, to a pod informer.
 pub fn index_by_node(pods: &Informer<Pod>) {
     pods.add_index(&BY_NODE);
 }
@@ -51,7 +51,7 @@ pub fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
     pods.by_index(&BY_NODE, node)
 }
 
-/// A strategic merge patch that sets these conditions and keeps the others.
+/// Builds a strategic merge patch that sets these pod conditions and keeps the others.
 pub fn set_conditions_patch(pod: &Pod, conditions: &[Value]) -> Change {
     let body = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": conditions}});
     Change::Patch { target: pod.target().sub("status"), kind: PatchKind::Strategic, body }
@@ -89,7 +89,8 @@ pub fn is_ready(pod: &Pod) -> bool {
     ready_since(pod).is_some()
 }
 
-/// The time until the pod is available: zero if it is, `None` if it is not ready.
+/// Returns the time until the pod has been ready for `minReadySeconds`: zero if it is already available,
+/// `None` if it is not ready.
 pub fn time_until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
     let since = ready_since(pod)?;
     if min_ready_seconds <= 0 {
@@ -105,7 +106,7 @@ fn deletion_cost(pod: &Pod) -> i32 {
     pod.annotation(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
-/// The highest restart counts among the containers and among the init containers.
+/// Returns a pod's highest container restart count and its highest init container restart count.
 fn max_restart_counts(pod: &Pod) -> (i32, i32) {
     let Some(status) = &pod.status else { return (0, 0) };
     let highest = |list: &Option<Vec<ContainerStatus>>| {
@@ -114,15 +115,16 @@ fn max_restart_counts(pod: &Pod) -> (i32, i32) {
     (highest(&status.container_statuses), highest(&status.init_container_statuses))
 }
 
-/// The base-2 logarithm of an age, so that pods of similar age tie and are deleted in random order.
+/// Returns the base-2 logarithm of the time since `since`, so that pods of similar age rank equally for
+/// scale-down and are deleted in random order.
 fn log2_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
     let Some(since) = since else { return -1 };
     let age = now.duration_since(since).as_nanos();
     if age <= 0 { -1 } else { i64::from(127 - age.leading_zeros()) }
 }
 
-/// Sorts pods in deletion order (upstream's `ActivePodsWithRanks`). `related` has the pods of all
-/// ReplicaSets with the same owner.
+/// Sorts pods in scale-down order (upstream's `ActivePodsWithRanks`). `related`, the pods of all
+/// ReplicaSets with the same owner, is used to prefer pods on nodes with more replicas.
 pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
     let mut on_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| is_active(pod)) {

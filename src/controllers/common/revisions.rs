@@ -1,7 +1,7 @@
 //! ControllerRevisions: the numbered template history of a DaemonSet or StatefulSet.
 //!
-//! The data is a patch, because `kubectl rollout undo` applies it to the live object (upstream's
-//! `pkg/controller/history`).
+//! A revision's `data` is a patch, because `kubectl rollout undo` applies it to the live object
+//! (upstream's `pkg/controller/history`).
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
 use crate::stdx::ids;
 
-/// The pod label that identifies its revision. It has the revision's hash for a DaemonSet, whose
-/// revisions carry the same label, and the revision's name for a StatefulSet.
+/// The label that identifies a pod's ControllerRevision. Its value is the revision's hash for a
+/// DaemonSet, whose revisions carry the same label, and the revision's name for a StatefulSet.
 pub const HASH: &str = "controller-revision-hash";
 /// Maximum length of the owner's name within a revision's name.
 const PREFIX_BYTES_MAX: usize = 223;
@@ -30,17 +30,18 @@ pub fn data(template: &PodTemplateSpec) -> Value {
     json!({"spec": {"template": template}})
 }
 
-/// Whether the `data` field of a ControllerRevision equals `data`.
+/// Whether a ControllerRevision stores exactly this pod template patch.
 pub fn has_data(revision: &ControllerRevision, data: &Value) -> bool {
     revision.data.as_ref().is_some_and(|stored| stored.0 == *data)
 }
 
-/// The value of a revision's [`HASH`] label.
+/// Returns a ControllerRevision's `controller-revision-hash` label.
 pub fn hash(revision: &ControllerRevision) -> &str {
     revision.label(HASH).unwrap_or("")
 }
 
-/// FNV-1a of the data and the collision count, encoded for use in a name.
+/// Returns the FNV-1a hash of a ControllerRevision's data and the collision count, encoded for use in its
+/// name.
 fn revision_hash(data: &Value, collisions: Option<i32>) -> String {
     let json = serde_json::to_vec(data).unwrap_or_default();
     let collisions = collisions.filter(|count| *count > 0).map(|count| count.to_string());
@@ -57,7 +58,7 @@ pub fn extract_pod_template(revision: &ControllerRevision) -> PodTemplateSpec {
     serde_json::from_value(template.unwrap_or_default()).unwrap_or_default()
 }
 
-/// Builds a revision of `owner`, with its hash in the label `label`.
+/// Builds a ControllerRevision for `owner`, with its hash as the value of the label `label`.
 pub fn new_revision<C: Object>(
     owner: &C,
     template: &PodTemplateSpec,
@@ -103,18 +104,18 @@ pub async fn create(
     }
 }
 
-/// Changes the number of a revision.
+/// Sets the `revision` number of a ControllerRevision.
 pub async fn renumber(pass: &Pass, revision: &ControllerRevision, number: i64) -> Result<()> {
     pass.apply(Change::merge(revision, json!({"revision": number}))).await.map(drop)
 }
 
-/// The highest revision number, or 0.
+/// Returns the highest `revision` number among the ControllerRevisions, or 0 if there are none.
 pub fn highest_revision_number(revisions: &[Arc<ControllerRevision>]) -> i64 {
     revisions.iter().map(|revision| revision.revision).max().unwrap_or(0)
 }
 
-/// Deletes the oldest revisions beyond `limit`, except those that are live. `revisions` must not include
-/// the current one.
+/// Deletes the oldest ControllerRevisions beyond the history `limit`, except those still in use.
+/// `revisions` must not include the current one.
 pub async fn truncate_history(
     pass: &Pass,
     revisions: &[Arc<ControllerRevision>],

@@ -16,7 +16,7 @@ use crate::reconcile::{Object, ObjectKey};
 
 /// The label on the Endpoints and slices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
-/// The annotation with the time of the change that triggered an update.
+/// The annotation with the time of the Pod or Service change that triggered an endpoints update.
 pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 /// The Service's selector, or `None` if its endpoints are user-managed or it is an ExternalName.
@@ -33,7 +33,7 @@ pub fn has_cluster_ip(service: &Service) -> bool {
     !matches!(address, "" | "None")
 }
 
-/// `spec.publishNotReadyAddresses`.
+/// Whether the Service sets `spec.publishNotReadyAddresses`.
 pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }
@@ -43,7 +43,7 @@ pub fn can_be_endpoint(pod: &Pod, include_terminating: bool) -> bool {
     !is_terminal(pod) && !addresses(pod).is_empty() && (include_terminating || !pod.is_deleting())
 }
 
-/// `status.podIPs`.
+/// Returns the pod's IP addresses (`status.podIPs`).
 pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
     let Some(status) = &pod.status else { return Vec::new() };
     let many = status.pod_ips.iter().flatten().map(|it| it.ip.as_str());
@@ -74,9 +74,9 @@ pub fn target_ref(pod: &Pod) -> ObjectReference {
 pub struct Port {
     /// The Service port's name, or "".
     pub name: String,
-    /// The pod's port.
+    /// The resolved target port on the pod.
     pub port: i32,
-    /// TCP, UDP or SCTP.
+    /// The port's protocol: TCP, UDP or SCTP.
     pub protocol: String,
     /// The `appProtocol` of the Service port.
     pub app_protocol: Option<String>,
@@ -131,8 +131,9 @@ fn find_port(pod: &Pod, wanted: &ServicePort) -> Option<i32> {
     found.map(|port| port.container_port)
 }
 
-/// The latest of the Service's creation time and its pods' readiness transitions. Upstream tracks each
-/// pod's time instead; the value is only used for a latency metric.
+/// Returns the `last-change-trigger-time`: the latest of the Service's creation time and its pods'
+/// readiness transitions. Upstream tracks each pod's time instead; the value is only used for a latency
+/// metric.
 pub fn last_change_trigger_time<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,

@@ -84,7 +84,7 @@ fn build_scheduled_job(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: 
     }
 }
 
-/// One reconcile of a CronJob, with the status being built.
+/// The state of one reconcile of a CronJob, including the status that it will write.
 struct CronJobSync<'a> {
     pass: &'a Pass,
     cron: &'a CronJob,

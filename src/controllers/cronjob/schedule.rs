@@ -1,6 +1,6 @@
 //! Computes the most recent due time of a CronJob and the delay until the next one.
 //!
-//! Only the latest missed time is run, so a control plane outage does not cause a burst of Jobs
+//! Only the latest missed run is started, so a control plane outage does not cause a burst of Jobs
 //! (upstream's `mostRecentScheduleTime`).
 
 use std::time::Duration;
@@ -12,25 +12,26 @@ use k8s_openapi::api::batch::v1::CronJob;
 use crate::controllers::common::duration;
 use crate::object::schedule::Schedule;
 
-/// Added to the requeue delay so that the scheduled time has certainly passed.
+/// A margin added to the requeue delay, so that the next scheduled time has passed when the CronJob is
+/// reconciled.
 const DELTA: Duration = Duration::from_millis(100);
-/// The number of missed times above which a warning event is recorded.
+/// The number of missed CronJob runs above which a warning event is recorded.
 const MISSED_MAX: i64 = 100;
 
 /// A CronJob with its parsed schedule and time zone.
 pub struct CronSchedule<'a> {
     pub cron: &'a CronJob,
     pub schedule: Schedule,
-    /// `spec.timeZone`, or UTC.
+    /// The CronJob's `spec.timeZone`, or UTC if it is unset.
     pub zone: TimeZone,
 }
 
 /// The scheduled times that have passed since the last run.
 #[derive(Debug, PartialEq)]
 struct MissedRuns {
-    /// The start of the period that was searched.
+    /// The start of the period that was searched for missed runs.
     since: Timestamp,
-    /// The most recent scheduled time.
+    /// The scheduled time of the most recent missed run.
     latest: Option<Timestamp>,
     count: i64,
 }
@@ -56,7 +57,7 @@ impl CronSchedule<'_> {
         let Some(second) = self.next_run_after(first).filter(|second| *second <= now) else {
             return Ok(MissedRuns { since, latest: Some(first), count: 1 });
         };
-        // Many times may have been missed, so skip close to `now` and iterate from there.
+        // Many runs may have been missed, so skip close to `now` instead of iterating over all of them.
         let between = second.duration_since(first).as_secs();
         if between < 1 {
             return Err("time difference between two schedules is less than 1 second".to_owned());
@@ -71,7 +72,8 @@ impl CronSchedule<'_> {
         Ok(MissedRuns { since, latest, count })
     }
 
-    /// Returns the most recent due time, and whether too many were missed before it.
+    /// Returns the most recent scheduled time that is due, and whether too many runs were missed before
+    /// it.
     pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<(Timestamp, bool)>, String> {
         let missed = self.missed_runs(now, true)?;
         Ok(missed.latest.map(|latest| (latest, missed.count > MISSED_MAX)))

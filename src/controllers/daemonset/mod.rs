@@ -1,8 +1,8 @@
 //! The DaemonSet controller: runs one pod on each eligible node.
 //!
 //! Which pods to create and delete is a function of the nodes, the pods and the time (`placement.rs`,
-//! `plan.rs`, `update.rs`). This file reads the caches, applies the result and maintains the
-//! ControllerRevisions (upstream's `pkg/controller/planner`).
+//! `plan.rs`, `update.rs`). This file reads the informer caches, applies the result and maintains the
+//! ControllerRevisions (upstream's `pkg/controller/daemon`).
 
 mod placement;
 mod plan;
@@ -157,7 +157,8 @@ impl DaemonSetController {
         let steps = planner.plan(&nodes, by_node, &mut self.failures.lock(), clock);
         let requeue_after = steps.requeue_after;
         if !steps.is_empty() {
-            // The rolling update counts pods, so it waits until these changes are in the cache.
+            // A rolling update counts pods, so skip it until the informer has seen these creations and
+            // deletions.
             self.apply_steps(pass, set, planner.placement, steps).await?;
         } else if update::is_rolling(set) {
             let steps = planner.rolling_update(set, &nodes, by_node);
@@ -221,7 +222,7 @@ fn selector(set: &DaemonSet) -> Selector {
     set.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
-/// The node fields that decide whether it runs a daemon pod.
+/// Returns a node's labels and taints, which decide whether it runs a daemon pod.
 fn node_labels_and_taints(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
     (node.metadata.labels.clone(), node.spec.as_ref().and_then(|spec| spec.taints.clone()))
 }

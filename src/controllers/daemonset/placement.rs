@@ -16,7 +16,7 @@ use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 use crate::reconcile::predicates::{node_affinity_matches, untolerated};
 
-/// The pod label with the template generation, which predates the revision hash.
+/// The pod label that holds the DaemonSet's template generation. It predates `controller-revision-hash`.
 const GENERATION_LABEL: &str = "pod-template-generation";
 /// The DaemonSet annotation with the template generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
@@ -67,7 +67,7 @@ fn add_toleration(spec: &mut PodSpec, (key, effect): (&str, &str)) {
 pub struct Placement {
     /// The daemon pod, before the affinity that pins it to one node is added.
     pod: Pod,
-    /// `spec.template.spec.nodeName`, or "".
+    /// The node name that the pod template sets in `spec.nodeName`, or "" if it sets none.
     pinned_node: String,
     hash: String,
     generation: Option<String>,
@@ -93,7 +93,7 @@ impl Placement {
         Self { pod, pinned_node, hash: hash.to_owned(), generation }
     }
 
-    /// Checks the node's name, labels and taints against the pod.
+    /// Decides from a node's name, labels and taints whether it should run the daemon pod.
     pub fn node_eligibility(&self, node: &Node) -> NodeEligibility {
         let elsewhere = !self.pinned_node.is_empty() && self.pinned_node != node.name();
         if elsewhere || !node_affinity_matches(&self.pod, node) {

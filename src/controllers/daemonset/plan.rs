@@ -16,13 +16,14 @@ use crate::reconcile::{EventType, Object};
 
 /// The initial backoff for replacing a failed pod on one node. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// The maximum backoff. It is reset after twice this time without a failure.
+/// The maximum backoff for replacing a failed daemon pod. The backoff is reset after twice this time
+/// without a failure.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// A DaemonSet's pods by the node that they are bound or pinned to.
 pub type ByNode = BTreeMap<String, Vec<Arc<Pod>>>;
 
-/// DaemonSet uid, generation and node name.
+/// The key of a failed pod's backoff: DaemonSet UID, DaemonSet generation and node name.
 pub type FailureKey = (String, i64, String);
 
 /// The backoff state of failed pods. It is in memory only, so a restart resets the backoff.
@@ -55,20 +56,20 @@ pub struct PlannedPodChanges {
     pub create: Vec<String>,
     /// The pods to delete.
     pub delete: Vec<Arc<Pod>>,
-    /// Events: type, reason, message.
+    /// The events to record on the DaemonSet, as (type, reason, message).
     pub events: Vec<(EventType, &'static str, String)>,
     /// The delay until a failed pod may be replaced.
     pub requeue_after: Option<Duration>,
 }
 
 impl PlannedPodChanges {
-    /// Whether there is nothing to do.
+    /// Whether the plan has no changes to apply.
     pub fn is_empty(&self) -> bool {
         self.create.is_empty() && self.delete.is_empty()
     }
 }
 
-/// The planning inputs of one DaemonSet.
+/// The inputs for planning one DaemonSet's pod creations and deletions.
 pub struct Planner<'a> {
     pub uid: &'a str,
     pub generation: i64,
@@ -76,7 +77,7 @@ pub struct Planner<'a> {
     /// Whether `maxSurge` is positive, so that a new pod starts next to the old one.
     pub surges: bool,
     pub placement: &'a Placement,
-    /// Wall-clock time.
+    /// The current wall-clock time.
     pub now: Timestamp,
 }
 
@@ -86,7 +87,8 @@ impl Planner<'_> {
         time_until_available(pod, self.min_ready_seconds, self.now) == Some(Duration::ZERO)
     }
 
-    /// Plans the creations and deletions for all nodes. `clock` is monotonic.
+    /// Plans the daemon pod creations and deletions for all nodes. `clock` is the monotonic time, used
+    /// for the failed-pod backoff.
     pub fn plan(
         &self,
         nodes: &[Arc<Node>],
@@ -125,7 +127,7 @@ impl Planner<'_> {
         steps
     }
 
-    /// Plans the deletion of failed and succeeded pods, and returns the others.
+    /// Plans the deletion of a node's Failed and Succeeded daemon pods, and returns the remaining pods.
     fn delete_finished(
         &self,
         node: &Node,
@@ -167,8 +169,8 @@ impl Planner<'_> {
         running
     }
 
-    /// Keeps one pod per node. With surge it keeps one old and one new pod until the new one is
-    /// available.
+    /// Plans the deletion of surplus daemon pods on a node. With `maxSurge`, one old and one new pod are
+    /// kept until the new one is available.
     fn delete_duplicates(&self, running: &[Arc<Pod>], steps: &mut PlannedPodChanges) {
         if !self.surges {
             steps.delete.extend(running.iter().skip(1).cloned());

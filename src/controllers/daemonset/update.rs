@@ -20,7 +20,8 @@ pub fn is_rolling(set: &DaemonSet) -> bool {
         == "RollingUpdate"
 }
 
-/// Resolves `maxSurge` and `maxUnavailable` for `wanted` nodes.
+/// Resolves `maxSurge` and `maxUnavailable` to pod counts. Percentages refer to `wanted`, the number of
+/// nodes that should run the pod.
 pub fn max_surge_and_unavailable(set: &DaemonSet, wanted: i32) -> (usize, usize) {
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
@@ -29,7 +30,8 @@ pub fn max_surge_and_unavailable(set: &DaemonSet, wanted: i32) -> (usize, usize)
     (count(rolling.max_surge.as_ref()), count(rolling.max_unavailable.as_ref()))
 }
 
-/// A node's updated and old pod, ignoring terminating ones. `None` if it has more than one of either.
+/// Returns a node's up-to-date and outdated daemon pod, ignoring terminating ones. `None` if it has more
+/// than one of either.
 fn new_and_old<'a>(
     planner: &Planner<'_>,
     node_pods: &'a [Arc<Pod>],
@@ -62,7 +64,8 @@ impl Planner<'_> {
         }
         let count = i32::try_from(wanted.len()).unwrap_or(i32::MAX);
         match max_surge_and_unavailable(set, count) {
-            // With both limits at 0 the update could never progress, so allow one unavailable pod.
+            // If `maxSurge` and `maxUnavailable` are both 0, allow one unavailable pod so the update can
+            // progress.
             (0, 0) => self.plan_update_without_surge(&pods, 1),
             (0, unavailable) => self.plan_update_without_surge(&pods, unavailable),
             (surge, _) => self.plan_update_with_surge(&pods, &wanted, surge),

@@ -20,7 +20,7 @@ use crate::reconcile::{Change, Object};
 #[derive(Debug, PartialEq)]
 pub struct Step {
     pub change: Change,
-    /// The message of a ScalingReplicaSet event.
+    /// The message of the ScalingReplicaSet event to record, if any.
     pub event: Option<String>,
 }
 
@@ -33,7 +33,7 @@ pub struct Plan {
     pub revision: Option<String>,
     /// The Deployment's new status.
     pub status: Option<DeploymentStatus>,
-    /// The delay after which to requeue, for the progress deadline.
+    /// The delay after which to requeue the Deployment to check its progress deadline.
     pub requeue_after: Option<Duration>,
 }
 
@@ -72,7 +72,7 @@ pub fn plan(
 }
 
 struct PlannedReplicaSet {
-    /// The stored object; `None` if it is to be created.
+    /// The ReplicaSet as it is stored; `None` if it is to be created.
     before: Option<Arc<ReplicaSet>>,
     set: ReplicaSet,
     event: Option<String>,
@@ -85,7 +85,7 @@ struct Planner<'a> {
     /// The Deployment's ReplicaSets, oldest first.
     sets: Vec<PlannedReplicaSet>,
     newest: Option<usize>,
-    /// The current status, with the conditions that this reconcile has set.
+    /// The Deployment's current status, with the conditions that this reconcile has set.
     status: DeploymentStatus,
     revision: Option<String>,
 }
@@ -230,7 +230,7 @@ impl<'a> Planner<'a> {
         let to_add = allowed - self.total_replicas();
         let mut active: Vec<usize> =
             (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();
-        // Largest first; ties go to the newer when scaling up and to the older when scaling down.
+        // Largest ReplicaSet first; on a tie, the newer when scaling up and the older when scaling down.
         let age = |index: &usize| if to_add > 0 { usize::MAX - *index } else { *index };
         active.sort_by_key(|index| (-self.size(*index), age(index)));
         let mut added = 0;

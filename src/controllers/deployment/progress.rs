@@ -17,7 +17,7 @@ use crate::reconcile::Object;
 /// The value of `progressDeadlineSeconds` that disables the deadline.
 const NO_DEADLINE: i32 = i32::MAX;
 
-/// Builds a condition with both times set to `now`.
+/// Builds a Deployment condition with `lastUpdateTime` and `lastTransitionTime` set to `now`.
 pub fn new_condition(
     kind: &str,
     status: &str,
@@ -35,7 +35,7 @@ pub fn new_condition(
     }
 }
 
-/// Returns the condition of this type.
+/// Returns the Deployment's condition of the given type.
 pub fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCondition> {
     status.conditions.iter().flatten().find(|condition| condition.type_ == kind)
 }
@@ -67,7 +67,7 @@ fn remove_condition(status: &mut DeploymentStatus, kind: &str) {
     }
 }
 
-/// `spec.progressDeadlineSeconds`, unless the deadline is disabled.
+/// Returns the Deployment's `spec.progressDeadlineSeconds`, or `None` if the deadline is disabled.
 pub fn deadline(deployment: &Deployment) -> Option<i32> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
     (seconds != NO_DEADLINE).then_some(seconds)
@@ -102,7 +102,8 @@ pub fn sync_paused_condition(
     set_condition(&mut status.conditions, new);
 }
 
-/// Computes the replica counts and the Available condition. Other conditions come from `base`.
+/// Computes a Deployment's replica counts and Available condition. Other conditions are copied from the
+/// status `base`.
 pub fn compute_status(
     deployment: &Deployment,
     base: &DeploymentStatus,
@@ -211,7 +212,8 @@ pub fn rollout_status(
             if let Some(present) = present.filter(|present| present.status == "True") {
                 new.last_transition_time = present.last_transition_time;
             }
-            // Remove it first, so that `lastUpdateTime` advances even if status and reason are unchanged.
+            // Remove Progressing first, so that `lastUpdateTime` advances even if its status and reason
+            // stay.
             remove_condition(&mut status, "Progressing");
             set_condition(&mut status.conditions, new);
         } else if timed_out(deployment, &status, now) {

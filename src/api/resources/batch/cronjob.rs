@@ -20,7 +20,8 @@ use crate::object::{Value, meta};
 
 pub(in super::super) struct CronJob;
 
-/// Job names are limited to 63 bytes, and the controller appends "-" and a ten-digit timestamp.
+/// Maximum length of a CronJob's name. Job names are limited to 63 bytes, and the controller appends "-"
+/// and a ten-digit timestamp.
 const NAME_BYTES_MAX: usize = 52;
 
 impl Strategy for CronJob {

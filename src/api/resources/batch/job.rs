@@ -29,7 +29,7 @@ pub(in super::super) struct Job;
 /// The generated pod labels for the Job's UID and name, each in its legacy and prefixed form.
 const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
-/// The default `backoffLimit`.
+/// The default `backoffLimit` of a Job.
 const BACKOFF_LIMIT: i64 = 6;
 
 /// Applies the defaults of a JobSpec.

@@ -1,4 +1,4 @@
-//! The batch group.
+//! The `batch` API group: Job and CronJob.
 
 pub(super) mod cronjob;
 pub(super) mod job;

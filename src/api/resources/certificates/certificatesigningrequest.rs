@@ -292,7 +292,8 @@ fn conditions_of_type<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Ite
     list_at(object, &["status", "conditions"]).iter().filter(move |item| item["type"] == kind)
 }
 
-/// Validates a base64-encoded PEM certificate request. The signer verifies its signature.
+/// Validates the encoding of a CSR's `spec.request` (base64 PEM). Its signature is verified later, by the
+/// signer.
 fn check_request(encoded: &str) -> Result<(), String> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let block = Pem::iter_from_buffer(&bytes).next().and_then(Result::ok);

@@ -13,7 +13,7 @@ pub(in super::super) const LEASE: DeclarativeStrategy = DeclarativeStrategy {
     ],
     create_on_update: true,
     unconditional: false,
-    // Every node renews its Lease every ten seconds, so let these writes share an fsync.
+    // Every node renews its Lease every ten seconds, so batch Lease updates into one fsync.
     patient_updates: true,
     columns: &[string_column("Holder"), AGE],
     cells: &[CellSource::Text(&["spec", "holderIdentity"]), CellSource::Age],

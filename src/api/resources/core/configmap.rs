@@ -75,7 +75,7 @@ fn validate_config_map(root: &Field, out: &mut Errors) {
         bytes += decoded_len(value.str_or_empty());
     }
     if bytes > DATA_BYTES_MAX {
-        // Upstream prints an empty field path as "[]".
+        // The size error has no field path, which upstream prints as "[]".
         out.push(FieldError::too_long("[]", DATA_BYTES_MAX));
     }
 }

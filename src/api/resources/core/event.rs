@@ -20,11 +20,11 @@ use crate::object::{Gvk, Map, Value, meta};
 use crate::stdx::limits::EVENT_TTL;
 
 pub(in super::super) struct Event {
-    /// True for `events.k8s.io/v1`, false for core `v1`.
+    /// Whether this strategy serves `events.k8s.io/v1` Events rather than core `v1` Events.
     pub(in super::super) events_api: bool,
 }
 
-/// Renamed fields, as (core name, events.k8s.io name).
+/// Event fields whose names differ between the API groups, as (core name, events.k8s.io name).
 const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("involvedObject", "regarding"),
     ("source", "deprecatedSource"),
@@ -34,7 +34,7 @@ const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("count", "deprecatedCount"),
     ("reportingComponent", "reportingController"),
 ];
-/// Fields that are immutable through events.k8s.io.
+/// Event fields that cannot be updated through the events.k8s.io API.
 const IMMUTABLE: &[&str] = &[
     "involvedObject",
     "reason",
@@ -97,7 +97,7 @@ fn convert_field_names(object: Value, to: &Gvk) -> Value {
     Value::Object(map)
 }
 
-/// Converts an event to the core form if necessary.
+/// Converts an events.k8s.io Event to a core `v1` Event. A core Event is returned unchanged.
 fn to_core_event(object: &Value) -> Cow<'_, Value> {
     if is_events_api(object) {
         Cow::Owned(convert_field_names(object.clone(), &Gvk::new("", "v1", "Event")))
@@ -251,7 +251,7 @@ impl Strategy for Event {
     }
 }
 
-/// Validates the rules that apply in both API groups.
+/// Validates the Event rules that apply in both the core and events.k8s.io groups.
 fn validate_common(event: &Value, events_api: bool) -> Errors {
     let mut out = Errors::new();
     let root = Field::root(event);

@@ -25,7 +25,8 @@ pub(in super::super) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrateg
     ..DeclarativeStrategy::DEFAULT
 };
 
-/// Ordering constraints, as (lower field, upper field, field to report, message).
+/// Pairs of LimitRange fields that must be ordered, such as `min` <= `max`, as (lower field, upper field,
+/// field to report, message).
 const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
     ("min", "max", "min", "min value {} is greater than max value {}"),
     (

@@ -28,7 +28,7 @@ impl Strategy for Node {
         {
             meta::set(object, &status, capacity);
         }
-        // `podCIDR` mirrors the first entry of `podCIDRs`, and wins if they differ.
+        // `podCIDR` mirrors the first entry of `podCIDRs`, and takes precedence if they differ.
         let first = list_at(object, &["spec", "podCIDRs"]).first().cloned();
         let pod_cidr = meta::text(object, &["spec", "podCIDR"]).to_owned();
         match first {

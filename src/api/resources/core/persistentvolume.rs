@@ -24,7 +24,7 @@ use spec::SOURCES;
 
 pub(in super::super) struct PersistentVolume;
 
-/// The volume sources that nodes can mount.
+/// The PersistentVolume source types that clusterd's kubelet can mount.
 const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
 /// Deprecated beta node labels and their GA replacements.
 const BETA_LABELS: [(&str, &str); 5] = [

@@ -231,7 +231,7 @@ pub(super) fn storage_class_name(object: &Value) -> &str {
     if old.is_empty() { meta::text(object, &["spec", "storageClassName"]) } else { old }
 }
 
-/// Returns the string `spec.<name>`, or `<unset>`.
+/// Returns a string field of the spec for a table cell, or `<unset>` if it has no value.
 pub(super) fn spec_field_or_placeholder<'a>(object: &'a Value, name: &str) -> &'a str {
     meta::at(object, &["spec", name]).and_then(Value::as_str).unwrap_or("<unset>")
 }
@@ -288,7 +288,7 @@ pub(in super::super) fn validate_spec(spec: &Field, out: &mut Errors) {
     validate_access_modes(&modes, out);
     let resources = spec.get("resources");
     let requests = resources.get("requests");
-    // Upstream's field path omits "requests".
+    // Upstream's field path for `resources.requests[storage]` errors omits "requests".
     let storage = resources.map_entry("storage");
     match validate::parse_quantity(requests.map_entry("storage").value()) {
         None => out.push(storage.required("")),

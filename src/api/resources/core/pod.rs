@@ -154,7 +154,7 @@ impl Strategy for Pod {
     }
 }
 
-/// Validates the rules that apply to both creates and updates.
+/// Runs the Pod validation that applies to both creates and updates.
 fn validate(object: &Value) -> Errors {
     let mut out = Errors::new();
     let root = Field::root(object);

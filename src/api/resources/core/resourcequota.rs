@@ -124,7 +124,7 @@ fn validate_quota_spec(spec: &Field, out: &mut Errors) {
         out,
     );
     for requirement in expressions.items() {
-        // Upstream's field paths omit the index.
+        // Upstream omits the `matchExpressions` index from the field paths of scope selector errors.
         let scope = expressions.named_child("scopeName", requirement.get("scopeName").value());
         let operator = expressions.named_child("operator", requirement.get("operator").value());
         let values = expressions.named_child("values", requirement.get("values").value());

@@ -146,7 +146,7 @@ fn validate_json_object(field: &Field, out: &mut Errors) {
     let message = match serde_json::from_slice::<Value>(&bytes) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(_) => "json: cannot unmarshal value into a map".to_owned(),
-        // Report only the position, because the parser's message could quote the secret.
+        // Report only the line and column, because the JSON parser's message could quote secret data.
         Err(error) => format!("invalid JSON at line {} column {}", error.line(), error.column()),
     };
     out.push(field.invalid_with_value("<secret contents redacted>", message));

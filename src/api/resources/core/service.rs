@@ -22,7 +22,7 @@ use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Map, Value, meta};
 
-/// The Service strategy. Cluster IP and node port allocation is delegated to `allocate`.
+/// The API strategy for Service. The `api::allocate` module allocates cluster IPs and node ports.
 pub(in super::super) struct Service;
 
 /// The default timeout of `sessionAffinity: ClientIP`.

@@ -10,7 +10,7 @@ pub(in super::super) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStr
     ..DeclarativeStrategy::DEFAULT
 };
 
-/// Drops everything except the name from Secret references.
+/// Clears every field except `name` in a ServiceAccount's Secret references.
 fn keep_only_secret_names(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
     for secret in list_items_mut(map, "secrets").filter_map(Value::as_object_mut) {

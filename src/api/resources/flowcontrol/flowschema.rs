@@ -110,7 +110,8 @@ fn validate_reserved_precedence(root: &Field, out: &mut Errors) {
     }
 }
 
-/// Validates a required list in which `*` must be the only item. Returns whether it has no `*`.
+/// Validates a required list, such as `verbs`, in which `*` may not be combined with other items. Returns
+/// whether the list has no `*`.
 fn validate_wildcard_list(list: &Field, what: &str, out: &mut Errors) -> bool {
     validate::require_non_empty(list, out);
     let wildcard = list.items().any(|item| item.str_or_empty() == "*");

@@ -79,7 +79,7 @@ fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
 }
 
 fn validate_class_annotation(root: &Field, out: &mut Errors) {
-    // Check only on create, because existing objects may already have conflicting values.
+    // Compare the class annotation with `ingressClassName` only on create: stored Ingresses may conflict.
     if !meta::resource_version(root.value()).is_empty() {
         return;
     }

@@ -80,7 +80,8 @@ fn validate_init_containers(spec: &Field, context: &PodValidationContext, out: &
     }
 }
 
-/// Fields forbidden in ephemeral containers, which are added later and have no guarantees.
+/// Fields forbidden in ephemeral containers, which are added to a running pod and have no resource or
+/// restart guarantees.
 const FORBIDDEN_IN_EPHEMERAL: &[&str] = &[
     "ports",
     "resources",
@@ -126,7 +127,7 @@ fn validate_ephemeral_containers(spec: &Field, context: &PodValidationContext, o
     }
 }
 
-/// Rejects white space around an image name. Templates are exempt, for compatibility with existing
+/// Rejects white space around an image name. Pod templates are exempt, for compatibility with existing
 /// objects.
 pub(super) fn validate_image_whitespace(container: &Field, out: &mut Errors) {
     let image = container.get("image");
@@ -183,7 +184,7 @@ fn validate_ports(list: &Field, out: &mut Errors) {
     }
 }
 
-/// Rejects duplicate host ports among the containers in `range`.
+/// Rejects duplicate host ports among the containers whose indexes are in `range`.
 fn validate_host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Errors) {
     let mut seen = HashSet::new();
     for container in range.map(|at| list.list_item(at)) {
@@ -307,7 +308,7 @@ fn validate_resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Erro
         if !seen.insert(resource.str_or_empty()) {
             out.push(FieldError::duplicate(item.path(), resource.str_or_empty()));
         }
-        // Upstream reports these errors on the list, not on the item's field.
+        // Upstream reports invalid `resizePolicy` values at the list's field path, without an index.
         let displayed = list.named_child("", resource.value());
         validate::require_one_of(&displayed, &["cpu", "memory"], out);
         let displayed = list.named_child("", policy.value());

@@ -12,7 +12,7 @@ use crate::object::{Map, Value};
 const FILE_MODE: i64 = 0o644;
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 
-/// Applies the defaults that Pods and templates share. `spec` is the PodSpec.
+/// Applies the PodSpec defaults that both Pods and pod templates get.
 pub(in super::super) fn set_pod_spec_defaults(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     set_default(map, "dnsPolicy", "ClusterFirst");

@@ -52,7 +52,7 @@ const RESOURCES: &[&str] = &[
 const BYTE_DIVISORS: &[&str] =
     &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-/// Where a downward API reference is used.
+/// Whether a downward API reference is used in an environment variable or in a volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DownwardApiLocation {
     Variable,

@@ -17,7 +17,7 @@ const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 
-/// Converts an annotation value to the equivalent profile field.
+/// Converts an AppArmor or seccomp annotation value to the equivalent `securityContext` profile.
 fn profile_from_annotation(annotation: &str) -> Option<Value> {
     Some(match annotation {
         "unconfined" => json!({"type": "Unconfined"}),
@@ -67,7 +67,7 @@ pub(in super::super) fn copy_apparmor_annotations(pod: &mut Value) {
     }
 }
 
-/// Validates the annotations' values and the container names in their keys.
+/// Validates the values of AppArmor and seccomp annotations, and the container names in their keys.
 pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Errors) {
     if annotations.is_empty() {
         return;
@@ -181,7 +181,7 @@ pub(super) fn warn_deprecated_annotations(
         let inherited = profile_from_annotation(annotations.map_entry(&key).str_or_empty())
             .as_ref()
             == Some(pod.get("appArmorProfile").value());
-        // In a Pod, the field may have been copied from the annotation, so warn anyway.
+        // A Pod's `appArmorProfile` may have been copied from the annotation, so warn even if it is set.
         if !inherited && (owner == PodSpecOwner::Pod || !context.get("appArmorProfile").is_set()) {
             warn(&key, DEPRECATED);
         }

@@ -88,7 +88,7 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// Validates `overhead`, whose entries follow the rules for limits.
+/// Validates a pod's `overhead` by the same rules as resource limits.
 pub(in super::super) fn validate_overhead(field: &Field, out: &mut Errors) {
     let limits = field.named_child("limits", field.value());
     for (name, amount) in limits.entries() {
@@ -236,8 +236,8 @@ fn validate_pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
 
 type Amounts = BTreeMap<String, Quantity>;
 
-/// Returns the aggregate requests and limits: the sum of regular and sidecar containers, or the peak
-/// during initialization if that is higher.
+/// Returns a pod's aggregate requests and limits: the sum over regular and sidecar containers, or the
+/// peak while init containers run if that is higher.
 fn total_requests_and_limits(spec: &Value) -> (Amounts, Amounts) {
     (sum_container_resources(spec, "requests"), sum_container_resources(spec, "limits"))
 }
@@ -344,7 +344,8 @@ pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
     if guaranteed && requests == limits { "Guaranteed" } else { "Burstable" }
 }
 
-/// Adds the positive CPU and memory amounts of a pod or container to `sum`. Returns how many were set.
+/// Adds the positive CPU and memory requests or limits of a pod or container to `sum`. Returns how many
+/// of the two resources were set.
 fn add_cpu_and_memory(owner: &Value, which: &str, sum: &mut Amounts) -> usize {
     let map = owner.get("resources").and_then(|resources| resources.get(which));
     let mut found = 0;

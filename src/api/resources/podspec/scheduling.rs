@@ -1,6 +1,6 @@
 //! Validation of scheduling constraints: affinity, tolerations, topology spread and scheduling gates.
 //!
-//! Node taints are validated here too, because they share their effects with tolerations.
+//! Node taints are validated here too, because taints and tolerations have the same `effect` values.
 
 use std::collections::{HashMap, HashSet};
 

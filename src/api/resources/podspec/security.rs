@@ -61,7 +61,7 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
         } else if seen.contains(&text) {
             out.push(name.duplicate());
         }
-        // Segments may be separated by dots or slashes.
+        // The segments of a sysctl name may be separated by dots or slashes.
         let dotted = text.replace('/', ".");
         if spec.get("hostNetwork").is_true() && dotted.starts_with("net.") {
             out.push(name.invalid("may not be specified when 'hostNetwork' is true"));

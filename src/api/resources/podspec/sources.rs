@@ -4,7 +4,7 @@
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 
-/// The volume sources in upstream's order, each with its required fields.
+/// The volume source types in the order that upstream validates them, each with its required fields.
 pub(super) const SOURCES: &[(&str, &[&str])] = &[
     ("emptyDir", &[]),
     ("hostPath", &["path"]),

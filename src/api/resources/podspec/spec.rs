@@ -81,7 +81,7 @@ fn validate_object_references(spec: &Field, out: &mut Errors) {
     validate::format_if_set(&spec.get("runtimeClassName"), names::validate_dns_subdomain, out);
 }
 
-/// Validates `resourceClaims` and returns their names.
+/// Validates a PodSpec's `resourceClaims` and returns the claim names.
 fn validate_claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v str> {
     let mut seen = HashSet::new();
     for claim in spec.get("resourceClaims").items() {
@@ -255,7 +255,7 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
     });
 }
 
-/// Validates the rules that apply to Pods but not to templates.
+/// Runs the PodSpec validation that applies to Pods but not to pod templates.
 pub(in super::super) fn validate_pod_only(spec: &Field, out: &mut Errors) {
     if spec.get("serviceAccountName").str_or_empty().is_empty() {
         for volume in spec.get("volumes").items() {

@@ -11,16 +11,16 @@ use super::PodSpecOwner;
 use super::env::{DownwardApiLocation, validate_field_reference, validate_resource_reference};
 use super::sources::{self, SOURCES};
 
-/// The valid volumes by name.
+/// The volumes of a pod that passed validation, by name.
 pub(super) type Volumes<'v> = HashMap<&'v str, ValidatedVolume>;
 
-/// A valid volume.
+/// A pod volume that passed validation.
 pub(super) struct ValidatedVolume {
-    /// Whether it is backed by a PersistentVolumeClaim, and so may be used as a block device.
+    /// Whether the volume is backed by a PersistentVolumeClaim, and so may be used as a block device.
     pub(super) claim: bool,
 }
 
-/// Validates `volumes` and returns the valid ones.
+/// Validates a PodSpec's `volumes` and returns those that are valid.
 pub(super) fn validate_volumes<'v>(
     list: &Field<'_, 'v>,
     pod: Option<&str>,
@@ -98,7 +98,7 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: 
             }
             "downwardAPI" => {
                 validate::file_mode(&source.get("defaultMode"), out);
-                // Upstream omits the item's index from the field path.
+                // Upstream omits the index of a downwardAPI item from error field paths.
                 source.get("items").items().for_each(|item| {
                     validate_downward_file(&source.named_child("", item.value()), out);
                 });
@@ -235,7 +235,7 @@ fn validate_token_projection(projected: &Field, token: &Field, out: &mut Errors)
     if seconds.as_integer().unwrap_or(0) > 1 << 32 {
         out.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
     }
-    // Upstream reports this under the volume's field path, not the source's.
+    // Upstream reports a token's invalid `path` on the projected volume, not on its source.
     let path = projected.named_child("path", token.get("path").value());
     validate::require_non_empty(&path, out);
     validate::non_reserved_volume_path(&path, out);

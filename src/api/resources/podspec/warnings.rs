@@ -242,7 +242,7 @@ fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
         if seen.insert(name) {
             continue;
         }
-        // Do not warn if the duplicate variable extends the earlier value, as in `$(PATH):/opt`.
+        // Do not warn if a duplicate env variable refers to its earlier value, as in `$(PATH):/opt`.
         let reference = format!("$({name})");
         if value == reference || !value.contains(&reference) {
             let text = format!(
@@ -338,7 +338,7 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
             });
             format!("{:?}{}", path.trim_end_matches('/'), origin.unwrap_or_default())
         };
-        // With a trailing slash, a directory sorts directly before its contents.
+        // Append a slash to each path, so that a directory sorts directly before its contents.
         let mut seen: BTreeMap<String, usize> = BTreeMap::new();
         for (at, (path, _)) in files.iter().enumerate().filter(|(_, file)| !file.0.is_empty()) {
             let key = format!("{}/", path.trim_end_matches('/'));

@@ -12,7 +12,8 @@ pub(in super::super) fn default_template(object: &mut Value, path: &[&str]) {
     }
 }
 
-/// Validates a required, non-empty selector. `kind` is the name used in upstream's message.
+/// Requires a workload to have a valid, non-empty label selector. `kind` names the workload kind in error
+/// messages.
 pub(in super::super) fn validate_selector(spec: &Field, kind: &str, out: &mut Errors) {
     let selector = spec.get("selector");
     if !selector.is_set() {
@@ -52,7 +53,8 @@ pub(in super::super) fn validate_long_running(template: &Field, kind: &str, out:
     }
 }
 
-/// Validates status counters: none may be negative, and `parts` may not exceed `replicas`.
+/// Validates a workload's status counters: none may be negative, and those named in `parts`, such as
+/// `readyReplicas`, may not exceed `replicas`.
 pub(in super::super) fn validate_status_counters(
     status: &Field,
     parts: &[&str],

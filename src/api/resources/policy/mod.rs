@@ -1,3 +1,3 @@
-//! The policy group.
+//! The `policy` API group: PodDisruptionBudget.
 
 pub(super) mod poddisruptionbudget;

@@ -15,7 +15,7 @@ use crate::object::{Value, meta};
 
 /// The strategy for RoleBinding and ClusterRoleBinding.
 pub(in super::super) struct RoleBindingStrategy {
-    /// True for a RoleBinding.
+    /// True if this strategy serves RoleBindings, false for ClusterRoleBindings.
     pub(in super::super) namespaced: bool,
 }
 

@@ -9,12 +9,12 @@ use crate::object::Value;
 use crate::object::cel::{Env, Expression, Type};
 use crate::object::status::FieldError;
 
-/// Maximum number of requests, constraints, configurations or selectors in a list, and of attributes per
-/// device.
+/// Maximum number of device requests, constraints, configurations or selectors in a list, and of
+/// attributes per device.
 const ITEMS_MAX: usize = 32;
 const SUBREQUESTS_MAX: usize = 8;
 const DEVICES_MAX: usize = 128;
-/// Maximum size of a CEL expression or of opaque parameters.
+/// Maximum size of a device selector's CEL expression or of opaque driver parameters.
 const BYTES_MAX: usize = 10 * 1024;
 const IDENTIFIER_BYTES_MAX: usize = 32;
 const ATTRIBUTE_BYTES_MAX: usize = 64;
@@ -28,7 +28,7 @@ fn validate_bounded_list(list: &Field, max: usize, check: Check, out: &mut Error
     list.items().for_each(|item| check(&item, out));
 }
 
-/// Like [`validate_bounded_list`], and also requires the strings or item names to be unique.
+/// Validates a list's length and items, and requires the items (or their `name` fields) to be unique.
 fn validate_each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
     validate_bounded_list(list, max, check, out);
     let mut seen = HashSet::new();
@@ -176,7 +176,7 @@ fn validate_configuration(config: &Field, out: &mut Errors) {
     }
 }
 
-/// Validates an attribute name: a C identifier with an optional domain. Errors are reported at `field`.
+/// Validates a device attribute name: a C identifier with an optional domain prefix.
 fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
     let identifier = match name.split_once('/') {
         Some((domain, identifier)) => {

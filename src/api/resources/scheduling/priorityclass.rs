@@ -14,9 +14,9 @@ use crate::object::{Value, meta};
 
 pub(in super::super) struct PriorityClass;
 
-/// The highest value of a user-defined class.
+/// The highest priority that a user-defined PriorityClass may have.
 const USER_MAX: i64 = 1_000_000_000;
-/// The built-in classes with the reserved `system-` prefix, and their values.
+/// The built-in PriorityClasses, whose `system-` prefix is reserved, and their priorities.
 const SYSTEM: &[(&str, i64)] =
     &[("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 const SYSTEM_PREFIX: &str = "system-";

@@ -75,7 +75,7 @@ fn set_defaults(object: &mut Value) {
     set_default(spec, "volumeLifecycleModes", json!(["Persistent"]));
     set_default(spec, "requiresRepublish", false);
     set_default(spec, "seLinuxMount", false);
-    // An alpha field, which upstream drops by default.
+    // Drop `preventPodSchedulingIfMissing`: it is an alpha field that upstream disables by default.
     spec.remove("preventPodSchedulingIfMissing");
 }
 

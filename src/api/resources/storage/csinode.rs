@@ -37,7 +37,7 @@ fn validate_drivers(list: &Field, out: &mut Errors) {
         validate::non_negative(&driver.get("allocatable").get("count"), out);
         let keys = driver.get("topologyKeys");
         let mut seen = HashSet::new();
-        // Upstream reports these errors on the driver, not on the key.
+        // Upstream reports `topologyKeys` errors at the driver's field path, not the key's.
         for key in keys.items().map(|key| driver.named_child("", key.value())) {
             validate::require_non_empty(&key, out);
             if !seen.insert(key.str_or_empty()) {
@@ -48,7 +48,7 @@ fn validate_drivers(list: &Field, out: &mut Errors) {
     }
 }
 
-/// Only `allocatable` may change once a driver is registered.
+/// Validates a CSINode update: only `allocatable` may change in a registered driver's entry.
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     let (new, old) = (new.get("drivers"), old.get("drivers"));

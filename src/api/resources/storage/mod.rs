@@ -14,7 +14,7 @@ use super::field::{Errors, Field};
 use super::names;
 use super::podspec::sources::validate_driver_name;
 
-/// Maximum total size of a class's parameters.
+/// Maximum total size of the `parameters` of a StorageClass or VolumeAttributesClass.
 const PARAMETER_BYTES_MAX: usize = 256 * 1024;
 const PARAMETERS_MAX: usize = 512;
 
@@ -46,7 +46,7 @@ fn validate_parameters(field: &Field, out: &mut Errors) {
     }
 }
 
-/// Validates a reference by name. An empty name is reported as invalid, not as missing.
+/// Validates a field that names another object. An empty name is reported as invalid, not as missing.
 fn validate_object_name(field: &Field, out: &mut Errors) {
     super::validate::string_format(field, names::validate_dns_subdomain, out);
 }

@@ -1,4 +1,5 @@
-//! The strategy of storage kinds: a declarative strategy plus a custom update check.
+//! The API strategy of the storage.k8s.io kinds: declarative validation rules plus a per-kind function
+//! that validates updates.
 
 use jiff::Timestamp;
 

@@ -13,7 +13,8 @@ use crate::object::{Value, meta};
 /// Maximum parallelism of an indexed Job.
 const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 const FAILED_INDEXES_MAX: i64 = 100_000;
-/// Above this many completions, a Job with `backoffLimitPerIndex` has the stricter limits below.
+/// Above this many completions, a Job with `backoffLimitPerIndex` has stricter limits on `parallelism`
+/// and `maxFailedIndexes`.
 const COMPLETIONS_SOFT_MAX: i64 = 100_000;
 const HIGH_PARALLELISM_MAX: i64 = 10_000;
 const HIGH_FAILED_INDEXES_MAX: i64 = 10_000;
@@ -23,7 +24,8 @@ const EXIT_CODES_MAX: usize = 255;
 const CONDITION_PATTERNS_MAX: usize = 20;
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 
-/// Validates a Job. `prefixed` also requires the `batch.kubernetes.io/` pod labels.
+/// Validates a Job. If `prefixed` is true, its pod template must also have the generated
+/// `batch.kubernetes.io/` labels.
 pub(super) fn validate_job(job: &Value, prefixed: bool, out: &mut Errors) {
     let root = Field::root(job);
     let spec = root.get("spec");
@@ -309,7 +311,8 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// Counts the indexes in a list such as "1,3-5". They must be increasing and less than `total`.
+/// Counts the completion indexes in a list such as "1,3-5". They must be increasing and less than
+/// `total`.
 pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, String> {
     let (mut count, mut last) = (0, -1);
     for part in text.split(',').filter(|_| !text.is_empty()) {

@@ -17,7 +17,7 @@ fn is_finished(job: &Value) -> bool {
     has_condition(job, "Complete") || has_condition(job, "Failed")
 }
 
-/// Validates the status transition from `old` to `new`.
+/// Validates an update of a Job's status against its previous status.
 pub(super) fn validate_status_transition(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let status = root.get("status");

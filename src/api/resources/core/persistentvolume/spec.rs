@@ -9,7 +9,7 @@ use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 
 const RECLAIM: &[&str] = &["Delete", "Recycle", "Retain"];
-/// The volume source fields. Exactly one must be set.
+/// The volume source fields of a PersistentVolumeSpec. Exactly one must be set.
 pub(super) const SOURCES: &[&str] = &[
     "hostPath",
     "gcePersistentDisk",
@@ -134,7 +134,7 @@ fn validate_source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
                 validate::required_format(&secret.get("namespace"), names::validate_dns_label, out);
             }
         }
-        // Upstream's field path for this volume source is `persistentDisk`.
+        // Upstream reports `gcePersistentDisk` errors under the field path `persistentDisk`.
         "gcePersistentDisk" => sources::validate_volume_source(
             name,
             &spec.named_child("persistentDisk", source.value()),

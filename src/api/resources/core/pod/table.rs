@@ -1,7 +1,7 @@
 //! The `kubectl get pods` columns, including the computed STATUS and RESTARTS.
 //!
-//! The steps follow upstream's order, because later ones override earlier ones and scripts match the
-//! resulting strings.
+//! STATUS is computed by upstream's rules in upstream's order, because later rules override earlier ones
+//! and scripts match the resulting strings.
 
 use jiff::Timestamp;
 
@@ -11,7 +11,7 @@ use super::super::super::columns::{
 use crate::api::kind::{Column, age, human_duration};
 use crate::object::{Value, meta};
 
-/// The columns after Name.
+/// The columns of `kubectl get pods` that follow the Name column.
 pub(super) const COLUMNS: &[Column] = &[
     string_column("Ready"),
     string_column("Status"),
@@ -23,7 +23,7 @@ pub(super) const COLUMNS: &[Column] = &[
     wide_column("Readiness Gates"),
 ];
 
-/// Returns the table cells for [`COLUMNS`].
+/// Returns the cells of a pod's row in `kubectl get pods`.
 pub(super) fn table_cells(pod: &Value, now: Timestamp) -> Vec<Value> {
     let summary = PodStatusSummary::from_pod(pod);
     let ip = list_at(pod, &["status", "podIPs"]).first().map_or("", |ip| meta::text(ip, &["ip"]));

@@ -51,7 +51,8 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     out
 }
 
-/// Validates a change of `activeDeadlineSeconds`. Returns `false` if validation should stop.
+/// Validates a change of `activeDeadlineSeconds`. Returns `false` if the remaining Pod update checks
+/// should be skipped.
 fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
     let (new, old) = (spec.get("activeDeadlineSeconds"), old_spec.get("activeDeadlineSeconds"));
     match (new.as_integer(), old.as_integer()) {
@@ -101,7 +102,8 @@ fn validate_scheduling_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
     }
 }
 
-/// Validates the mutable fields and resets them to their old values in `comparable`.
+/// Validates the mutable PodSpec fields and resets them to their old values in the copy `comparable`, so
+/// that any remaining difference is a forbidden change.
 fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field, out: &mut Errors) {
     let old = old_spec.value();
     for name in CONTAINER_LISTS {
@@ -252,8 +254,8 @@ pub(super) fn validate_ephemeral_update(new: &Value, old: &Value) -> Errors {
     out
 }
 
-/// Discards all spec changes except container resources and resize policies. If the container names
-/// changed, leaves the spec for validation to reject.
+/// Prepares a `resize` update: discards all spec changes except container resources and resize policies.
+/// If the container names changed, leaves the spec for validation to reject.
 pub(super) fn prepare_resize(new: &mut Value, old: &Value) {
     let names = |object: &Value, member: &str| -> Vec<String> {
         let containers = list_at(object, &["spec", member]).iter();
@@ -404,7 +406,7 @@ fn sync_pod_ips(new: &mut Value) {
     }
 }
 
-/// Validates a status update.
+/// Validates an update of the `pods/status` subresource.
 pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     let mut out = Errors::new();
     validate_annotations(new, old, &mut out);
@@ -454,7 +456,7 @@ fn validate_conditions(list: &Field, out: &mut Errors) {
             out.push(generation.invalid("must be a non-negative integer"));
         }
         let kind = condition.get("type");
-        // Upstream capitalizes this field path.
+        // Upstream reports an invalid condition type as `Type`, capitalized.
         checks::string_format(
             &condition.named_child("Type", kind.value()),
             names::validate_qualified_name,
@@ -512,7 +514,7 @@ mod tests {
         let none = Vec::<String>::new();
         assert_eq!(messages("10.42.0.2", ""), none);
         assert_eq!(messages("", "10.42.0.2"), none);
-        // An invalid address that is already stored does not block updates.
+        // An invalid IP address that is already in the status does not block updates.
         assert_eq!(messages("x", "x"), none);
         for ip in ["x", "::ffff:127.0.0.1"] {
             let found = messages(ip, "");

@@ -234,7 +234,7 @@ fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
     let ranges = spec.get("loadBalancerSourceRanges");
     let annotation = annotations.map_entry(SOURCE_RANGES);
     if !ranges.is_empty() {
-        // Upstream capitalizes this field path.
+        // Upstream capitalizes `LoadBalancerSourceRanges` in error field paths.
         let displayed = spec.named_child("LoadBalancerSourceRanges", ranges.value());
         if !is_load_balancer {
             out.push(displayed.forbidden(BALANCER_ONLY));

@@ -12,7 +12,8 @@ const LIST_TYPE: &str = "x-kubernetes-list-type";
 const MAP_KEYS: &str = "x-kubernetes-list-map-keys";
 const MAP_TYPE: &str = "x-kubernetes-map-type";
 
-/// Root keywords forbidden with the status subresource, because they would couple status to other fields.
+/// Keywords forbidden at the root of a CRD schema if the status subresource is enabled, because they
+/// would make the validity of `status` depend on other fields.
 const NOT_WITH_STATUS: [&str; 9] = [
     "allOf",
     "anyOf",
@@ -58,7 +59,8 @@ pub(super) fn validate_schema_keywords(root: &Field, has_status: bool, out: &mut
     });
 }
 
-/// Returns the `format` values in a CRD that are not validated.
+/// Returns the `format` values in a CRD's schemas that the server does not recognize and so does not
+/// enforce.
 pub(super) fn unrecognized_formats(definition: &Value) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for version in list_at(definition, &["spec", "versions"]) {

@@ -45,8 +45,8 @@ pub(super) fn check_defaults(root: &Field, out: &mut Errors) {
     );
 }
 
-/// Validates the `default` values in a schema node and its children. `prunes` is false in embedded
-/// metadata, whose fields the schema need not declare.
+/// Validates the `default` values in a schema node and its children. `prunes` says whether unknown fields
+/// are pruned; it is false in embedded object metadata, whose fields the schema need not declare.
 fn check_nested_defaults(
     node: &Field,
     schema: &Schema,
@@ -97,9 +97,11 @@ pub(super) fn check_expressions(root: &Field, out: &mut Errors) {
 #[derive(Clone, Copy)]
 struct SchemaNodeContext {
     is_root: bool,
-    /// The maximum cardinality of the schema node in one object, if the schema bounds it.
+    /// The maximum number of times that this schema node can occur in one custom resource, if the schema
+    /// bounds it.
     count: Option<u64>,
-    /// Whether rules may use `oldSelf`. False below a list whose items have no map keys.
+    /// Whether CEL rules on this schema node may use `oldSelf`. False inside a list without map keys,
+    /// whose old and new items cannot be correlated.
     has_old_value: bool,
 }
 

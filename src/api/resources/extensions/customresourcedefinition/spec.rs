@@ -58,8 +58,8 @@ pub(super) fn validate_crd_spec(object: &Value, out: &mut Errors) {
     });
 }
 
-/// Calls `check` on the field `name` of each CRD version. If it is identical in all versions, checks it
-/// only once, under the field path `spec.{shared_name}`.
+/// Validates a per-version CRD field, such as the schema. If all versions have the same value, it is
+/// validated once and errors are reported under `spec.{shared_name}`, as upstream.
 fn check_per_version(
     spec: &Field,
     name: &str,
