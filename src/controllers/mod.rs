@@ -177,6 +177,35 @@ fn controller_entries(
             "endpoint-slice-mirroring-controller",
             EndpointSliceMirroring::new(informers),
         ),
+    ];
+    all.extend(workload_controllers(context));
+    all.extend([
+        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
+        entry(
+            "service-controller",
+            "",
+            LoadBalancerController::new(informers, context.servers.port),
+        ),
+        entry("node-controller", "", NodeTaintController::new(informers, clock())),
+        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
+        entry(
+            "node-controller",
+            "taint-eviction-controller",
+            TaintEviction::new(informers, clock()),
+        ),
+        entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
+        entry("certificate-controller", "", certificates::Approver::new(informers)),
+        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
+        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
+        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
+    ]);
+    all.extend(volumes::all_volume_controllers(context, local_storage));
+    all
+}
+
+fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
+    let (informers, clock) = (&context.informers, || context.clock.clone());
+    vec![
         entry(
             "replication-controller",
             "",
@@ -200,30 +229,10 @@ fn controller_entries(
         entry(
             "disruption-controller",
             "controllermanager",
-            DisruptionController::new(informers, kinds(), clock()),
+            DisruptionController::new(informers, context.kinds.clone(), clock()),
         ),
         entry("disruption-controller", "", StaleDisruptionController::new(informers, clock())),
-        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
-        entry(
-            "service-controller",
-            "",
-            LoadBalancerController::new(informers, context.servers.port),
-        ),
-        entry("node-controller", "", NodeTaintController::new(informers, clock())),
-        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
-        entry(
-            "node-controller",
-            "taint-eviction-controller",
-            TaintEviction::new(informers, clock()),
-        ),
-        entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
-        entry("certificate-controller", "", certificates::Approver::new(informers)),
-        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
-        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
-        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
-    ];
-    all.extend(volumes::all_volume_controllers(context, local_storage));
-    all
+    ]
 }
 
 /// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.

@@ -300,7 +300,7 @@ fn watch_changes(
 }
 
 /// Returns the finalizer that implements a propagation policy, if any.
-fn propagation_finalizer(propagation: Propagation) -> Option<&'static str> {
+pub(super) fn propagation_finalizer(propagation: Propagation) -> Option<&'static str> {
     match propagation {
         Propagation::Background => None,
         Propagation::Foreground => Some("foregroundDeletion"),

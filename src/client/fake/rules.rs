@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::propagation_finalizer;
+use super::client::propagation_finalizer;
 use crate::client::{DeleteOptions, PatchKind, Propagation, Target};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta, patch, schema, time};

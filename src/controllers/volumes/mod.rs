@@ -25,7 +25,7 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
-use super::{ControllerContext, Entry, controller_entry};
+use super::{ControllerContext, Entry, entry};
 use crate::client::{ListOptions, Target};
 use crate::object::status::Result;
 use crate::object::{Value, meta, storage_class};
@@ -247,7 +247,7 @@ pub(super) fn all_volume_controllers(
     ];
     loops
         .into_iter()
-        .map(|it| controller_entry(it.account, it.name, VolumeController(it, state.clone())))
+        .map(|it| entry(it.account, it.name, VolumeController(it, state.clone())))
         .collect()
 }
 

@@ -4,6 +4,7 @@
 //! and warnings.
 
 mod messages;
+mod sysctls;
 
 use std::collections::BTreeSet;
 
@@ -11,6 +12,7 @@ use super::super::list_at_path;
 use super::policy::Level;
 use crate::object::{Value, meta};
 use messages::{container_list, describe_violators, join_quoted, pluralize};
+use sysctls::{sysctls_1_0, sysctls_1_27, sysctls_1_29, sysctls_1_32};
 
 /// The input of a Pod Security check: the annotations and spec of a pod or pod template.
 pub(super) struct Pod<'a> {
@@ -456,46 +458,6 @@ fn seccomp_set_1_19(pod: &Pod<'_>) -> Outcome {
 
 fn seccomp_set_1_25(pod: &Pod<'_>) -> Outcome {
     if is_windows(pod) { None } else { seccomp_set_1_19(pod) }
-}
-
-const SAFE_SYSCTLS: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_wmem",
-];
-
-fn check_sysctls(pod: &Pod<'_>, allowed: &[&str]) -> Outcome {
-    let banned: Vec<&str> = list_at_path(pod.spec, &["securityContext", "sysctls"])
-        .iter()
-        .map(|sysctl| meta::text(sysctl, &["name"]))
-        .filter(|name| !allowed.contains(name))
-        .collect();
-    if banned.is_empty() { None } else { violation("forbidden sysctls", banned.join(", ")) }
-}
-
-fn sysctls_1_0(pod: &Pod<'_>) -> Outcome {
-    check_sysctls(pod, &SAFE_SYSCTLS[..5])
-}
-
-fn sysctls_1_27(pod: &Pod<'_>) -> Outcome {
-    check_sysctls(pod, &SAFE_SYSCTLS[..6])
-}
-
-fn sysctls_1_29(pod: &Pod<'_>) -> Outcome {
-    check_sysctls(pod, &SAFE_SYSCTLS[..10])
-}
-
-fn sysctls_1_32(pod: &Pod<'_>) -> Outcome {
-    check_sysctls(pod, &SAFE_SYSCTLS)
 }
 
 fn check_host_process(pod: &Pod<'_>) -> Outcome {
