@@ -100,7 +100,7 @@ pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
 }
 
 /// Calls `method`, such as `csi.v1.Node/NodeGetInfo`.
-pub(super) async fn call<R: Message + Default>(
+pub(crate) async fn call<R: Message + Default>(
     socket: &Path,
     method: &str,
     request: &impl Message,
@@ -119,7 +119,7 @@ pub(super) async fn call<R: Message + Default>(
 
 /// Connects to a Unix socket through `/proc/self/fd`, because its path may exceed the length limit of a
 /// socket address.
-async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
+pub(crate) async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     let file = rustix::fs::open(socket, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
 }
@@ -149,7 +149,7 @@ async fn send_unary_request(socket: &Path, request: Request<Full<Bytes>>) -> Res
     Ok(bytes.slice(5..))
 }
 
-fn check_status(headers: &HeaderMap) -> Result<()> {
+pub(crate) fn check_status(headers: &HeaderMap) -> Result<()> {
     let code = headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
     let code: usize = code.context("the response has no gRPC status")?;
     if code == 0 {

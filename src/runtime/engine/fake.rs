@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
-    Container, ContainerSpec, Credentials, Engine, EngineError, EngineEvent, EngineInfo, EventKind,
-    ExecSpec, Image, LogQuery, Output, OutputStream, Resources, Result, Session, State, Usage,
+    ArchiveStream, Container, ContainerOptions, ContainerSpec, Credentials, Engine, EngineError,
+    EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery, Output,
+    OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::stdx::clock::SharedClock;
@@ -88,12 +89,20 @@ struct FakeState {
     start_errors: BTreeMap<String, String>,
     pullable: BTreeSet<String>,
     pulls: Vec<(String, Option<Credentials>)>,
+    /// The password that a pull needs, by image name.
+    passwords: BTreeMap<String, String>,
+    features: EngineFeatures,
+    /// The options of each container, by id.
+    options: BTreeMap<String, ContainerOptions>,
+    disk_usage: BTreeMap<String, u64>,
+    update_error: Option<String>,
 }
 
 impl FakeEngine {
     /// Creates an engine with these images and no containers.
     pub fn new(clock: SharedClock, images: &[&str]) -> Self {
         let mut host = FakeState::default();
+        host.features.runtimes.push("runc".to_owned());
         for name in images {
             host.add_image(name);
         }
@@ -104,6 +113,32 @@ impl FakeEngine {
     /// Makes pulls of this image succeed.
     pub fn allow_pull(&self, name: &str) {
         self.state.lock().pullable.insert(name.to_owned());
+    }
+
+    /// Makes pulls of this image succeed only with this password.
+    pub fn allow_pull_with_password(&self, name: &str, password: &str) {
+        self.allow_pull(name);
+        self.state.lock().passwords.insert(name.to_owned(), password.to_owned());
+    }
+
+    /// Sets the result of [`Engine::features`]. The default is no cgroup driver and the runtime "runc".
+    pub fn set_features(&self, features: EngineFeatures) {
+        self.state.lock().features = features;
+    }
+
+    /// Makes [`Engine::update`] fail with `error`, or succeed again.
+    pub fn set_update_error(&self, error: Option<&str>) {
+        self.state.lock().update_error = error.map(str::to_owned);
+    }
+
+    /// Returns the options that a container was created with.
+    pub fn container_options(&self, id: &str) -> Option<ContainerOptions> {
+        self.state.lock().options.get(id).cloned()
+    }
+
+    /// Sets the result of [`Engine::disk_usage`] for a container. The default is 0.
+    pub fn set_disk_usage(&self, id: &str, bytes: u64) {
+        self.state.lock().disk_usage.insert(id.to_owned(), bytes);
     }
 
     /// Returns the image and credentials of each pull so far.
@@ -290,6 +325,30 @@ impl Engine for FakeEngine {
         Ok(id)
     }
 
+    async fn create_with_options(
+        &self,
+        spec: &ContainerSpec,
+        options: &ContainerOptions,
+    ) -> Result<String> {
+        let runtime = &options.runtime;
+        if !runtime.is_empty() && !self.features().await?.runtimes.contains(runtime) {
+            return Err(EngineError::Failed(format!("Unknown runtime specified {runtime}")));
+        }
+        let id = self.create(spec).await?;
+        self.state.lock().options.insert(id.clone(), options.clone());
+        Ok(id)
+    }
+
+    async fn features(&self) -> Result<EngineFeatures> {
+        Ok(self.lock_state_if_reachable()?.features.clone())
+    }
+
+    async fn disk_usage(&self, id: &str) -> Result<u64> {
+        let host = self.lock_state_if_reachable()?;
+        host.containers.get(id).ok_or_else(|| not_found(id))?;
+        Ok(host.disk_usage.get(id).copied().unwrap_or(0))
+    }
+
     async fn start(&self, id: &str) -> Result<()> {
         let event = {
             let mut host = self.lock_state_if_reachable()?;
@@ -323,6 +382,7 @@ impl Engine for FakeEngine {
     async fn remove(&self, id: &str) -> Result<()> {
         drop(self.lock_state_if_reachable()?);
         self.mark_container_exited(id, 137);
+        self.state.lock().options.remove(id);
         let Some((_, container)) = self.lock_state_if_reachable()?.containers.remove(id) else {
             return Ok(());
         };
@@ -332,8 +392,13 @@ impl Engine for FakeEngine {
 
     async fn update(&self, id: &str, resources: &Resources) -> Result<()> {
         let mut host = self.lock_state_if_reachable()?;
+        if let Some(error) = &host.update_error {
+            return Err(EngineError::Failed(error.clone()));
+        }
         let (spec, _) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
-        spec.resources = resources.clone();
+        let Resources { memory, oom_score_adj, .. } = spec.resources;
+        let memory = if resources.memory == 0 { memory } else { resources.memory };
+        spec.resources = Resources { memory, oom_score_adj, ..resources.clone() };
         Ok(())
     }
 
@@ -418,7 +483,11 @@ impl Engine for FakeEngine {
             .images
             .values()
             .find(|image| image.id == name || image.tags.iter().any(|tag| tag == name));
-        Ok(found.cloned())
+        let same_id = |found: &Image| -> Vec<String> {
+            let entries = host.images.iter().filter(|(_, image)| image.id == found.id);
+            entries.map(|(tag, _)| tag.clone()).collect()
+        };
+        Ok(found.map(|found| Image { tags: same_id(found), ..found.clone() }))
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
@@ -431,14 +500,23 @@ impl Engine for FakeEngine {
         if !host.pullable.contains(name) {
             return Err(EngineError::NotFound(format!("manifest for {name} not found")));
         }
+        let password = credentials.map(|given| &given.password);
+        if host.passwords.get(name).is_some_and(|required| password != Some(required)) {
+            return Err(EngineError::Failed("unauthorized: authentication required".to_owned()));
+        }
         host.add_image(name);
         Ok(())
     }
 
     async fn load(&self, archive: Bytes) -> Result<()> {
-        let mut names = Vec::new();
-        let mut tar = tar::Archive::new(archive.as_ref());
+        self.load_stream(futures::stream::iter([Ok(archive)]).boxed()).await.map(drop)
+    }
+
+    async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {
         let unreadable = |error: std::io::Error| EngineError::Failed(error.to_string());
+        let chunks: Vec<Bytes> = archive.try_collect().await.map_err(unreadable)?;
+        let (archive, mut names) = (chunks.concat(), Vec::new());
+        let mut tar = tar::Archive::new(archive.as_slice());
         for entry in tar.entries().map_err(unreadable)? {
             let mut entry = entry.map_err(unreadable)?;
             if entry.path().map_err(unreadable)?.as_os_str() != "manifest.json" {
@@ -452,11 +530,37 @@ impl Engine for FakeEngine {
         }
         let mut host = self.lock_state_if_reachable()?;
         names.iter().for_each(|name| host.add_image(name));
+        Ok(names)
+    }
+
+    async fn tag_image(&self, image: &str, name: &str) -> Result<()> {
+        let missing = || EngineError::NotFound(format!("No such image: {image}"));
+        let found = self.image(image).await?.ok_or_else(missing)?;
+        let tagged = Image { tags: vec![name.to_owned()], ..found };
+        self.state.lock().images.insert(name.to_owned(), tagged);
         Ok(())
     }
 
+    async fn container_image_ids(&self) -> Result<BTreeSet<String>> {
+        let host = self.lock_state_if_reachable()?;
+        Ok(host.containers.values().map(|entry| entry.1.image_id.clone()).collect())
+    }
+
+    /// The filesystem has one file, `image-id`, which holds the id of the container's image.
+    async fn export(&self, id: &str) -> Result<ArchiveStream> {
+        let image_id = self.inspect(id).await?.image_id;
+        let (mut header, mut tar) = (tar::Header::new_gnu(), tar::Builder::new(Vec::new()));
+        header.set_size(image_id.len() as u64);
+        header.set_mode(0o644);
+        header.set_uid(rustix::process::geteuid().as_raw().into());
+        header.set_gid(rustix::process::getegid().as_raw().into());
+        let appended = tar.append_data(&mut header, "image-id", image_id.as_bytes());
+        let archive = appended.and_then(|()| tar.into_inner()).map(Bytes::from);
+        Ok(futures::stream::iter([archive]).boxed())
+    }
+
     async fn remove_image(&self, name: &str) -> Result<()> {
-        self.lock_state_if_reachable()?.images.remove(name);
+        self.lock_state_if_reachable()?.images.retain(|tag, image| tag != name && image.id != name);
         Ok(())
     }
 }

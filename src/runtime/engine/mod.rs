@@ -7,7 +7,7 @@
 pub mod docker;
 pub mod fake;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,6 +206,8 @@ pub struct ContainerOptions {
     pub runtime: String,
     /// The soft and hard limit of open files.
     pub open_files_limit: Option<i64>,
+    /// The maximum number of processes and threads.
+    pub pids_limit: Option<i64>,
 }
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.
@@ -354,6 +356,9 @@ pub struct ExecSpec {
 /// A process's output, as a stream of chunks.
 pub type OutputStream = BoxStream<'static, Result<Output>>;
 
+/// A tar archive, as a stream of chunks.
+pub type ArchiveStream = BoxStream<'static, std::io::Result<Bytes>>;
+
 /// The streams of an exec or attach session.
 pub struct Session {
     /// The exec id, or the container id for an attach session.
@@ -427,7 +432,8 @@ pub trait Engine: Send + Sync + 'static {
     async fn stop(&self, id: &str, grace: Duration) -> Result<()>;
     /// Removes a container, killing it if it is running.
     async fn remove(&self, id: &str) -> Result<()>;
-    /// Updates the resource limits of a running container.
+    /// Updates the resource limits of a running container. A `cpu_quota` of 0 removes the quota. Docker
+    /// cannot remove a memory limit or change the OOM score adjustment, so those stay as they are.
     async fn update(&self, id: &str, resources: &Resources) -> Result<()>;
     /// Streams future events of containers that have this label and value. The stream ends when the
     /// connection closes.
@@ -465,6 +471,23 @@ pub trait Engine: Send + Sync + 'static {
     async fn load(&self, archive: Bytes) -> Result<()>;
     /// Removes an image tag, and the image itself if this was its last tag.
     async fn remove_image(&self, name: &str) -> Result<()>;
+    /// Like [`Engine::load`], for an archive of any size, which may be compressed. Returns the names of
+    /// the loaded images, or the ids of those without a name.
+    async fn load_stream(&self, _archive: ArchiveStream) -> Result<Vec<String>> {
+        Err(EngineError::Failed("this engine does not load image archives".to_owned()))
+    }
+    /// Gives an image another name, of the form `REPOSITORY:TAG`.
+    async fn tag_image(&self, _image: &str, _name: &str) -> Result<()> {
+        Err(EngineError::Failed("this engine does not tag images".to_owned()))
+    }
+    /// Returns the image ids of all containers on the host, running or not, whoever created them.
+    async fn container_image_ids(&self) -> Result<BTreeSet<String>> {
+        Err(EngineError::Failed("this engine does not report the images in use".to_owned()))
+    }
+    /// Streams a container's root filesystem.
+    async fn export(&self, _id: &str) -> Result<ArchiveStream> {
+        Err(EngineError::Failed("this engine does not support image volumes".to_owned()))
+    }
 }
 
 /// A reference-counted [`Engine`].

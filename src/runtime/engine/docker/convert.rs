@@ -9,9 +9,13 @@ use bollard::models;
 use jiff::Timestamp;
 
 use crate::runtime::engine::{
-    Container, ContainerSpec, Device, EngineError, EngineEvent, EngineInfo, EventKind, Image,
-    Mount, Namespace, Propagation, Resources, Result, Security, State, Usage,
+    Container, ContainerOptions, ContainerSpec, Device, EngineError, EngineEvent, EngineFeatures,
+    EngineInfo, EventKind, Image, Mount, Namespace, Propagation, Resources, Result, Security,
+    State, Usage,
 };
+
+/// The number of log files that Docker keeps for a container.
+pub(super) const LOG_FILES_MAX: u32 = 5;
 
 /// Converts a bollard error, keeping Docker's message without bollard's prefix.
 pub(super) fn to_engine_error(error: Error) -> EngineError {
@@ -47,6 +51,29 @@ pub(super) fn url_safe_auth<B>(mut request: http::Request<B>) -> http::Request<B
         *value = converted;
     }
     request
+}
+
+/// Prefixes the request's path with an API version such as "/v1.41". bollard sends none, and Docker then
+/// answers in its newest version, whose responses may differ.
+pub(super) fn with_api_version<B>(mut request: http::Request<B>, prefix: &str) -> http::Request<B> {
+    let mut parts = request.uri().clone().into_parts();
+    let versioned = parts.path_and_query.map(|path| format!("{prefix}{path}"));
+    parts.path_and_query = versioned.and_then(|path| path.parse().ok());
+    if let Ok(uri) = http::Uri::from_parts(parts) {
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
+pub(super) fn to_engine_features(info: models::SystemInfo) -> EngineFeatures {
+    let driver = info.cgroup_driver.map(|driver| driver.to_string());
+    let mut runtimes: Vec<String> = info.runtimes.unwrap_or_default().into_keys().collect();
+    runtimes.sort();
+    EngineFeatures {
+        cgroup_driver: driver.filter(|driver| driver != "none").unwrap_or_default(),
+        runtimes,
+        live_restore: info.live_restore_enabled.unwrap_or(false),
+    }
 }
 
 pub(super) fn to_engine_info(info: models::SystemInfo) -> EngineInfo {
@@ -202,7 +229,7 @@ fn to_docker_mount(mount: &Mount) -> models::Mount {
     }
 }
 
-pub(super) fn to_device_mapping(device: &Device) -> models::DeviceMapping {
+fn to_device_mapping(device: &Device) -> models::DeviceMapping {
     models::DeviceMapping {
         path_on_host: Some(device.source.clone()),
         path_in_container: Some(device.target.clone()),
@@ -227,7 +254,8 @@ fn security_options(security: &Security) -> Vec<String> {
 
 /// The Docker log driver configuration, with upstream's log rotation (10 MiB, 5 files).
 fn log_config() -> models::HostConfigLogConfig {
-    let options = [("max-size", "10m"), ("max-file", "5")];
+    let files = LOG_FILES_MAX.to_string();
+    let options = [("max-size", "10m"), ("max-file", files.as_str())];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));
     models::HostConfigLogConfig {
         typ: Some("json-file".to_owned()),
@@ -235,10 +263,20 @@ fn log_config() -> models::HostConfigLogConfig {
     }
 }
 
-fn host_config(spec: &ContainerSpec) -> models::HostConfig {
+fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::HostConfig {
     let Resources { cpu_shares, cpu_quota, cpu_period, memory, oom_score_adj } = spec.resources;
     let security = &spec.security;
+    let open_files = options.open_files_limit.map(|limit| models::ResourcesUlimits {
+        name: Some("nofile".to_owned()),
+        soft: Some(limit),
+        hard: Some(limit),
+    });
     models::HostConfig {
+        devices: Some(options.devices.iter().map(to_device_mapping).collect()),
+        cgroup_parent: non_empty_string(&options.cgroup_parent),
+        runtime: non_empty_string(&options.runtime),
+        pids_limit: options.pids_limit,
+        ulimits: open_files.map(|limit| vec![limit]),
         cpu_shares: non_zero(cpu_shares),
         cpu_quota: non_zero(cpu_quota),
         cpu_period: non_zero(cpu_period),
@@ -265,8 +303,28 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
     }
 }
 
-pub(super) fn container_create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
+pub(super) fn container_update_body(resources: &Resources) -> models::ContainerUpdateBody {
+    // In an update, Docker reads 0 as "unchanged" and -1 as "unlimited".
+    models::ContainerUpdateBody {
+        cpu_shares: non_zero(resources.cpu_shares),
+        cpu_quota: non_zero(resources.cpu_quota).or(Some(-1)),
+        cpu_period: non_zero(resources.cpu_period),
+        memory: non_zero(resources.memory),
+        // Docker refuses a memory limit above the memory+swap limit, so both change together.
+        memory_swap: non_zero(resources.memory),
+        ..Default::default()
+    }
+}
+
+pub(super) fn container_create_body(
+    spec: &ContainerSpec,
+    options: &ContainerOptions,
+) -> models::ContainerCreateBody {
+    // Docker converts the seconds to nanoseconds, which must not overflow.
+    let seconds =
+        |timeout: std::time::Duration| i32::try_from(timeout.as_secs()).unwrap_or(i32::MAX);
     models::ContainerCreateBody {
+        stop_timeout: options.stop_timeout.map(|timeout| i64::from(seconds(timeout))),
         hostname: non_empty_string(&spec.hostname),
         user: non_empty_string(&spec.user),
         tty: Some(spec.tty),
@@ -284,7 +342,7 @@ pub(super) fn container_create_body(spec: &ContainerSpec) -> models::ContainerCr
             test: Some(vec!["NONE".to_owned()]),
             ..Default::default()
         }),
-        host_config: Some(host_config(spec)),
+        host_config: Some(host_config(spec, options)),
         ..Default::default()
     }
 }
@@ -347,7 +405,8 @@ mod tests {
             },
             ..ContainerSpec::default()
         };
-        let body = serde_json::to_value(container_create_body(&spec)).unwrap();
+        let body = serde_json::to_value(container_create_body(&spec, &ContainerOptions::default()))
+            .unwrap();
         let host = &body["HostConfig"];
         assert_eq!(body["Entrypoint"], serde_json::json!(["/c"]));
         assert_eq!(body["User"], "1:2");
@@ -361,6 +420,41 @@ mod tests {
         assert_eq!(host["MaskedPaths"], serde_json::json!([]));
         let options = ["no-new-privileges", "seccomp=unconfined", "apparmor=p", "label=level:s0"];
         assert_eq!(host["SecurityOpt"], serde_json::json!(options));
+    }
+
+    #[test]
+    fn create_body_includes_every_option() {
+        let options = ContainerOptions {
+            devices: vec![Device { source: "/dev/a".into(), target: "/b".into(), read_only: true }],
+            cgroup_parent: "/kubepods/pod1".into(),
+            stop_timeout: Some(std::time::Duration::from_secs(120)),
+            runtime: "runsc".into(),
+            open_files_limit: Some(4096),
+            pids_limit: Some(100),
+        };
+        let body = container_create_body(&ContainerSpec::default(), &options);
+        let body = serde_json::to_value(body).unwrap();
+        let host = &body["HostConfig"];
+        assert_eq!(body["StopTimeout"], 120);
+        assert_eq!(host["Devices"][0]["CgroupPermissions"], "r");
+        assert_eq!(host["CgroupParent"], "/kubepods/pod1");
+        assert_eq!(host["PidsLimit"], 100);
+        assert_eq!(host["Runtime"], "runsc");
+        let limits = serde_json::json!([{"Name": "nofile", "Soft": 4096, "Hard": 4096}]);
+        assert_eq!(host["Ulimits"], limits);
+    }
+
+    #[test]
+    fn an_update_removes_the_cpu_quota_and_moves_the_swap_limit() {
+        let body = container_update_body(&Resources { memory: 1 << 30, ..Resources::default() });
+        assert_eq!((body.cpu_quota, body.memory_swap), (Some(-1), Some(1 << 30)));
+    }
+
+    #[test]
+    fn requests_carry_the_api_version() {
+        let request = http::Request::get("unix://2f/containers/json?all=true").body(()).unwrap();
+        let request = with_api_version(request, "/v1.41");
+        assert_eq!(request.uri().to_string(), "unix://2f/v1.41/containers/json?all=true");
     }
 
     #[test]

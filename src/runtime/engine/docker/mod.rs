@@ -3,29 +3,32 @@
 //! bollard has a single timeout per client, so requests that may take long (a pull, or a stop with a long
 //! grace period) use a clone of the client with a longer timeout.
 
+mod activation;
 mod convert;
 mod hijack;
+mod logs;
+mod pull_progress;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bollard::auth::DockerCredentials;
-use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
-use bollard::models::ContainerUpdateBody;
 use bollard::query_parameters as query;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::sync::OnceCell;
 
 use super::{
-    Container, ContainerSpec, Credentials, Device, Engine, EngineError, EngineEvent, EngineInfo,
-    ExecSpec, Image, LogQuery, Output, OutputStream, Resources, Result, Session, Usage,
+    ArchiveStream, Container, ContainerOptions, ContainerSpec, Credentials, Device, Engine,
+    EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output,
+    OutputStream, Resources, Result, Session, Usage,
 };
 use crate::stdx::backoff::Backoff;
+use activation::SocketActivation;
 
 /// Timeout of ordinary requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +47,8 @@ const NO_DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-^,ctrl-@";
 /// A client for the Docker Engine on a Unix socket.
 pub struct DockerEngine {
     path: String,
-    client: OnceCell<Docker>,
+    client: Mutex<Option<Docker>>,
+    activation: SocketActivation,
 }
 
 impl DockerEngine {
@@ -54,18 +58,30 @@ impl DockerEngine {
             let text = format!("docker host {host:?}: only unix:// sockets are supported");
             return Err(EngineError::Failed(text));
         };
-        Ok(Self { path: path.to_owned(), client: OnceCell::new() })
+        Ok(Self {
+            path: path.to_owned(),
+            client: Mutex::default(),
+            activation: SocketActivation::default(),
+        })
     }
 
     /// Returns the client, negotiating the API version on first use.
-    async fn client(&self) -> Result<&Docker> {
-        let connect = || async {
-            let seconds = REQUEST_TIMEOUT.as_secs();
-            let docker = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
-                .map_err(convert::to_engine_error)?;
-            docker.negotiate_version().await.map_err(convert::to_engine_error)
-        };
-        self.client.get_or_try_init(connect).await
+    async fn client(&self) -> Result<Docker> {
+        self.activation.check_daemon_is_listening(&self.path).await?;
+        if let Some(client) = self.client.lock().clone() {
+            return Ok(client);
+        }
+        let seconds = REQUEST_TIMEOUT.as_secs();
+        let client = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
+            .map_err(convert::to_engine_error)?;
+        let client = client.negotiate_version().await.map_err(convert::to_engine_error)?;
+        self.activation.detect(&self.path).await;
+        let prefix = format!("/v{}", client.client_version());
+        let client = client.with_request_modifier(move |request| {
+            convert::url_safe_auth(convert::with_api_version(request, &prefix))
+        });
+        *self.client.lock() = Some(client.clone());
+        Ok(client)
     }
 
     /// Sends a request whose connection is upgraded to a process's streams.
@@ -76,7 +92,7 @@ impl DockerEngine {
 
     /// Returns a client with a different timeout.
     async fn client_with_timeout(&self, timeout: Duration) -> Result<Docker> {
-        Ok(self.client().await?.clone().with_timeout(timeout))
+        Ok(self.client().await?.with_timeout(timeout))
     }
 
     /// Sends a signal to an exec's process group, if it is still running.
@@ -108,26 +124,36 @@ fn label_filter(label: &str, value: &str) -> HashMap<String, Vec<String>> {
     HashMap::from([("label".to_owned(), vec![wanted])])
 }
 
-/// Converts bollard's log stream, dropping stdin frames.
-fn to_output_stream(
-    stream: impl futures::Stream<Item = std::result::Result<LogOutput, bollard::errors::Error>>
-    + Send
-    + 'static,
-) -> OutputStream {
-    let convert = |chunk| match chunk {
-        Ok(LogOutput::StdErr { message }) => Some(Ok(Output::Stderr(message))),
-        Ok(LogOutput::StdOut { message } | LogOutput::Console { message }) => {
-            Some(Ok(Output::Stdout(message)))
-        }
-        Ok(LogOutput::StdIn { .. }) => None,
-        Err(error) => Some(Err(convert::to_engine_error(error))),
-    };
-    stream.filter_map(move |chunk| std::future::ready(convert(chunk))).boxed()
+/// Returns the size of a container's log file and of its rotated files.
+async fn log_files_size(path: &str) -> u64 {
+    let mut total = 0;
+    for rotation in 0..convert::LOG_FILES_MAX {
+        let path = if rotation == 0 { path.to_owned() } else { format!("{path}.{rotation}") };
+        let Ok(metadata) = tokio::fs::metadata(path).await else { break };
+        total += metadata.len();
+    }
+    total
 }
 
 #[async_trait]
 impl Engine for DockerEngine {
+    async fn features(&self) -> Result<EngineFeatures> {
+        let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
+        Ok(convert::to_engine_features(info))
+    }
+
+    async fn disk_usage(&self, id: &str) -> Result<u64> {
+        let options = query::InspectContainerOptionsBuilder::default().size(true).build();
+        let client = self.client().await?;
+        let found =
+            client.inspect_container(id, Some(options)).await.map_err(convert::to_engine_error)?;
+        let writable_layer = u64::try_from(found.size_rw.unwrap_or(0)).unwrap_or(0);
+        Ok(writable_layer + log_files_size(&found.log_path.unwrap_or_default()).await)
+    }
+
     async fn info(&self) -> Result<EngineInfo> {
+        // The kubelet calls this on each reconnection, and an upgraded Docker may refuse the old API version.
+        *self.client.lock() = None;
         let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
         Ok(convert::to_engine_info(info))
     }
@@ -171,11 +197,18 @@ impl Engine for DockerEngine {
         spec: &ContainerSpec,
         devices: &[Device],
     ) -> Result<String> {
+        let options = ContainerOptions { devices: devices.to_vec(), ..ContainerOptions::default() };
+        self.create_with_options(spec, &options).await
+    }
+
+    async fn create_with_options(
+        &self,
+        spec: &ContainerSpec,
+        options: &ContainerOptions,
+    ) -> Result<String> {
+        let body = convert::container_create_body(spec, options);
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
-        let mut body = convert::container_create_body(spec);
-        body.host_config.get_or_insert_default().devices =
-            Some(devices.iter().map(convert::to_device_mapping).collect());
         let created =
             client.create_container(Some(options), body).await.map_err(convert::to_engine_error)?;
         for warning in created.warnings {
@@ -214,15 +247,7 @@ impl Engine for DockerEngine {
     }
 
     async fn update(&self, id: &str, resources: &Resources) -> Result<()> {
-        let some = |number: i64| (number != 0).then_some(number);
-        let body = ContainerUpdateBody {
-            cpu_shares: some(resources.cpu_shares),
-            cpu_quota: some(resources.cpu_quota),
-            cpu_period: some(resources.cpu_period),
-            memory: some(resources.memory),
-            memory_swap: some(resources.memory),
-            ..Default::default()
-        };
+        let body = convert::container_update_body(resources);
         self.client().await?.update_container(id, body).await.map_err(convert::to_engine_error)
     }
 
@@ -236,11 +261,12 @@ impl Engine for DockerEngine {
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
-        let options = query::EventsOptionsBuilder::default().filters(&filters).build();
-        // Docker sends the event stream's response headers immediately, so a successful ping afterwards
-        // shows that the stream is established.
+        // bollard sends the request when the stream is first polled. Docker replays the events until then.
+        let now = jiff::Timestamp::now();
+        let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
+        let options =
+            query::EventsOptionsBuilder::default().since(&since).filters(&filters).build();
         let stream = client.events(Some(options));
-        client.ping().await.map_err(convert::to_engine_error)?;
         let convert = |event: std::result::Result<_, _>| match event {
             Ok(event) => convert::to_engine_event(event).map(Ok),
             Err(error) => Some(Err(convert::to_engine_error(error))),
@@ -249,18 +275,7 @@ impl Engine for DockerEngine {
     }
 
     async fn logs(&self, id: &str, wanted: &LogQuery) -> Result<OutputStream> {
-        let client = self.client().await?;
-        let tail = wanted.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-        let since = wanted.since.map_or(0, |time| time.as_second());
-        let options = query::LogsOptionsBuilder::default()
-            .follow(wanted.follow)
-            .stdout(wanted.stdout)
-            .stderr(wanted.stderr)
-            .since(i32::try_from(since).unwrap_or(i32::MAX))
-            .timestamps(wanted.timestamps)
-            .tail(&tail)
-            .build();
-        Ok(to_output_stream(client.logs(id, Some(options))))
+        logs::stream(&self.client().await?, id, wanted).await
     }
 
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session> {
@@ -359,7 +374,6 @@ impl Engine for DockerEngine {
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
-        let client = client.with_request_modifier(convert::url_safe_auth);
         let options = query::CreateImageOptionsBuilder::default().from_image(name).build();
         let credentials = credentials.map(|known| DockerCredentials {
             username: Some(known.username.clone()),
@@ -367,11 +381,40 @@ impl Engine for DockerEngine {
             serveraddress: Some(known.server.clone()),
             ..DockerCredentials::default()
         });
-        let mut progress = client.create_image(Some(options), None, credentials);
+        pull_progress::wait_for_pull(client.create_image(Some(options), None, credentials).boxed())
+            .await
+    }
+
+    async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {
+        let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
+        let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
+        let (mut progress, mut names) =
+            (client.import_image_stream(options, archive, None), Vec::new());
         while let Some(step) = progress.next().await {
-            step.map_err(convert::to_engine_error)?;
+            let text = step.map_err(convert::to_engine_error)?.stream.unwrap_or_default();
+            let loaded = text.lines().filter(|line| line.starts_with("Loaded image"));
+            names.extend(loaded.filter_map(|line| line.rsplit(' ').next()).map(str::to_owned));
         }
-        Ok(())
+        Ok(names)
+    }
+
+    async fn tag_image(&self, image: &str, name: &str) -> Result<()> {
+        let (repository, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
+        let options = query::TagImageOptionsBuilder::default().repo(repository).tag(tag).build();
+        self.client().await?.tag_image(image, Some(options)).await.map_err(convert::to_engine_error)
+    }
+
+    async fn container_image_ids(&self) -> Result<BTreeSet<String>> {
+        let options = query::ListContainersOptionsBuilder::default().all(true).build();
+        let client = self.client().await?;
+        let found =
+            client.list_containers(Some(options)).await.map_err(convert::to_engine_error)?;
+        Ok(found.into_iter().filter_map(|container| container.image_id).collect())
+    }
+
+    async fn export(&self, id: &str) -> Result<ArchiveStream> {
+        let archive = self.client().await?.export_container(id);
+        Ok(archive.map_err(|error| std::io::Error::other(convert::to_engine_error(error))).boxed())
     }
 
     async fn load(&self, archive: Bytes) -> Result<()> {
@@ -385,7 +428,7 @@ impl Engine for DockerEngine {
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let options = query::RemoveImageOptionsBuilder::default().build();
+        let options = query::RemoveImageOptionsBuilder::default().noprune(true).build();
         match self.client().await?.remove_image(name, Some(options), None).await {
             Ok(_) => Ok(()),
             Err(error) => match convert::to_engine_error(error) {

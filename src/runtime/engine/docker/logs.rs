@@ -1,0 +1,178 @@
+//! Reads container logs as whole lines.
+//!
+//! Docker stores a line of more than 16 KiB as several entries. It gives each a timestamp, and counts each
+//! for `tail`. Before version 23 it also repeats entries when a followed log is rotated.
+
+use bollard::container::LogOutput;
+use bollard::query_parameters::LogsOptionsBuilder;
+use bollard::{ClientVersion, Docker};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use jiff::Timestamp;
+
+use super::{LogQuery, Output, OutputStream, Result, convert};
+
+/// The length of Docker's fixed-width timestamp, with the space after it.
+const TIMESTAMP_BYTES: usize = "2006-01-02T15:04:05.000000000Z ".len();
+/// The size at which Docker splits a line.
+const ENTRY_BYTES_MAX: usize = 16 * 1024;
+/// The most entries that are read to find where the last lines start.
+const TAIL_SEARCH_ENTRIES_MAX: u64 = 8192;
+/// The API version of the first Docker that follows a rotated log without repeating entries.
+const EXACT_FOLLOW_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 42 };
+
+pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Result<OutputStream> {
+    let tail = match query.tail {
+        Some(lines) => count_tail_entries(client, id, lines).await?.to_string(),
+        None => "all".to_owned(),
+    };
+    let may_repeat = query.follow && client.client_version() < EXACT_FOLLOW_VERSION;
+    let since = query.since.map_or(0, |time| time.as_second().max(0));
+    let options = LogsOptionsBuilder::default()
+        .follow(query.follow)
+        .stdout(query.stdout)
+        .stderr(query.stderr)
+        .since(i32::try_from(since).unwrap_or(i32::MAX))
+        .timestamps(true)
+        .tail(&tail)
+        .build();
+    let mut stdout = LineAssembler {
+        keep_timestamps: query.timestamps,
+        followed_since: may_repeat.then(|| format!("{:.9} ", Timestamp::now()).into_bytes()),
+        ..LineAssembler::default()
+    };
+    let mut stderr = stdout.clone();
+    let entries = client.logs(id, Some(options)).map_err(convert::to_engine_error);
+    let output = entries.try_filter_map(move |entry| {
+        std::future::ready(Ok(match entry {
+            LogOutput::StdOut { message } => stdout.push(message).map(Output::Stdout),
+            LogOutput::StdErr { message } => stderr.push(message).map(Output::Stderr),
+            LogOutput::Console { message } => {
+                stdout.push(remove_inner_timestamps(message)).map(Output::Stdout)
+            }
+            LogOutput::StdIn { .. } => None,
+        }))
+    });
+    Ok(output.boxed())
+}
+
+/// Returns the number of entries that hold the last `lines` lines.
+async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64> {
+    let mut window = lines.saturating_add(1);
+    while lines > 0 && window <= TAIL_SEARCH_ENTRIES_MAX {
+        let options = LogsOptionsBuilder::default().stdout(true).stderr(true).timestamps(true);
+        let entries = client.logs(id, Some(options.tail(&window.to_string()).build()));
+        let line_ends = entries.map_ok(|entry| entry.into_bytes().ends_with(b"\n"));
+        let line_ends: Vec<bool> =
+            line_ends.try_collect().await.map_err(convert::to_engine_error)?;
+        if let Some(entries) = entries_of_last_lines(&line_ends, lines) {
+            return Ok(entries);
+        }
+        if (line_ends.len() as u64) < window {
+            return Ok(lines.max(line_ends.len() as u64));
+        }
+        window *= 4;
+    }
+    Ok(lines)
+}
+
+/// Counts the entries of the last `lines` lines; `None` if the first of them may start before `line_ends`.
+fn entries_of_last_lines(line_ends: &[bool], lines: u64) -> Option<u64> {
+    let from_end = line_ends.iter().rev().enumerate().skip(1);
+    let mut earlier_line_ends = from_end.filter(|(_, is_end)| **is_end);
+    let (entries, _) = earlier_line_ends.nth(usize::try_from(lines.checked_sub(1)?).ok()?)?;
+    Some(entries as u64)
+}
+
+fn leading_timestamp(entry: &[u8]) -> Option<&[u8]> {
+    entry.get(..TIMESTAMP_BYTES).filter(|text| text[10] == b'T' && text.ends_with(b"Z "))
+}
+
+/// Removes the timestamps inside a long TTY line, whose entries arrive as one chunk.
+fn remove_inner_timestamps(line: Bytes) -> Bytes {
+    let Some(timestamp) = leading_timestamp(&line).filter(|_| line.len() > ENTRY_BYTES_MAX) else {
+        return line;
+    };
+    let (mut joined, mut rest) = (timestamp.to_vec(), &line[TIMESTAMP_BYTES..]);
+    while let Some(at) = rest.windows(TIMESTAMP_BYTES).position(|window| window == timestamp) {
+        joined.extend_from_slice(&rest[..at]);
+        rest = &rest[at + TIMESTAMP_BYTES..];
+    }
+    joined.extend_from_slice(rest);
+    joined.into()
+}
+
+/// Turns the timestamped entries of stdout or stderr into lines with at most one timestamp.
+#[derive(Clone, Default)]
+struct LineAssembler {
+    keep_timestamps: bool,
+    /// Lines written after this timestamp may be repeated; `None` if Docker repeats none.
+    followed_since: Option<Vec<u8>>,
+    newest_timestamp: Vec<u8>,
+    is_inside_line: bool,
+    is_repeated_line: bool,
+}
+
+impl LineAssembler {
+    /// Returns the part of an entry that belongs in the output.
+    fn push(&mut self, entry: Bytes) -> Option<Bytes> {
+        let Some(timestamp) = leading_timestamp(&entry) else { return Some(entry) };
+        let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
+        if starts_line && let Some(since) = &self.followed_since {
+            let newest = self.newest_timestamp.as_slice();
+            // After the clock was set back, new lines have old timestamps too.
+            let is_clock_monotonic = || format!("{:.9} ", Timestamp::now()).as_bytes() >= newest;
+            self.is_repeated_line =
+                since.as_slice() < timestamp && timestamp <= newest && is_clock_monotonic();
+            if !self.is_repeated_line {
+                timestamp.clone_into(&mut self.newest_timestamp);
+            }
+        }
+        let start = if starts_line && self.keep_timestamps { 0 } else { TIMESTAMP_BYTES };
+        (!self.is_repeated_line).then(|| entry.slice(start..))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn timestamp(second: u8) -> String {
+        format!("2020-01-01T00:00:{second:02}.000000000Z ")
+    }
+
+    fn assemble(mut assembler: LineAssembler, entries: &[(u8, &str)]) -> String {
+        let entries = entries.iter().map(|(second, text)| timestamp(*second) + text);
+        let output: Vec<Bytes> = entries.filter_map(|entry| assembler.push(entry.into())).collect();
+        String::from_utf8(output.concat()).unwrap()
+    }
+
+    #[test]
+    fn a_long_line_has_one_timestamp() {
+        let entries = [(1, "a"), (1, "b\n"), (2, "c\n")];
+        let assembler = LineAssembler { keep_timestamps: true, ..LineAssembler::default() };
+        assert_eq!(assemble(assembler, &entries), timestamp(1) + "ab\n" + &timestamp(2) + "c\n");
+        assert_eq!(assemble(LineAssembler::default(), &entries), "ab\nc\n");
+        let (first, part) = (timestamp(1), "x".repeat(ENTRY_BYTES_MAX));
+        let tty_line = remove_inner_timestamps(format!("{first}{part}{first}y\n").into());
+        assert_eq!(tty_line, format!("{first}{part}y\n"));
+    }
+
+    #[test]
+    fn lines_repeated_after_a_rotation_are_dropped() {
+        let followed_since = Some(timestamp(5).into_bytes());
+        let assembler = LineAssembler { followed_since, ..LineAssembler::default() };
+        let before_follow = [(2, "a\n"), (1, "b\n")];
+        let rotated = [(6, "c"), (6, "c\n"), (7, "d\n")];
+        let entries = [&before_follow[..], &rotated, &rotated, &[(8, "e\n")]].concat();
+        assert_eq!(assemble(assembler, &entries), "a\nb\ncc\nd\ne\n");
+    }
+
+    #[test]
+    fn tail_counts_lines_and_not_entries() {
+        let line_ends = [true, false, false, true, true];
+        let counts = [1, 2, 3].map(|lines| entries_of_last_lines(&line_ends, lines));
+        assert_eq!(counts, [Some(1), Some(4), None]);
+        assert_eq!(entries_of_last_lines(&[true, false], 1), Some(1));
+    }
+}
