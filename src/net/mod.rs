@@ -34,6 +34,7 @@
 //! lists them and [`uninstall`] removes them.
 
 pub mod dns;
+pub(crate) mod firewall;
 pub mod netlink;
 pub mod nft;
 pub mod peers;
@@ -74,6 +75,9 @@ use service_sync::{DirtyServices, ServiceSync};
 
 /// The port of the cluster DNS server.
 pub const DNS_PORT: u16 = 53;
+/// The port that the DNS server binds. The proxy translates [`DNS_PORT`] to it, which leaves port 53 to
+/// other DNS servers on the host.
+pub(crate) const DNS_SERVER_PORT: u16 = 10053;
 /// The path of the host's resolver configuration.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -181,7 +185,7 @@ fn set_up_kernel_networking(
     let proxy = Proxy::open(ranges, config.node_info()).context("failed to set up nftables")?;
     let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
-        tracing::warn!("failed to add DOCKER-USER rules; pod traffic may be dropped: {error:#}");
+        tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
     }
     Ok((pods, proxy))
 }
@@ -257,9 +261,8 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     if proxy::kernel::exists(&mut Socket::open()?)? {
         found.push(format!("nftables table ip {}", nft::TABLE));
     }
-    let rules = docker_user::count()?;
-    if rules > 0 {
-        found.push(format!("{rules} rules in DOCKER-USER"));
+    for (chain, rules) in docker_user::count_by_chain()? {
+        found.push(format!("{rules} rules in {chain}"));
     }
     Ok(found)
 }

@@ -1,11 +1,12 @@
 //! nftables over netlink: builds transactions and lists chains, rules and set elements.
 //!
 //! All of our rules are in one table (`ip clusterd`), so they can be listed, replaced or removed
-//! atomically without touching other programs' rules. The only exception is Docker's DOCKER-USER chain
-//! (`podnet::docker_user`).
+//! atomically without touching other programs' rules. The only exception is three rules in iptables'
+//! `filter` table (`podnet::docker_user`).
 
 mod expr;
 mod read;
+pub(crate) mod ruleset;
 
 use crate::net::netlink::{Message, Result, Socket};
 
@@ -38,6 +39,7 @@ mod kind {
     pub const GET_RULE: u16 = 7;
     pub const DEL_RULE: u16 = 8;
     pub const NEW_SET: u16 = 9;
+    pub const GET_SET: u16 = 10;
     pub const NEW_ELEMENT: u16 = 12;
     pub const GET_ELEMENT: u16 = 13;
     pub const DEL_ELEMENT: u16 = 14;

@@ -22,7 +22,7 @@ fn build_get_request(kind: u16, table: Option<&str>) -> Message {
     message
 }
 
-fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_>> {
+pub(super) fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     attrs(payload.get(4..).unwrap_or(&[]))
 }
 

@@ -1,14 +1,18 @@
-//! Adds labelled ACCEPT rules for pod traffic to Docker's DOCKER-USER chain.
+//! Adds labelled ACCEPT rules for routed pod traffic to iptables' `filter` table.
 //!
-//! Docker sets the FORWARD policy to DROP, which an accept in another table cannot override. The rules
-//! survive a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
+//! Docker and ufw set the FORWARD policy to DROP, which an accept in another table cannot override. The
+//! rules go into Docker's DOCKER-USER chain. Docker's nftables backend has no such chain, and they then
+//! go into FORWARD itself if its policy is DROP. They survive a Docker restart but not a firewall reload,
+//! so they are checked whenever the ruleset changes.
 //!
-//! The chain is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
+//! The table is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
 //! x_tables, which has no netlink interface and is managed by running `iptables-legacy`.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use crate::net::netlink::Socket;
+use crate::net::nft::ruleset::TableId;
 use crate::net::nft::{Expr, Transaction, Verdict, chains, rules};
 
 use super::links::POD_LINK_PREFIX;
@@ -17,6 +21,9 @@ use crate::net::proxy::layout::SERVICE_MARK;
 /// The table that contains DOCKER-USER.
 pub const TABLE: &str = "filter";
 const CHAIN: &str = "DOCKER-USER";
+const FORWARD: &str = "FORWARD";
+/// The chains that may contain our rules.
+const CHAINS: [&str; 2] = [CHAIN, FORWARD];
 /// The comment that identifies our rules.
 const LABEL: &str = "clusterd";
 /// The command that manages x_tables.
@@ -56,134 +63,168 @@ fn legacy_filter_table_exists() -> bool {
     tables.lines().any(|table| table == TABLE)
 }
 
+/// Returns the output of `iptables-legacy -S`, or `None` if there is no legacy `filter` table.
+pub(crate) fn list_legacy_rules() -> anyhow::Result<Option<String>> {
+    if legacy_filter_table_exists() { run_iptables_legacy(&["-S"]) } else { Ok(None) }
+}
+
 /// Returns the backends that have a DOCKER-USER chain.
 pub fn backends() -> anyhow::Result<Vec<Backend>> {
     let mut found = Vec::new();
-    let mut socket = Socket::open()?;
-    if chains(&mut socket, TABLE)?.iter().any(|chain| chain == CHAIN) {
+    if chains(&mut Socket::open()?, TABLE)?.iter().any(|chain| chain == CHAIN) {
         found.push(Backend::Nftables);
     }
-    if legacy_filter_table_exists() && run_iptables_legacy(&["-n", "-L", CHAIN])?.is_some() {
+    if list_legacy_rules()?.is_some_and(|listing| legacy_chain(&listing) == Some(CHAIN)) {
         found.push(Backend::Legacy);
     }
     Ok(found)
 }
 
-/// Adds clusterd's missing rules to DOCKER-USER. Returns whether any were added.
+/// Adds clusterd's missing rules. Returns whether anything changed.
 pub fn ensure() -> anyhow::Result<bool> {
-    let mut changed = false;
-    for backend in backends()? {
-        let added = match backend {
-            Backend::Nftables => ensure_nft()?,
-            Backend::Legacy => ensure_legacy_iptables_rules()?,
-        };
-        if added {
-            tracing::info!(?backend, "added rules for pod traffic to Docker's {CHAIN} chain");
-        }
-        changed |= added;
-    }
-    Ok(changed)
+    let changed = ensure_nft()?;
+    Ok(ensure_legacy()? || changed)
 }
 
 /// Adds missing rules if legacy x_tables is in use. x_tables has no change notifications, so this runs
 /// before each pod's network is set up. Costs one file read on hosts without x_tables.
 pub fn ensure_before_pod() -> anyhow::Result<()> {
-    if legacy_filter_table_exists() {
-        ensure()?;
-    }
-    Ok(())
+    ensure_legacy().map(drop)
 }
 
-/// Removes clusterd's rules from DOCKER-USER.
+/// Removes clusterd's rules.
 pub fn remove() -> anyhow::Result<()> {
-    for backend in backends()? {
-        match backend {
-            Backend::Nftables => remove_nftables_rules()?,
-            Backend::Legacy => {
-                for (match_args, _) in RULES {
-                    while run_iptables_legacy(&legacy_iptables_args("-D", match_args))?.is_some() {}
-                }
-            }
-        }
+    set_nft_rules(&mut Socket::open()?, None)?;
+    if let Some(listing) = list_legacy_rules()? {
+        set_legacy_rules(&listing, None)?;
     }
     Ok(())
 }
 
-/// Returns the number of our rules in DOCKER-USER.
+/// Returns the number of our rules.
 pub fn count() -> anyhow::Result<usize> {
-    let mut count = 0;
-    for backend in backends()? {
-        count += match backend {
-            Backend::Nftables => nft_rule_handles()?.1.len(),
-            Backend::Legacy => {
-                let mut found = 0;
-                for (match_args, _) in RULES {
-                    found += usize::from(
-                        run_iptables_legacy(&legacy_iptables_args("-C", match_args))?.is_some(),
-                    );
-                }
-                found
-            }
-        };
+    Ok(count_by_chain()?.values().sum())
+}
+
+/// Returns the number of our rules in each chain that has any.
+pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> {
+    let (mut socket, listing) = (Socket::open()?, list_legacy_rules()?.unwrap_or_default());
+    let mut counts = BTreeMap::new();
+    for chain in CHAINS {
+        let count =
+            nft_rule_handles(&mut socket, chain)?.len() + legacy_rules(&listing, chain).len();
+        counts.extend((count > 0).then_some((chain, count)));
     }
-    Ok(count)
+    Ok(counts)
 }
 
-fn nft_rule_handles() -> anyhow::Result<(Socket, Vec<u64>)> {
-    let mut socket = Socket::open()?;
-    let all = rules(&mut socket, TABLE, CHAIN)?;
-    let handles = all.into_iter().filter(|(_, comment)| comment == LABEL);
-    Ok((socket, handles.map(|(handle, _)| handle).collect()))
+/// Returns the nftables chain that needs our rules, if any does.
+fn nft_chain(socket: &mut Socket) -> anyhow::Result<Option<&'static str>> {
+    let chains = TableId::ip(TABLE).chain_definitions(socket)?;
+    let forward_drops = chains.get(FORWARD).is_some_and(|chain| chain.drops_by_default);
+    Ok(choose_chain(chains.contains_key(CHAIN), forward_drops))
 }
 
-/// Adds missing rules in nftables, if DOCKER-USER exists there. Returns whether any were added.
+/// Returns the legacy chain that needs our rules, if any does.
+fn legacy_chain(listing: &str) -> Option<&'static str> {
+    let has_line = |wanted: &str| listing.lines().any(|line| line == wanted);
+    choose_chain(has_line("-N DOCKER-USER"), has_line("-P FORWARD DROP"))
+}
+
+fn choose_chain(has_docker_user: bool, forward_drops: bool) -> Option<&'static str> {
+    has_docker_user.then_some(CHAIN).or(forward_drops.then_some(FORWARD))
+}
+
+/// Returns the nftables chain that needs our rules and does not have them yet.
+pub(crate) fn pending_nft_chain(socket: &mut Socket) -> anyhow::Result<Option<&'static str>> {
+    let Some(chain) = nft_chain(socket)? else { return Ok(None) };
+    Ok((nft_rule_handles(socket, chain)?.len() != RULES.len()).then_some(chain))
+}
+
+/// Returns the legacy chain that needs our rules and does not have them yet.
+pub(crate) fn pending_legacy_chain(listing: &str) -> Option<&'static str> {
+    legacy_chain(listing).filter(|chain| legacy_rules(listing, chain).len() != RULES.len())
+}
+
+fn nft_rule_handles(socket: &mut Socket, chain: &str) -> anyhow::Result<Vec<u64>> {
+    let ours = rules(socket, TABLE, chain)?.into_iter().filter(|(_, comment)| comment == LABEL);
+    Ok(ours.map(|(handle, _)| handle).collect())
+}
+
+/// Returns the arguments of each of our rules in a legacy chain.
+fn legacy_rules<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
+    let (prefix, suffix) = (format!("-A {chain} "), format!("--comment {LABEL} -j ACCEPT"));
+    let all = listing.lines().filter_map(|line| line.strip_prefix(&prefix));
+    all.filter(|rule| rule.ends_with(&suffix)).collect()
+}
+
+/// Adds missing rules in nftables, if a chain there needs them. Returns whether anything changed.
 pub fn ensure_nft() -> anyhow::Result<bool> {
     let mut socket = Socket::open()?;
-    if !chains(&mut socket, TABLE)?.iter().any(|chain| chain == CHAIN) {
-        return Ok(false);
-    }
-    let (mut socket, handles) = nft_rule_handles()?;
-    if handles.len() == RULES.len() {
-        return Ok(false);
-    }
-    let mut transaction = Transaction::on(TABLE);
-    for handle in handles {
-        transaction.delete_rule(CHAIN, handle);
-    }
-    for (_, matches) in RULES {
-        transaction.insert_rule(CHAIN, LABEL, |rule| {
-            matches(rule);
-            rule.count().verdict(Verdict::Accept);
-        });
-    }
-    transaction.commit(&mut socket, "add rules to DOCKER-USER")?;
-    Ok(true)
+    let chain = nft_chain(&mut socket)?;
+    set_nft_rules(&mut socket, chain)
 }
 
-fn remove_nftables_rules() -> anyhow::Result<()> {
-    let (mut socket, handles) = nft_rule_handles()?;
-    let mut transaction = Transaction::on(TABLE);
-    for handle in handles {
-        transaction.delete_rule(CHAIN, handle);
-    }
-    Ok(transaction.commit(&mut socket, "remove our rules from DOCKER-USER")?)
+fn ensure_legacy() -> anyhow::Result<bool> {
+    // Pods start concurrently, and each would otherwise add its own copy of the rules.
+    static UPDATE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _update = UPDATE.lock();
+    let Some(listing) = list_legacy_rules()? else { return Ok(false) };
+    set_legacy_rules(&listing, legacy_chain(&listing))
 }
 
-fn ensure_legacy_iptables_rules() -> anyhow::Result<bool> {
-    let mut changed = false;
-    for (match_args, _) in RULES {
-        if run_iptables_legacy(&legacy_iptables_args("-C", match_args))?.is_none() {
-            let added = run_iptables_legacy(&legacy_iptables_args("-I", match_args))?.is_some();
-            anyhow::ensure!(added, "{IPTABLES_LEGACY} failed to add a rule to {CHAIN}");
-            changed = true;
+/// Leaves one copy of our rules in the chain `wanted`, and none elsewhere. Returns whether anything
+/// changed.
+fn set_nft_rules(socket: &mut Socket, wanted: Option<&str>) -> anyhow::Result<bool> {
+    let mut transaction = Transaction::on(TABLE);
+    for chain in CHAINS {
+        let needed = if wanted == Some(chain) { &RULES[..] } else { &[] };
+        let handles = nft_rule_handles(socket, chain)?;
+        if handles.len() == needed.len() {
+            continue;
+        }
+        for handle in handles {
+            transaction.delete_rule(chain, handle);
+        }
+        for (_, matches) in needed {
+            transaction.insert_rule(chain, LABEL, |rule| {
+                matches(rule);
+                rule.count().verdict(Verdict::Accept);
+            });
         }
     }
-    Ok(changed)
+    let changed = !transaction.is_empty();
+    transaction.commit(socket, "update the rules for pod traffic in the table `ip filter`")?;
+    Ok(log_change(changed, Backend::Nftables, wanted))
 }
 
-fn legacy_iptables_args(verb: &'static str, match_args: &[&'static str]) -> Vec<&'static str> {
-    let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
-    [&[verb, CHAIN], match_args, &label].concat()
+/// The equivalent of [`set_nft_rules`] for x_tables.
+fn set_legacy_rules(listing: &str, wanted: Option<&str>) -> anyhow::Result<bool> {
+    let mut commands: Vec<Vec<&str>> = Vec::new();
+    for chain in CHAINS {
+        let needed = if wanted == Some(chain) { &RULES[..] } else { &[] };
+        let existing = legacy_rules(listing, chain);
+        if existing.len() == needed.len() {
+            continue;
+        }
+        for rule in existing {
+            commands.push(["-D", chain].into_iter().chain(rule.split(' ')).collect());
+        }
+        let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
+        commands.extend(needed.iter().map(|rule| [&["-I", chain][..], rule.0, &label].concat()));
+    }
+    for arguments in &commands {
+        let done = run_iptables_legacy(arguments)?.is_some();
+        anyhow::ensure!(done, "`{IPTABLES_LEGACY} {}` failed", arguments.join(" "));
+    }
+    Ok(log_change(!commands.is_empty(), Backend::Legacy, wanted))
+}
+
+fn log_change(changed: bool, backend: Backend, chain: Option<&str>) -> bool {
+    if let Some(chain) = chain.filter(|_| changed) {
+        tracing::info!(?backend, "added rules for pod traffic to the {chain} chain");
+    }
+    changed
 }
 
 /// Runs `iptables-legacy`. Returns its stdout, or `None` if it fails or is not installed.

@@ -117,9 +117,7 @@ impl Network {
         let gateway = self::gateway(range).context("the node's pod CIDR is too small")?;
         let mut links = Links::open()?;
         if let Err(error) = docker_user::ensure_before_pod() {
-            tracing::warn!(
-                "failed to add DOCKER-USER rules; pod traffic may be dropped: {error:#}"
-            );
+            tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
         }
         let lease = Lease::new(pod, inode, ports);
         let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;

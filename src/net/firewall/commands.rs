@@ -1,0 +1,127 @@
+//! The commands that make each kind of firewall accept the cluster's traffic.
+
+use std::fmt;
+
+use super::Requirements;
+use super::packet::{HOOK_FORWARD, Packet};
+
+/// The program that manages the rules which drop a packet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Firewall {
+    Ufw,
+    Firewalld,
+    /// Rules in the `filter` table, managed with this iptables executable.
+    Iptables(&'static str),
+    /// An nftables table, by family and name.
+    Nftables(&'static str, String),
+}
+
+/// A packet that a firewall drops.
+pub(super) struct DroppedPacket {
+    pub(super) packet: Packet,
+    /// The base chain that drops it.
+    pub(super) chain: String,
+    /// The firewalld zone that it belongs to.
+    pub(super) zone: Option<String>,
+}
+
+impl fmt::Display for Firewall {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ufw => out.write_str("ufw"),
+            Self::Firewalld => out.write_str("firewalld"),
+            Self::Iptables(program) => out.write_str(program),
+            Self::Nftables(family, table) => write!(out, "the nftables table `{family} {table}`"),
+        }
+    }
+}
+
+impl Firewall {
+    /// Returns whether the commands also change the configuration that is loaded at boot.
+    pub(super) fn saves_rules(&self) -> bool {
+        matches!(self, Self::Ufw | Self::Firewalld)
+    }
+
+    /// Returns the shell commands that make the firewall accept the dropped packets.
+    pub(super) fn commands(&self, dropped: &[&DroppedPacket], needs: &Requirements) -> Vec<String> {
+        let mut commands = Vec::new();
+        for dropped in dropped {
+            let needed = match needs.cluster_cidr.contains(dropped.packet.source) {
+                true => self.allow_pods(dropped, needs),
+                false => vec![self.open_port(dropped)],
+            };
+            for command in needed {
+                if !commands.contains(&command) {
+                    commands.push(command);
+                }
+            }
+        }
+        if *self == Self::Firewalld {
+            commands.push("firewall-cmd --reload".to_owned());
+        }
+        commands
+    }
+
+    fn allow_pods(&self, dropped: &DroppedPacket, needs: &Requirements) -> Vec<String> {
+        let (pods, services) = (needs.cluster_cidr, needs.service_cidr);
+        let routed = dropped.packet.hook() == HOOK_FORWARD;
+        let chain = &dropped.chain;
+        match self {
+            Self::Ufw => vec![
+                format!("ufw allow from {pods}"),
+                format!("ufw allow from {services}"),
+                format!("ufw route allow from {pods}"),
+                format!("ufw route allow to {pods}"),
+            ],
+            Self::Firewalld => [pods, services]
+                .map(|range| {
+                    format!("firewall-cmd --permanent --zone=trusted --add-source={range}")
+                })
+                .into(),
+            Self::Iptables(program) => {
+                let second = if routed { format!("-d {pods}") } else { format!("-s {services}") };
+                [format!("-s {pods}"), second]
+                    .map(|matches| format!("{program} -I {chain} {matches} -j ACCEPT"))
+                    .into()
+            }
+            Self::Nftables(family, table) => {
+                let second =
+                    if routed { format!("daddr {pods}") } else { format!("saddr {services}") };
+                [format!("saddr {pods}"), second]
+                    .map(|matches| insert_nft_rule(family, table, chain, &format!("ip {matches}")))
+                    .into()
+            }
+        }
+    }
+
+    fn open_port(&self, dropped: &DroppedPacket) -> String {
+        let (port, protocol) = (dropped.packet.port, dropped.packet.protocol_name());
+        let chain = &dropped.chain;
+        match self {
+            Self::Ufw => format!("ufw allow {port}/{protocol}"),
+            Self::Firewalld => {
+                let zone = dropped.zone.as_ref().map(|zone| format!(" --zone={}", quote(zone)));
+                let zone = zone.unwrap_or_default();
+                format!("firewall-cmd --permanent{zone} --add-port={port}/{protocol}")
+            }
+            Self::Iptables(program) => {
+                format!("{program} -I {chain} -p {protocol} --dport {port} -j ACCEPT")
+            }
+            Self::Nftables(family, table) => {
+                insert_nft_rule(family, table, chain, &format!("{protocol} dport {port}"))
+            }
+        }
+    }
+}
+
+fn insert_nft_rule(family: &str, table: &str, chain: &str, matches: &str) -> String {
+    format!("nft insert rule {family} {} {} {matches} accept", quote(table), quote(chain))
+}
+
+/// Quotes a name for the shell if it needs that.
+fn quote(name: &str) -> String {
+    match name.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
+        true => name.to_owned(),
+        false => format!("'{}'", name.replace('\'', r"'\''")),
+    }
+}
