@@ -5,15 +5,21 @@
 //! Secrets come from files, standard input or the environment, never from arguments, which are visible to
 //! every process on the machine.
 
+pub(crate) mod address;
 mod agent;
+mod checks;
 mod etcd;
+mod file;
+mod flags;
+mod k3s;
+mod machine;
+pub(crate) mod merge;
 mod paths;
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, FromArgMatches, ValueEnum};
-use serde_json::{Map, Value};
 
 use crate::net::PodNetworkMode;
 use crate::object::schedule::Schedule;
@@ -21,7 +27,11 @@ use crate::stdx::cidr::Cidr;
 
 pub use agent::Agent;
 pub use etcd::EtcdListen;
+pub(crate) use file::{files, read_entries};
+pub(crate) use flags::{Flags, cluster_domain};
+pub(crate) use machine::MachineOptions;
 pub use paths::LocalPaths;
+pub(crate) use paths::admin_kubeconfig_path;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
@@ -35,6 +45,8 @@ pub const DATA_DIR: &str = "/var/lib/clusterd";
 pub const KUBECONFIG: &str = crate::client::kubeconfig::ADMIN_PATH;
 /// The default port of the kubelet API.
 pub const KUBELET_PORT: u16 = 10_250;
+/// The default address of the cluster DNS, if the Service range contains it.
+pub(crate) const DEFAULT_CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -84,11 +96,11 @@ pub struct Server {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "CLUSTERD_HTTPS_PORT", default_value_t = 6443)]
     pub https_port: u16,
-    /// Port of the kubelet API (metrics, logs, exec), published in the Node object
+    /// Port of the kubelet API (metrics, logs, exec), published in the Node object; 0 opens none
     #[arg(long, value_name = "PORT", default_value_t = KUBELET_PORT)]
     pub kubelet_port: u16,
-    /// Additional host name or IP address for the serving certificate (may be repeated)
-    #[arg(long, value_name = "NAME")]
+    /// Additional host name or IP address for the serving certificate (comma-separated or repeated)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub tls_san: Vec<String>,
     /// Do not run pods on this machine
     #[arg(long)]
@@ -102,8 +114,8 @@ pub struct Server {
     /// CIDR range for Service IPs
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
     pub service_cidr: Cidr,
-    /// IP address of the cluster DNS, within the Service CIDR
-    #[arg(long, value_name = "IP", default_value = "10.43.0.10")]
+    /// IP address of the cluster DNS, within the Service CIDR [default: the CIDR's tenth address]
+    #[arg(long, value_name = "IP", default_value_t = DEFAULT_CLUSTER_DNS, hide_default_value = true)]
     pub cluster_dns: Ipv4Addr,
     /// DNS domain of the cluster
     #[arg(long, value_name = "DOMAIN", default_value = "cluster.local")]
@@ -200,39 +212,26 @@ impl Server {
                 "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
             );
         }
-        if !self.service_cidr.contains(self.cluster_dns) {
-            return invalid(format!(
-                "--cluster-dns {} is outside --service-cidr {}",
-                self.cluster_dns, self.service_cidr
-            ));
+        checks::cluster_network(self).map_err(Error::Value)?;
+        checks::server_endpoints(self).map_err(Error::Value)?;
+        checks::data_dir(&self.data_dir).map_err(Error::Value)?;
+        self.join.as_deref().map_or(Ok(()), checks::master_url).map_err(Error::Value)?;
+        if !self.disable_agent {
+            checks::docker_host(&self.docker_host).map_err(Error::Value)?;
         }
-        let (pods, services) = (self.cluster_cidr, self.service_cidr);
-        if pods.overlaps(services) {
-            return invalid(format!("--cluster-cidr {pods} and --service-cidr {services} overlap"));
+        if self.write_kubeconfig.is_dir() {
+            let path = self.write_kubeconfig.display();
+            return invalid(format!("--write-kubeconfig {path} is a directory: name a file in it"));
         }
-        if !(8..=24).contains(&pods.length()) {
-            return invalid(format!(
-                "--cluster-cidr {pods}: must be between /8 and /24, each node takes a /24 of it"
-            ));
-        }
-        if !(8..=28).contains(&services.length()) {
-            return invalid(format!("--service-cidr {services} must be between /8 and /28"));
-        }
-        if self.bind_address.is_ipv6() || self.node_ip.is_some_and(|ip| ip.is_ipv6()) {
-            return invalid("IPv6 addresses are not supported yet".to_owned());
-        }
-        if let Some(url) = self.join.as_ref().filter(|url| !is_master_url(url)) {
-            return invalid(format!("--join {url:?}: must look like https://HOST:6443"));
+        let is_unknown_url = |place: &&String| place.contains("://") && !place.starts_with("s3:");
+        if self.snapshot_dir.as_ref().filter(is_unknown_url).is_some() {
+            return invalid("--snapshot-dir: must be a directory or s3://BUCKET/PREFIX".to_owned());
         }
         self.parsed_snapshot_schedule()?;
         if self.snapshot_retention == 0 {
             return invalid("--snapshot-retention 0 would delete each snapshot at once".to_owned());
         }
-        let name = self.node_name()?;
-        if let Some(problem) = crate::api::kind::dns_subdomain_error(&name) {
-            return invalid(format!("--node-name {name:?}: {problem}"));
-        }
-        Ok(())
+        checks::node_name(&self.node_name()?, self.node_name.is_some()).map_err(Error::Value)
     }
 
     /// Parses `--snapshot-schedule`. Returns `None` if automatic snapshots are disabled.
@@ -261,20 +260,11 @@ impl Server {
     /// Returns `--node-ip`. Falls back to the source address of the route to `--join`, then to that of
     /// the default route, then to loopback.
     pub fn node_ip(&self) -> IpAddr {
-        let route_to_master = || {
-            let master = self.join.as_ref()?.parse::<http::Uri>().ok()?;
-            route_source_address((master.host()?, master.port_u16().unwrap_or(443)))
-        };
-        let default_route = || route_source_address(("192.0.2.1", 9));
         self.node_ip
-            .or_else(route_to_master)
-            .or_else(default_route)
+            .or_else(|| address::toward_masters(self.join.as_slice()))
+            .or_else(address::on_default_route)
             .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
-}
-
-fn is_master_url(url: &str) -> bool {
-    url.parse::<http::Uri>().is_ok_and(|uri| uri.scheme_str() == Some("https"))
 }
 
 /// Returns the host name in lower case.
@@ -286,34 +276,20 @@ fn host_name() -> Result<String, Error> {
     Ok(name)
 }
 
-/// Returns the source address of the route to `to`. Connecting a UDP socket sends no packets.
-fn route_source_address(to: (&str, u16)) -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(to).ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified()).then_some(ip)
+/// Expands `~` in the path of a configuration file, and makes it absolute.
+pub(crate) fn absolute_path(path: &str) -> Result<PathBuf, Error> {
+    flags::absolute(path).map(PathBuf::from).map_err(Error::Value)
 }
 
 /// Returns the configuration file to read without `--config`: `$CLUSTERD_CONFIG`, or [`FILE`] if it
 /// exists.
 pub fn default_config_file() -> Option<PathBuf> {
-    let named = std::env::var_os("CLUSTERD_CONFIG").map(PathBuf::from);
+    let named = std::env::var_os("CLUSTERD_CONFIG").filter(|it| !it.is_empty()).map(PathBuf::from);
     named.or_else(|| Some(PathBuf::from(FILE)).filter(|path| path.exists()))
 }
 
-/// Parses a configuration file into a map from flag names to values.
-fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
-    let text = std::fs::File::open(path)
-        .and_then(crate::stdx::text::read_utf8_or_utf16)
-        .map_err(|source| Error::Read { path: path.to_owned(), source })?;
-    let problem = |what: String| Error::File { path: path.to_owned(), what };
-    let parsed: Value =
-        serde_yaml::from_str(&text).map_err(|error| problem(format!("invalid YAML: {error}")))?;
-    match parsed {
-        Value::Null => Ok(Map::new()),
-        Value::Object(map) => Ok(map),
-        _ => Err(problem("must be a map of flag names to values".to_owned())),
-    }
+fn yaml_deserializer(text: &str) -> serde_yaml::Deserializer<'_> {
+    serde_yaml::Deserializer::from_str(text)
 }
 
 /// Converts a configuration file into arguments, to be inserted before those of the command line.
@@ -322,22 +298,15 @@ fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
 pub fn file_arguments(path: &Path, allowed: &[String]) -> Result<Vec<String>, Error> {
     let problem = |what: String| Error::File { path: path.to_owned(), what };
     let mut arguments = Vec::new();
-    for (key, value) in read_file(path)? {
-        if !allowed.contains(&key) {
-            return Err(problem(format!("unknown key {key:?}")));
-        }
-        let values = match value {
-            Value::Array(items) => items,
-            other => vec![other],
-        };
-        for value in values {
-            match value {
-                Value::Bool(true) => arguments.push(format!("--{key}")),
-                Value::Bool(false) | Value::Null => {}
-                Value::String(text) => arguments.push(format!("--{key}={text}")),
-                Value::Number(number) => arguments.push(format!("--{key}={number}")),
-                _ => return Err(problem(format!("{key}: must be a string, a number or a list"))),
-            }
+    let mut entries = read_entries(path, true)?;
+    entries.sort_by(|left, right| left.key.cmp(&right.key));
+    for file::Entry { key, items, form, .. } in entries {
+        match form {
+            _ if !allowed.contains(&key) => return Err(problem(format!("unknown key {key:?}"))),
+            file::Form::Boolean if items == ["true"] => arguments.push(format!("--{key}")),
+            file::Form::Boolean => {}
+            file::Form::Scalars => arguments.extend(items.iter().map(|it| format!("--{key}={it}"))),
+            _ => return Err(problem(format!("{key}: must be a string, a number or a list"))),
         }
     }
     Ok(arguments)

@@ -9,9 +9,8 @@ use std::path::PathBuf;
 use clap::Args;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::{DATA_DIR, Error, LogFormat, ProxyMode, host_name, route_source_address};
+use super::{DATA_DIR, Error, LogFormat, ProxyMode, address, checks, host_name};
 use crate::api::admission::is_forbidden_label;
-use crate::client::servers::Server;
 use crate::object::selector::{is_label_value, is_qualified_name};
 
 /// The effects that a taint may have.
@@ -37,11 +36,11 @@ pub struct Agent {
     /// IP address of this node [default: the source address of the route to the master]
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
     pub node_ip: Option<IpAddr>,
-    /// Label for this node (may be repeated)
-    #[arg(long, value_name = "KEY=VALUE")]
+    /// Label for this node (comma-separated or repeated)
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     pub node_label: Vec<String>,
-    /// Taint to register this node with (may be repeated)
-    #[arg(long, value_name = "KEY=VALUE:EFFECT")]
+    /// Taint to register this node with (comma-separated or repeated)
+    #[arg(long, value_name = "KEY=VALUE:EFFECT", value_delimiter = ',')]
     pub node_taint: Vec<String>,
     /// Address of the Docker daemon
     #[arg(
@@ -74,18 +73,11 @@ impl Agent {
                 "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
             );
         }
-        if self.node_ip.is_some_and(|ip| ip.is_ipv6()) {
-            return invalid("IPv6 addresses are not supported yet".to_owned());
-        }
-        for url in &self.join {
-            if let Err(problem) = Server::parse(url, None) {
-                return invalid(format!("--join: {problem:#}"));
-            }
-        }
-        let name = self.node_name()?;
-        if let Some(problem) = crate::api::kind::dns_subdomain_error(&name) {
-            return invalid(format!("--node-name {name:?}: {problem}"));
-        }
+        checks::unicast_address("--node-ip", self.node_ip).map_err(Error::Value)?;
+        self.join.iter().try_for_each(|url| checks::master_url(url)).map_err(Error::Value)?;
+        checks::node_name(&self.node_name()?, self.node_name.is_some()).map_err(Error::Value)?;
+        checks::docker_host(&self.docker_host).map_err(Error::Value)?;
+        checks::data_dir(&self.data_dir).map_err(Error::Value)?;
         self.labels()?;
         self.taints()?;
         Ok(())
@@ -98,51 +90,57 @@ impl Agent {
 
     /// Returns `--node-ip`, or the source address of the route to a master, or loopback.
     pub fn node_ip(&self) -> IpAddr {
-        let route_to_master = || {
-            let mut masters = self.join.iter().filter_map(|url| Server::parse(url, None).ok());
-            masters.find_map(|master| route_source_address((&master.host, master.port)))
-        };
+        let route_to_master = || address::toward_masters(&self.join);
         self.node_ip.or_else(route_to_master).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
     /// Parses and validates `--node-label`.
     pub fn labels(&self) -> Result<BTreeMap<String, String>, Error> {
-        let read = |text: &String| {
-            let (key, value) = text.split_once('=').unwrap_or((text, ""));
-            let invalid = |reason: &str| Error::Value(format!("--node-label {text:?}: {reason}"));
-            if !is_qualified_name(key) || !is_label_value(value) {
-                return Err(invalid("must look like key=value"));
-            }
-            if is_forbidden_label(key) {
-                return Err(invalid(
-                    "a node may not set this label on itself; ask an administrator",
-                ));
-            }
-            Ok((key.to_owned(), value.to_owned()))
-        };
-        self.node_label.iter().map(read).collect()
+        parse_labels(&self.node_label)
     }
 
     /// Parses and validates `--node-taint`.
     pub fn taints(&self) -> Result<Vec<Taint>, Error> {
-        let read = |text: &String| {
-            let (what, effect) = text.rsplit_once(':')?;
-            let (key, value) = what.split_once('=').unwrap_or((what, ""));
-            let is_valid =
-                is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
-            is_valid.then(|| Taint {
-                key: key.to_owned(),
-                value: (!value.is_empty()).then(|| value.to_owned()),
-                effect: effect.to_owned(),
-                time_added: None,
-            })
-        };
-        let parse_taint = |text: &String| {
-            let reason = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
-            read(text).ok_or_else(|| Error::Value(format!("--node-taint {text:?}: {reason}")))
-        };
-        self.node_taint.iter().map(parse_taint).collect()
+        parse_taints(&self.node_taint)
     }
+}
+
+/// Parses the values of `--node-label`.
+pub(super) fn parse_labels(values: &[String]) -> Result<BTreeMap<String, String>, Error> {
+    let read = |text: &String| {
+        let (key, value) = text.split_once('=').unwrap_or((text, ""));
+        let invalid = |reason: &str| Error::Value(format!("--node-label {text:?}: {reason}"));
+        if !is_qualified_name(key) || !is_label_value(value) {
+            return Err(invalid("must look like key=value"));
+        }
+        if is_forbidden_label(key) {
+            return Err(invalid(
+                "a node may not set this label on itself; use `clusterd ctl label node`",
+            ));
+        }
+        Ok((key.to_owned(), value.to_owned()))
+    };
+    values.iter().map(read).collect()
+}
+
+/// Parses the values of `--node-taint`.
+pub(super) fn parse_taints(values: &[String]) -> Result<Vec<Taint>, Error> {
+    let read = |text: &String| {
+        let (what, effect) = text.rsplit_once(':')?;
+        let (key, value) = what.split_once('=').unwrap_or((what, ""));
+        let is_valid = is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
+        is_valid.then(|| Taint {
+            key: key.to_owned(),
+            value: (!value.is_empty()).then(|| value.to_owned()),
+            effect: effect.to_owned(),
+            time_added: None,
+        })
+    };
+    let parse_taint = |text: &String| {
+        let reason = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
+        read(text).ok_or_else(|| Error::Value(format!("--node-taint {text:?}: {reason}")))
+    };
+    values.iter().map(parse_taint).collect()
 }
 
 #[cfg(test)]

@@ -5,9 +5,8 @@
 
 use std::path::PathBuf;
 
-use serde_json::{Map, Value};
-
-use super::{DATA_DIR, Error, default_config_file, read_file};
+use super::file::{Entry, read_entries};
+use super::{DATA_DIR, Error, FILE, KUBECONFIG, absolute_path, default_config_file, flags, k3s};
 
 /// The data and snapshot directories, as set by the environment and the configuration file.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,38 +20,68 @@ pub struct LocalPaths {
 impl LocalPaths {
     /// Finds the data and snapshot directories from the environment and the default configuration file.
     pub fn find() -> Result<Self, Error> {
-        let file = default_config_file().map(|path| read_file(&path)).transpose()?;
-        let from_env = std::env::var_os("CLUSTERD_DATA_DIR").map(PathBuf::from);
-        Ok(Self::from_config(&file.unwrap_or_default(), from_env))
+        let entries = default_entries()?;
+        let from_env = std::env::var("CLUSTERD_DATA_DIR").ok().filter(|dir| !dir.is_empty());
+        Self::from_config(&entries, from_env.as_deref())
     }
 
-    fn from_config(file: &Map<String, Value>, from_env: Option<PathBuf>) -> Self {
-        let text = |key: &str| file.get(key).and_then(Value::as_str);
-        let data_dir = from_env.or_else(|| text("data-dir").map(PathBuf::from));
-        Self {
-            data_dir: data_dir.unwrap_or_else(|| DATA_DIR.into()),
-            snapshot_dir: text("snapshot-dir").map(str::to_owned),
-        }
+    fn from_config(entries: &[Entry], from_env: Option<&str>) -> Result<Self, Error> {
+        let text = |key: &str| entries.iter().find(|entry| entry.key == key)?.scalar();
+        let data_dir = absolute_path(from_env.or_else(|| text("data-dir")).unwrap_or(DATA_DIR))?;
+        let snapshot_dir = match text("snapshot-dir").filter(|location| *location != "false") {
+            Some(location) => Some(location.to_owned()),
+            None => match k3s::snapshot_location(entries) {
+                Ok(found) => found.map(|(_, location)| location),
+                Err((entry, reason)) => {
+                    let what = format!("{}: {reason}", entry.key);
+                    return Err(Error::File { path: entry.path.clone(), what });
+                }
+            },
+        };
+        let snapshot_dir = match snapshot_dir {
+            Some(dir) if dir.starts_with('~') => Some(flags::absolute(&dir).map_err(Error::Value)?),
+            other => other,
+        };
+        Ok(Self { data_dir, snapshot_dir })
     }
+}
+
+fn default_entries() -> Result<Vec<Entry>, Error> {
+    let named = default_config_file();
+    read_entries(named.as_deref().unwrap_or(FILE.as_ref()), named.is_some())
+}
+
+/// Returns where the local server writes the administrator's kubeconfig.
+pub(crate) fn admin_kubeconfig_path() -> Result<PathBuf, Error> {
+    let from_env = std::env::var("CLUSTERD_WRITE_KUBECONFIG").ok().filter(|path| !path.is_empty());
+    let entries = default_entries()?;
+    let from_file =
+        entries.iter().find(|entry| entry.key == "write-kubeconfig").and_then(Entry::scalar);
+    absolute_path(from_env.as_deref().or(from_file).unwrap_or(KUBECONFIG))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn find(text: &str, from_env: Option<&str>) -> LocalPaths {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        std::fs::write(&path, text).unwrap();
+        LocalPaths::from_config(&read_entries(&path, true).unwrap(), from_env).unwrap()
+    }
+
     #[test]
     fn the_environment_overrides_the_file() {
-        let file = serde_json::json!({"data-dir": "/srv", "snapshot-dir": "s3://b", "join": []});
-        let file = file.as_object().unwrap();
         let paths = |data_dir: &str, snapshot_dir: Option<&str>| LocalPaths {
             data_dir: data_dir.into(),
             snapshot_dir: snapshot_dir.map(str::to_owned),
         };
-        assert_eq!(LocalPaths::from_config(file, None), paths("/srv", Some("s3://b")));
-        assert_eq!(
-            LocalPaths::from_config(file, Some("/mnt".into())),
-            paths("/mnt", Some("s3://b"))
-        );
-        assert_eq!(LocalPaths::from_config(&Map::new(), None), paths(DATA_DIR, None));
+        let file = "data-dir: /srv\nsnapshot-dir: s3://b\njoin: []\n";
+        assert_eq!(find(file, None), paths("/srv", Some("s3://b")));
+        assert_eq!(find(file, Some("/mnt")), paths("/mnt", Some("s3://b")));
+        assert_eq!(find("", None), paths(DATA_DIR, None));
+        let k3s = "etcd-s3: true\netcd-s3-bucket: b\netcd-s3-folder: f\n";
+        assert_eq!(find(k3s, None), paths(DATA_DIR, Some("s3://b/f")));
     }
 }

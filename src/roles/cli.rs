@@ -1,9 +1,9 @@
 //! The command-line definition. clap derives help, usage errors (exit code 2) and completion from it.
 
-use std::ffi::OsString;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use super::commands::{certificate, encryption, install, member, snapshot, support_bundle, token};
 use super::ctl;
@@ -46,6 +46,8 @@ pub enum Command {
     Check(CheckOptions),
     /// Remove everything that clusterd has created on this host, except snapshots and volumes
     Uninstall(UninstallOptions),
+    /// Print the manifest of a sample application that needs no registry
+    Sample,
     /// Print a shell completion script
     Completion {
         /// Shell to generate the script for
@@ -99,6 +101,19 @@ pub struct HostOptions {
     /// Consider only this node's containers, if several nodes share the Docker daemon
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub node_name: String,
+    /// Pod network backend
+    #[arg(long, value_enum, default_value = "vxlan")]
+    pub pod_network: crate::net::PodNetworkMode,
+    /// IP address of the cluster DNS [default: the Service CIDR's tenth address]
+    #[arg(long, value_name = "IP", default_value_t = config::DEFAULT_CLUSTER_DNS, hide_default_value = true)]
+    pub cluster_dns: Ipv4Addr,
+    /// IP address of this node
+    #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
+    pub node_ip: Option<IpAddr>,
+    /// The server's or agent's configuration file, which sets the flags that are not given
+    /// [default: /etc/clusterd/config.yaml]
+    #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
+    pub config: Option<PathBuf>,
 }
 
 /// The flags of `clusterd server`.
@@ -139,75 +154,14 @@ pub struct UninstallOptions {
     pub yes: bool,
 }
 
-/// Returns the value of `--config` in the unparsed arguments.
-pub fn config_argument(arguments: &[OsString]) -> Option<OsString> {
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        match argument.to_str() {
-            Some("--config") => return rest.next().cloned(),
-            Some(text) => {
-                if let Some(value) = text.strip_prefix("--config=") {
-                    return Some(value.into());
-                }
-            }
-            None => {}
-        }
-    }
-    None
-}
-
-/// Returns the long flags of a subcommand that a configuration file may set.
-pub fn flag_names(role: &str) -> Vec<String> {
-    let command = Cli::command();
-    let role = command.find_subcommand(role);
-    let flags = role.into_iter().flat_map(clap::Command::get_arguments);
-    let names = flags.filter_map(|flag| flag.get_long()).map(str::to_owned);
-    names.filter(|name| name != "config" && name != "help").collect()
-}
-
-/// Drops the configuration file's flags that are also set on the command line or in the environment.
-pub fn drop_overridden_flags(
-    role: &str,
-    from_file: Vec<String>,
-    given: &[OsString],
-) -> Vec<String> {
-    let command = Cli::command();
-    let role = command.find_subcommand(role);
-    let in_environment = |name: &str| {
-        let flag =
-            role.and_then(|role| role.get_arguments().find(|flag| flag.get_long() == Some(name)));
-        flag.and_then(clap::Arg::get_env).is_some_and(|name| std::env::var_os(name).is_some())
-    };
-    let on_line = |name: &str| {
-        given.iter().filter_map(|argument| argument.to_str()).any(|argument| {
-            let flag = argument.split('=').next().unwrap_or("");
-            flag.strip_prefix("--") == Some(name)
-        })
-    };
-    let name_of = |argument: &str| {
-        argument.trim_start_matches('-').split('=').next().unwrap_or("").to_owned()
-    };
-    from_file
-        .into_iter()
-        .filter(|argument| !on_line(&name_of(argument)) && !in_environment(&name_of(argument)))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::CommandFactory;
 
     #[test]
     fn the_clap_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn the_command_line_overrides_the_file() {
-        let file = vec!["--https-port=1".to_owned(), "--tls-san=a".to_owned()];
-        let given = [OsString::from("--https-port"), OsString::from("2")];
-        assert_eq!(drop_overridden_flags("server", file, &given), ["--tls-san=a"]);
-        assert!(flag_names("server").contains(&"cluster-dns".to_owned()));
     }
 
     #[test]

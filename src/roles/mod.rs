@@ -6,6 +6,7 @@
 mod agent;
 mod cli;
 mod commands;
+mod configuration;
 pub mod ctl;
 mod node;
 mod process;
@@ -13,16 +14,18 @@ mod server;
 mod settings;
 
 use std::ffi::OsString;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write as _};
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
 
-use crate::config::{self, LogFormat};
+use crate::config::merge::Merged;
+use crate::config::{self, LogFormat, address};
 use cli::{Cli, Command};
 use commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
 };
+use configuration::{LoadError, ParsedCommand};
 
 /// Exit code of a runtime failure.
 pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
@@ -31,34 +34,30 @@ pub const EXIT_BAD_CONFIG: i32 = 64;
 
 /// Runs the command that `arguments` select and returns the exit code.
 pub fn main(arguments: Vec<OsString>) -> i32 {
-    let arguments = match merge_config_file(arguments) {
-        Ok(arguments) => arguments,
-        Err(error) => return report_config_error(&error),
+    let ParsedCommand { cli, merged } = match configuration::load(&arguments) {
+        Ok(parsed) => parsed,
+        Err(error) => return error.report(),
     };
-    let parsed = Cli::command().try_get_matches_from(arguments);
-    let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
-        Err(error) => {
-            let _ = error.print();
-            return error.exit_code();
-        }
+    let with_origins = |error: config::Error| match &merged {
+        Some(merged) => merged.with_origins(error),
+        None => error,
     };
     match cli.command {
         Command::Server(flags) => {
-            let cli::ServerOptions { options, additional } = *flags;
-            if let Err(error) = options.validate() {
-                return report_config_error(&error);
-            }
+            let cli::ServerOptions { mut options, additional } = *flags;
             start_logging(options.log_format, options.verbose);
-            run(server::run(options, additional), 0)
+            run_service(merged.as_ref(), async {
+                address::resolve_server_addresses(&mut options).await.map_err(with_origins)?;
+                server::run(options, additional).await
+            })
         }
         Command::Agent(options) => {
             let cli::AgentOptions { options, kubelet_port, kubelet } = *options;
-            if let Err(error) = options.validate() {
-                return report_config_error(&error);
-            }
             start_logging(options.log_format, options.verbose);
-            run(agent::run(options, kubelet_port, kubelet), 0)
+            run_service(merged.as_ref(), async {
+                address::check_agent_address(&options).await.map_err(with_origins)?;
+                agent::run(options, kubelet_port, kubelet).await
+            })
         }
         Command::Install(options) => run(install::run(*options), 2),
         Command::Certificate(options) => run(certificate::run(*options), 2),
@@ -68,30 +67,45 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Command::Snapshot(options) => run(snapshot::run(*options), 2),
         Command::Encryption(options) => run(encryption::run(*options), 2),
         Command::Ctl(options) => run(ctl::run(*options), 2),
+        Command::Sample => print(include_bytes!("../../scripts/sample.yaml")),
         Command::Completion { shell } => {
-            let mut command = Cli::command();
-            clap_complete::generate(shell, &mut command, "clusterd", &mut std::io::stdout());
-            0
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "clusterd", &mut script);
+            print(&script)
         }
-        Command::Check(options) => run(check::check(options), 2),
+        Command::Check(mut options) => {
+            options.agent |= is_agent_directory(&options.host.data_dir);
+            run(check::check(options), 2)
+        }
         Command::Uninstall(options) => run(uninstall::uninstall(options), 2),
     }
 }
 
-fn report_config_error(error: &dyn std::error::Error) -> i32 {
-    eprintln!("error: {}", format_error_chain(error));
-    EXIT_BAD_CONFIG
+/// Returns whether only an agent has used the data directory.
+fn is_agent_directory(data_dir: &std::path::Path) -> bool {
+    data_dir.join(crate::membership::agent::DIRECTORY).exists()
+        && !data_dir.join(crate::api::masters::files::CLUSTER).exists()
 }
 
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
-        source = inner.source();
+/// Writes to standard output and returns the exit code. A reader that stops early is not a failure.
+fn print(bytes: &[u8]) -> i32 {
+    match std::io::stdout().write_all(bytes) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            eprintln!("error: {error}");
+            EXIT_FAILURE
+        }
+        _ => 0,
     }
-    text
+}
+
+/// Runs a server or an agent.
+fn run_service(merged: Option<&Merged>, role: impl Future<Output = anyhow::Result<i32>>) -> i32 {
+    for warning in merged.iter().flat_map(|merged| &merged.warnings) {
+        tracing::warn!("{warning}");
+    }
+    process::raise_descriptor_limit();
+    process::lower_oom_score();
+    run(process::extend_start_timeout_during(role), 0)
 }
 
 /// Runs a subcommand on a Tokio runtime with `threads` worker threads (0: one per CPU, at least two).
@@ -109,11 +123,12 @@ fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
         }
         Err(error) => Err(error.into()),
     };
-    match result {
+    match result.map_err(anyhow::Error::downcast::<LoadError>) {
         Ok(code) => code,
-        Err(error) => {
+        Err(Ok(error)) => error.report(),
+        Err(Err(error)) => {
             eprintln!("error: {error:#}");
-            EXIT_FAILURE
+            if error.is::<config::Error>() { EXIT_BAD_CONFIG } else { EXIT_FAILURE }
         }
     }
 }
@@ -133,21 +148,4 @@ fn start_logging(format: LogFormat, verbose: u8) {
         LogFormat::Text => logs.with_ansi(false).init(),
         LogFormat::Json => logs.json().init(),
     }
-}
-
-/// Inserts the configuration file's flags before the command-line arguments, which take precedence.
-fn merge_config_file(arguments: Vec<OsString>) -> Result<Vec<OsString>, config::Error> {
-    let role = arguments.get(1).and_then(|role| role.to_str()).unwrap_or("");
-    if !["server", "agent"].contains(&role) {
-        return Ok(arguments);
-    }
-    let given = cli::config_argument(&arguments).map(std::path::PathBuf::from);
-    let Some(path) = given.or_else(config::default_config_file) else { return Ok(arguments) };
-    let allowed = cli::flag_names(role);
-    let mut merged: Vec<OsString> = arguments[..2].to_vec();
-    let from_file = config::file_arguments(&path, &allowed)?;
-    let cached = cli::drop_overridden_flags(role, from_file, &arguments[2..]);
-    merged.extend(cached.into_iter().map(OsString::from));
-    merged.extend_from_slice(&arguments[2..]);
-    Ok(merged)
 }

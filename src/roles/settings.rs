@@ -76,7 +76,7 @@ impl ClusterSettings {
             cluster_cidr: text("clusterCIDR")?.parse()?,
             service_cidr: text("serviceCIDR")?.parse()?,
             cluster_dns: text("clusterDNS")?.parse()?,
-            cluster_domain: text("clusterDomain")?,
+            cluster_domain: crate::config::cluster_domain(&text("clusterDomain")?),
             pod_network: serde_json::from_value(text("podNetwork")?.into())?,
         })
     }
@@ -115,8 +115,11 @@ pub fn check_settings(
     let known = objects.get("configmaps", "", "kube-system", CONFIG_MAP);
     let Some(known) = known.filter(|_| store.members().voters.len() > 1) else { return Ok(()) };
     let own = ClusterSettings::of(options).to_config_map_data();
+    // Parsing normalizes the spelling, which earlier releases stored as it was typed.
+    let known = ClusterSettings::read(&known["data"])
+        .map_or_else(|_| known["data"].clone(), |known| known.to_config_map_data());
     for (name, flag) in SETTINGS {
-        let (own, theirs) = (&own[name], &known["data"][name]);
+        let (own, theirs) = (&own[name], &known[name]);
         anyhow::ensure!(own == theirs, "--{flag} is {own}, but the other masters have {theirs}");
     }
     Ok(())

@@ -5,7 +5,8 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::IntoRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -82,6 +83,28 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = AtomicFile::create(path)?;
     file.write_all(bytes)?;
     file.commit()
+}
+
+/// Runs `rewrite`, which replaces the file at `path`, and gives the new file the old one's group and mode.
+pub(crate) fn keep_permissions(
+    path: &Path,
+    rewrite: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let before = fs::metadata(path);
+    rewrite()?;
+    if let Ok(before) = before {
+        std::os::unix::fs::chown(path, None, Some(before.gid()))?;
+        fs::set_permissions(path, before.permissions())?;
+    }
+    Ok(())
+}
+
+/// Returns the path of a file that holds `bytes` in memory until the process ends. It passes a secret to
+/// code that reads files, without writing it to a disk. Child processes do not inherit the file.
+pub(crate) fn memory_file(name: &str, bytes: &[u8]) -> io::Result<String> {
+    let mut file = File::from(rustix::fs::memfd_create(name, rustix::fs::MemfdFlags::CLOEXEC)?);
+    file.write_all(bytes)?;
+    Ok(format!("/proc/self/fd/{}", file.into_raw_fd()))
 }
 
 /// Removes the temporary files in `dir` that crashed processes left behind, if they have not been

@@ -1,28 +1,50 @@
-//! Reads text that was saved with a byte order mark, as editors and shells on Windows do.
+//! Reads text in the encodings that editors and shells on Windows write: UTF-8 with a byte order mark,
+//! and UTF-16 with or without one.
 
 use std::borrow::Cow;
-use std::io;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+/// Maximum size of a text file. It keeps a wrong path, such as a device, from filling the memory.
+const TEXT_BYTES_MAX: u64 = 256 << 20;
 
 /// Converts text to UTF-8 and strips its byte order mark. Invalid UTF-16 is returned unchanged.
+///
+/// As in YAML, UTF-16 without a byte order mark is recognized by its first character, which must be ASCII.
 pub(crate) fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
+    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => return rest.into(),
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
+        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
+        [1..=0x7f, 0, ..] => (u16::from_le_bytes, bytes),
+        [0, 1..=0x7f, ..] => (u16::from_be_bytes, bytes),
         _ => return bytes.into(),
     };
-    let (pairs, odd) = bytes[2..].as_chunks::<2>();
+    let (pairs, odd) = rest.as_chunks::<2>();
     match char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>() {
-        Ok(text) if odd.is_empty() => text.into_bytes().into(),
+        Ok(text) if odd.is_empty() && !text.contains('\0') => text.into_bytes().into(),
         _ => bytes.into(),
     }
 }
 
-/// Reads the whole input as text in UTF-8, or in UTF-16 with a byte order mark.
-pub(crate) fn read_utf8_or_utf16(mut input: impl io::Read) -> io::Result<String> {
+/// Reads the whole input as text in UTF-8 or UTF-16. Line endings are not changed.
+pub(crate) fn read_utf8_or_utf16(input: impl io::Read) -> io::Result<String> {
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Vec::new();
-    input.read_to_end(&mut bytes)?;
-    io::read_to_string(&*to_utf8(&bytes))
+    input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(invalid(format!("the text is larger than {} MiB", TEXT_BYTES_MAX >> 20)));
+    }
+    String::from_utf8(to_utf8(&bytes).into_owned()).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        invalid(format!("line {line} is neither UTF-8 nor UTF-16: save the file as UTF-8"))
+    })
+}
+
+/// Reads a text file that a user supplied, in UTF-8 or UTF-16. Line endings are not changed.
+pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    read_utf8_or_utf16(std::fs::File::open(path)?)
 }
 
 #[cfg(test)]
@@ -31,10 +53,23 @@ mod tests {
 
     #[test]
     fn all_encodings_give_the_same_text() {
-        for bytes in [&b"a\xc3\xa9"[..], b"\xef\xbb\xbfa\xc3\xa9", b"\xff\xfea\0\xe9\0"] {
+        for bytes in [
+            &b"a\xc3\xa9"[..],
+            b"\xef\xbb\xbfa\xc3\xa9",
+            b"\xff\xfea\0\xe9\0",
+            b"\xfe\xff\0a\0\xe9",
+            b"a\0\xe9\0",
+            b"\0a\0\xe9",
+        ] {
             assert_eq!(read_utf8_or_utf16(bytes).unwrap(), "aé");
         }
-        assert_eq!(read_utf8_or_utf16(&b"\xfe\xff\0a\0\xe9"[..]).unwrap(), "aé");
         assert!(read_utf8_or_utf16(&b"\xff\xfea"[..]).is_err());
+    }
+
+    #[test]
+    fn other_encodings_are_refused_with_the_line() {
+        let error = read_utf8_or_utf16(&b"a: b\nc: caf\xe9\n"[..]).unwrap_err().to_string();
+        assert!(error.contains("line 2") && error.contains("UTF-8"), "{error}");
+        assert!(read_utf8_or_utf16(&b"\xff\xfe\0\0a\0\0\0"[..]).is_err(), "UTF-32");
     }
 }

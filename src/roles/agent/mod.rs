@@ -98,7 +98,8 @@ async fn start(
         tasks,
     );
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
-    let (ip, ca_pem) = (options.node_ip(), identity.client_tls_options().ca_pem);
+    let ip = crate::config::address::agent_address(options).await;
+    let ca_pem = identity.client_tls_options().ca_pem;
     let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
     let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
     let node_options = node::Options {

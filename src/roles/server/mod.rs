@@ -139,7 +139,7 @@ async fn start(
     let tasks = &groups.components;
     let plan = snapshot_schedule_config(&options)?;
     let socket = listen(&options, options.https_port, "--https-port").await?;
-    let kubelet = match options.disable_agent {
+    let kubelet = match options.disable_agent || options.kubelet_port == 0 {
         true => None,
         false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
     };
@@ -179,6 +179,7 @@ async fn start(
     let path = options.write_kubeconfig.clone();
     let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
     kubeconfig.write()?;
+    deps.additional.machine.set_kubeconfig_permissions(&options.write_kubeconfig)?;
     kubeconfig.spawn_updater(discovery::watch_masters(slice, "", tasks), tasks);
     components::start(Placement::ControlPlane, &deps, tasks).await?;
     components::start(Placement::Node, &deps, tasks).await?;
@@ -304,13 +305,21 @@ fn announce_ready(options: &Server, started_at: std::time::Instant) {
     let path = options.write_kubeconfig.display();
     tracing::info!(?elapsed, kubeconfig = %path, "server is ready");
     let (url, token) = (advertised_url(options), options.data_dir.join(token::cluster::FILE));
-    eprintln!(
-        "clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes\n\
-         To add a machine, copy {} there and run:\n  \
-         clusterd agent --join {url} --token-file FILE\n\
-         To add a master, run `clusterd token create --master >FILE`, copy FILE there and run:\n  \
-         clusterd server --join {url} --token-file FILE",
-        token.display()
-    );
+    eprintln!("clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes");
+    if options.advertise_address.unwrap_or_else(|| options.node_ip()).is_loopback() {
+        eprintln!(
+            "Other machines cannot join: this server has only a loopback address. To change \
+             that, restart it with --node-ip ADDRESS."
+        );
+    } else {
+        eprintln!(
+            "To add a machine, copy {} there and run:\n  \
+             clusterd agent --join {url} --token-file FILE\n\
+             To add a master, run `clusterd token create --master >FILE`, copy FILE there and \
+             run:\n  \
+             clusterd server --join {url} --token-file FILE",
+            token.display()
+        );
+    }
     notify_systemd("READY=1");
 }

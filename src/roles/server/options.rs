@@ -12,5 +12,7 @@ pub struct AdditionalOptions {
     #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
     pub disable: Vec<Feature>,
     #[command(flatten)]
+    pub machine: crate::config::MachineOptions,
+    #[command(flatten)]
     pub kubelet: KubeletOptions,
 }

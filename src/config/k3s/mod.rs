@@ -1,0 +1,190 @@
+//! Translates the keys of k3s's `config.yaml` into clusterd's flags.
+//!
+//! A key that is also the name of a flag never gets here. Any other key is translated, or describes what
+//! clusterd always does, or is refused with advice.
+
+mod advice;
+mod snapshots;
+
+use super::file::Entry;
+use super::flags::{self, Flags, parse_boolean};
+use super::merge::{Merged, Origin, RoleFlags, VERBOSITY, closest_name};
+use crate::membership::token::JoinToken;
+use crate::stdx::files::memory_file;
+
+pub(super) use snapshots::snapshot_location;
+
+/// Keys whose value is that of a flag with another name.
+const RENAMED: [(&str, &str); 5] = [
+    ("server", "join"),
+    ("https-listen-port", "https-port"),
+    ("flannel-backend", "pod-network"),
+    ("etcd-snapshot-retention", "snapshot-retention"),
+    ("etcd-s3-retention", "snapshot-retention"),
+];
+
+/// Switches that turn on what clusterd always does, or turn off what it does not have. When false, they
+/// are k3s's default and ask for nothing.
+const ALWAYS_SATISFIED: [&str; 9] = [
+    "cluster-init",
+    "docker",
+    "secrets-encryption",
+    "etcd-snapshot-compress",
+    "disable-cloud-controller",
+    "disable-helm-controller",
+    "disable-network-policy",
+    "prefer-bundled-bin",
+    "disable-apiserver-lb",
+];
+
+/// Keys with a translation of their own.
+const TRANSLATED: [&str; 5] = ["token", "debug", "v", "kubelet-arg", "kube-apiserver-arg"];
+
+/// Upstream's kubelet flags that are general flags of clusterd.
+const KUBELET_ARGUMENTS: [(&str, &str); 7] = [
+    ("node-labels", "node-label"),
+    ("register-with-taints", "node-taint"),
+    ("hostname-override", "node-name"),
+    ("node-ip", "node-ip"),
+    ("port", "kubelet-port"),
+    ("cluster-dns", "cluster-dns"),
+    ("cluster-domain", "cluster-domain"),
+];
+
+/// Upstream's API server flags that are general flags of clusterd.
+const API_SERVER_ARGUMENTS: [(&str, &str); 4] = [
+    ("secure-port", "https-port"),
+    ("bind-address", "bind-address"),
+    ("advertise-address", "advertise-address"),
+    ("service-cluster-ip-range", "service-cidr"),
+];
+
+const SERVERS_ONLY: &str = "only servers have this setting: remove it from an agent's file";
+
+/// Lists the keys of k3s that clusterd understands.
+pub(super) fn keys<'a>() -> impl Iterator<Item = &'a str> {
+    let renamed = RENAMED.iter().map(|(key, _)| *key);
+    let all: Vec<&str> =
+        renamed.chain(ALWAYS_SATISFIED).chain(TRANSLATED).chain(snapshots::KEYS).collect();
+    all.into_iter()
+}
+
+/// Translates or refuses one key. Returns false if k3s does not have it.
+pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> bool {
+    let key = entry.key.as_str();
+    let advice = advice::for_key(key);
+    if advice.is_none() && !keys().any(|known| known == key) {
+        return false;
+    }
+    if entry.items.iter().all(String::is_empty) {
+        return true;
+    }
+    let switch = parse_boolean(&entry.items.join(","));
+    if let Some((_, name)) = RENAMED.iter().find(|(renamed, _)| *renamed == key) {
+        match role.own.contains(name) {
+            true => merged.set_from_entry(name, entry, &role.own),
+            false => merged.refuse(entry, SERVERS_ONLY),
+        }
+        return true;
+    }
+    let verbosity = |count: u32| vec![count.to_string()];
+    match (key, switch) {
+        ("token", _) => {}
+        ("kubelet-arg" | "kube-apiserver-arg", _) => translate_arguments(entry, role, merged),
+        ("debug", Ok(true)) => merged.set(VERBOSITY, verbosity(1), entry, &role.own),
+        ("v", _) => match entry.scalar().and_then(|level| level.parse::<u32>().ok()) {
+            Some(0) => {}
+            Some(level) => {
+                merged.set(VERBOSITY, verbosity(1 + u32::from(level > 5)), entry, &role.own)
+            }
+            None => merged.refuse(entry, "must be a whole number"),
+        },
+        (_, _) if snapshots::KEYS.contains(&key) && role.is_server => {}
+        (_, _) if snapshots::KEYS.contains(&key) => merged.refuse(entry, SERVERS_ONLY),
+        (_, Ok(false)) => {}
+        (_, switch) => match (advice, switch) {
+            (Some(advice), _) => merged.refuse(entry, format!("not supported: {advice}")),
+            (None, Err(reason)) => merged.refuse(entry, reason),
+            (None, Ok(_)) => {}
+        },
+    }
+    true
+}
+
+/// Translates the keys whose meaning depends on other keys.
+pub(super) fn translate_key_groups(entries: &[Entry], role: &RoleFlags, merged: &mut Merged) {
+    if let Some(entry) = entries.iter().find(|entry| entry.key == "token")
+        && let Err(reason) = translate_token(entry, role, merged)
+    {
+        merged.refuse(entry, reason);
+    }
+    if role.is_server {
+        snapshots::translate(entries, &role.own, merged);
+    }
+}
+
+/// Passes the token on as `--token-file`, through a file that exists only in this process's memory.
+fn translate_token(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> Result<(), String> {
+    let token_file = merged.settings.get("token-file").map(|setting| &setting.origin);
+    let is_overridden = token_file.is_some_and(|origin| !matches!(origin, Origin::File { .. }))
+        || std::env::var_os("CLUSTERD_TOKEN").is_some_and(|token| !token.is_empty());
+    if is_overridden || entry.items.iter().all(String::is_empty) {
+        return Ok(());
+    }
+    let token = entry.scalar().filter(|token| JoinToken::parse(token).is_ok());
+    let token = token.ok_or(match merged.settings.contains_key("join") {
+        true => {
+            "is not a join token of clusterd: copy /var/lib/clusterd/token from a server for an \
+             agent, or run `clusterd token create --master` for a server"
+        }
+        false => {
+            "the first server creates the join token, which includes the hash of its CA: remove \
+             the key, and give agents the content of /var/lib/clusterd/token"
+        }
+    })?;
+    let path = memory_file("token", token.as_bytes()).map_err(|error| error.to_string())?;
+    merged.set("token-file", vec![path], entry, &role.own);
+    Ok(())
+}
+
+/// Translates `NAME=VALUE` arguments for the kubelet or the API server into the flags of the same name.
+fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
+    let is_kubelet = entry.key == "kubelet-arg";
+    if !is_kubelet && !role.is_server {
+        return merged.refuse(entry, SERVERS_ONLY);
+    }
+    let (kubelet, general) = (Flags::kubelet(), Flags::general());
+    let renamed = if is_kubelet { &KUBELET_ARGUMENTS[..] } else { &API_SERVER_ARGUMENTS[..] };
+    // A general flag such as `config` has another meaning than upstream's flag of that name.
+    let same_name = role
+        .own
+        .names()
+        .filter(|name| !general.contains(name) && kubelet.contains(name) == is_kubelet);
+    let mut known: Vec<(&str, &str)> = same_name.map(|name| (name, name)).collect();
+    known.extend_from_slice(renamed);
+    for argument in entry.items.iter().filter(|argument| !argument.is_empty()) {
+        let argument = argument.trim().trim_start_matches('-');
+        let (name, value) = match argument.split_once(['=', ' ']) {
+            Some((name, value)) => (name, Some(value)),
+            None => (argument, None),
+        };
+        let target = known.iter().find(|(upstream, _)| *upstream == name);
+        let target = target.and_then(|(_, own)| Some((*own, role.own.get(own)?)));
+        match (target, value) {
+            (Some((own, _)), Some(value)) => merged.set(own, vec![value.into()], entry, &role.own),
+            (Some((own, flag)), None) if flags::is_boolean(flag) => {
+                merged.set(own, vec!["true".to_owned()], entry, &role.own);
+            }
+            (Some(_), None) => merged.refuse(entry, format!("{name} needs a value: {name}=VALUE")),
+            (None, _) if advice::is_satisfied(name, value.unwrap_or("true")) => {}
+            (None, _) => {
+                let others = known.iter().map(|(upstream, _)| *upstream).filter(|it| *it != name);
+                let advice = match closest_name(name, others) {
+                    Some(closest) => format!("did you mean {closest}?"),
+                    None => advice::for_argument(name).to_owned(),
+                };
+                merged.refuse(entry, format!("{name} is not supported: {advice}"));
+            }
+        }
+    }
+}
