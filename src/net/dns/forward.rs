@@ -41,6 +41,8 @@ const ATTEMPTS_PER_SERVER: usize = 2;
 const SERVERS_MAX: usize = 3;
 /// Minimum interval between checks of resolv.conf for changes.
 const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum interval between warnings about rejected queries.
+const OVERLOAD_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Cache key: name, type, class, and the DNSSEC OK flag if the client uses EDNS.
 type CacheKey = (Name, u16, u16, Option<bool>);
@@ -64,12 +66,32 @@ struct Upstreams {
     checked: Option<Duration>,
 }
 
+/// The queries that were rejected since the last warning.
+#[derive(Default)]
+struct Overload {
+    rejected: u64,
+    warned_at: Option<Duration>,
+}
+
+impl Overload {
+    /// Counts a rejected query. Returns the number to report if a warning is due.
+    fn count(&mut self, now: Duration) -> Option<u64> {
+        self.rejected += 1;
+        if self.warned_at.is_some_and(|at| now < at + OVERLOAD_WARNING_INTERVAL) {
+            return None;
+        }
+        self.warned_at = Some(now);
+        Some(std::mem::take(&mut self.rejected))
+    }
+}
+
 /// A caching DNS forwarder.
 pub struct Forwarder {
     config: PathBuf,
     own_address: IpAddr,
     clock: SharedClock,
     in_flight: Semaphore,
+    overload: Mutex<Overload>,
     cache: Mutex<Cache>,
     servers: Mutex<Upstreams>,
 }
@@ -83,6 +105,7 @@ impl Forwarder {
             own_address,
             clock,
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            overload: Mutex::default(),
             cache: Mutex::default(),
             servers: Mutex::default(),
         }
@@ -164,7 +187,10 @@ impl Forwarder {
         }
         let permit = self.in_flight.try_acquire();
         let Ok(_permit) = permit else {
-            tracing::warn!(limit = IN_FLIGHT_MAX, "too many in-flight upstream DNS queries");
+            if let Some(rejected) = self.overload.lock().count(self.clock.monotonic()) {
+                let limit = IN_FLIGHT_MAX;
+                tracing::warn!(limit, rejected, "too many in-flight upstream DNS queries");
+            }
             return None;
         };
         let servers = self.upstream_servers();
@@ -227,7 +253,7 @@ impl Forwarder {
         let modified = std::fs::metadata(&self.config).and_then(|meta| meta.modified()).ok();
         if modified.is_none() || modified != servers.modified {
             servers.modified = modified;
-            let text = std::fs::read_to_string(&self.config).unwrap_or_default();
+            let text = crate::stdx::text::read(&self.config).unwrap_or_default();
             servers.list = parse_name_servers(&text, self.own_address);
             let path = self.config.display();
             tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
@@ -354,10 +380,18 @@ mod tests {
     #[test]
     fn name_servers_are_read_without_our_own_address() {
         let text = "# made by hand\nnameserver 10.43.0.10\nnameserver 1.1.1.1 # one\n\
-            search x\nnameserver fd00::1\nnameserver 127.0.0.1:5353\nnameserver 9.9.9.9\n";
+            search .\nnameserver fd00::1\r\nnameserver 127.0.0.1:5353\nnameserver 9.9.9.9\n";
         let found: Vec<String> =
             parse_name_servers(text, OWN).iter().map(SocketAddr::to_string).collect();
         assert_eq!(found, ["1.1.1.1:53", "[fd00::1]:53", "127.0.0.1:5353"]);
+    }
+
+    #[test]
+    fn overload_is_reported_once_per_interval_with_a_count() {
+        let mut overload = Overload::default();
+        let seconds = (0..=120).map(Duration::from_secs);
+        let warnings: Vec<u64> = seconds.filter_map(|now| overload.count(now)).collect();
+        assert_eq!(warnings, [1, 60, 60]);
     }
 
     fn cacheable_test_response(name: &str, ttl: u32) -> (CacheKey, Vec<u8>, usize) {
