@@ -18,7 +18,8 @@
 //! a different path.
 //!
 //! Every node serves DNS on the cluster DNS address, which is assigned to its link `clusterd0` ([`dns`]).
-//! While the process is down, its nftables rules send DNS queries to other nodes.
+//! The proxy translates port 53 of that address to the server's own port. While the process is down, its
+//! nftables rules send DNS queries to other nodes.
 //!
 //! # Control flow
 //!
@@ -30,11 +31,12 @@
 //! # Host resources
 //!
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan` and `cld…`, routes with protocol
-//! 201, the table `ip clusterd`, and three labelled rules in Docker's DOCKER-USER chain. [`inventory`]
-//! lists them and [`uninstall`] removes them.
+//! 201, the table `ip clusterd`, and three labelled rules in iptables' DOCKER-USER or FORWARD chain.
+//! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 pub mod dns;
 pub(crate) mod firewall;
+pub(crate) mod modules;
 pub mod netlink;
 pub mod nft;
 pub mod peers;
@@ -204,9 +206,11 @@ fn open_dns(
         snapshot: ArcSwap::from_pointee(zone.snapshot()),
         forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock),
     });
-    let address = SocketAddrV4::new(config.cluster_dns, DNS_PORT);
+    let address = SocketAddrV4::new(config.cluster_dns, DNS_SERVER_PORT);
     dns::server::start(server.clone(), address, tasks).with_context(|| {
-        format!("failed to serve DNS on {address} (is another DNS server bound to 0.0.0.0?)")
+        format!(
+            "failed to serve DNS on {address}: stop the process that uses this port (ss -lntup)"
+        )
     })?;
     Ok((server, zone))
 }
@@ -282,6 +286,11 @@ fn uninstall_blocking() -> anyhow::Result<()> {
 /// Checks that this host can run the pod network. Returns one message per problem.
 pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
     on_new_thread(move || preflight_blocking(cluster, service))
+}
+
+/// Returns the name of the interface of the default route.
+pub(crate) fn default_route_interface() -> anyhow::Result<Option<String>> {
+    on_new_thread(|| Ok(Links::open()?.uplink()?.map(|link| link.name)))
 }
 
 /// Runs `work` on a new thread in the caller's network namespace. [`Links`] blocks on its own runtime,

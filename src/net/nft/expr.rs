@@ -2,6 +2,9 @@
 //!
 //! They are written by hand because we need only about fifteen, each with a few fields. Expressions run
 //! in order: load registers, compare, look up, act. The first one that does not match ends the rule.
+//!
+//! The kernel accepts more than nft can print and parse again. A rule must have a form that nft itself
+//! would generate, or a saved `nft list ruleset` does not load.
 
 use crate::net::netlink::Message;
 
@@ -115,6 +118,46 @@ impl<'a> Expr<'a> {
         })
     }
 
+    /// Loads a constant number as `meta mark & 0 ^ value`. nft cannot parse a constant in a key.
+    pub(crate) fn number(&mut self, value: u32, to: u32) -> &mut Self {
+        const MARK: u32 = 3;
+        self.load_meta(MARK, to).mask_and_xor(to, &[0; 4], &value.to_ne_bytes())
+    }
+
+    /// Matches packets of this transport protocol.
+    pub(crate) fn has_protocol(&mut self, protocol: u8) -> &mut Self {
+        self.protocol(1).compare(1, 0, &[protocol])
+    }
+
+    /// Loads a field of the connection's original or reply tuple. `key` is an `NFT_CT_` value.
+    fn load_tuple_field(&mut self, key: u32, reply: bool, to: u32) -> &mut Self {
+        self.push_expression("ct", |data| {
+            data.be32(2, key).be32(1, to).attr(3, &[u8::from(reply)]);
+        })
+    }
+
+    /// Loads the connection's destination address before DNAT.
+    pub(crate) fn original_address(&mut self, to: u32) -> &mut Self {
+        self.load_tuple_field(20, false, to)
+    }
+
+    /// Loads the connection's destination port before DNAT.
+    pub(crate) fn original_port(&mut self, to: u32) -> &mut Self {
+        self.load_tuple_field(12, false, to)
+    }
+
+    /// Loads the connection's destination address and port after DNAT into two registers.
+    pub(crate) fn translated_destination(&mut self, to: u32) -> &mut Self {
+        self.load_tuple_field(19, true, to).load_tuple_field(11, true, to + 1)
+    }
+
+    /// Overwrites the destination port, but not the checksum. The caller must restore the port.
+    pub(crate) fn overwrite_destination_port(&mut self, port: u16) -> &mut Self {
+        self.constant(&port.to_be_bytes(), 1).push_expression("payload", |data| {
+            data.be32(5, 1).be32(2, 2).be32(3, 2).be32(4, 2);
+        })
+    }
+
     /// Loads a random number in `first..first + count` into a register (`numgen random`).
     pub fn random(&mut self, first: u32, count: u32, to: u32) -> &mut Self {
         self.push_expression("numgen", |data| {
@@ -170,9 +213,12 @@ impl<'a> Expr<'a> {
     /// Matches if the packet belongs to a local socket, as its sender or its receiver.
     pub fn has_local_socket(&mut self) -> &mut Self {
         const TRANSPARENT: u32 = 0;
+        const LESS_OR_EQUAL: u32 = 3;
+        // The expression ends the rule if there is no socket. nft needs a comparison, which always holds.
         self.push_expression("socket", |data| {
             data.be32(1, TRANSPARENT).be32(2, 1);
         })
+        .compare(1, LESS_OR_EQUAL, &[1])
     }
 
     /// Sets a bit in the conntrack mark. Overwrites the register `scratch`.
@@ -212,7 +258,7 @@ impl<'a> Expr<'a> {
 
     /// Matches ICMP messages of this type.
     pub fn icmp_type(&mut self, number: u8) -> &mut Self {
-        self.protocol(1).compare(1, 0, &[libc::IPPROTO_ICMP as u8]);
+        self.has_protocol(libc::IPPROTO_ICMP as u8);
         self.load_payload(2, 0, 1, 1).compare(1, 0, &[number])
     }
 

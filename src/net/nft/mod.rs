@@ -7,6 +7,7 @@
 mod expr;
 mod read;
 pub(crate) mod ruleset;
+mod type_of;
 
 use crate::net::netlink::{Message, Result, Socket};
 
@@ -169,11 +170,15 @@ impl Transaction {
 
     /// Deletes a chain and its rules. The chain must be unreferenced.
     pub fn delete_chain(&mut self, name: &str) -> &mut Self {
+        self.flush_chain(name).push_message(kind::DEL_CHAIN, 0, |chain| {
+            chain.text(3, name);
+        })
+    }
+
+    /// Deletes the rules of a chain.
+    pub(crate) fn flush_chain(&mut self, name: &str) -> &mut Self {
         self.push_message(kind::DEL_RULE, 0, |rule| {
             rule.text(2, name);
-        });
-        self.push_message(kind::DEL_CHAIN, 0, |chain| {
-            chain.text(3, name);
         })
     }
 
@@ -226,14 +231,17 @@ impl Transaction {
         }
         self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
             set.text(2, spec.name).be32(3, flags);
-            set.be32(4, concatenated_type_id(spec.key)).be32(5, spec.key.len() as u32 * 4);
+            let is_data_map = matches!(spec.value, SetValue::Data(_));
+            let key_type = concatenated_type_id(spec.key, is_data_map);
+            set.be32(4, key_type).be32(5, spec.key.len() as u32 * 4);
             match spec.value {
                 SetValue::None => {}
                 SetValue::Verdict => {
                     set.be32(6, VERDICTS).be32(7, 16);
                 }
                 SetValue::Data(types) => {
-                    set.be32(6, concatenated_type_id(types)).be32(7, types.len() as u32 * 4);
+                    set.be32(6, concatenated_type_id(types, true)).be32(7, types.len() as u32 * 4);
+                    set.attr(13, &type_of::encode_map_types(spec.key, types));
                 }
             }
             set.be32(10, id);
@@ -248,6 +256,29 @@ impl Transaction {
     /// Adds elements to a set.
     pub fn add_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
         self.push_element_messages(kind::NEW_ELEMENT, NLM_F_CREATE, set, elements)
+    }
+
+    /// Adds elements to a dynamic map, each with its timeout and remaining time.
+    pub(crate) fn add_expiring_elements(&mut self, map: &str, elements: &[ruleset::Element]) {
+        const ELEMENTS_PER_MESSAGE: usize = 500;
+        let write = |attributes: &mut Message, element: &ruleset::Element| {
+            for (kind, bytes) in [(1, &element.key), (2, &element.value)] {
+                attributes.nest(kind, |inner| {
+                    inner.attr(1, bytes);
+                });
+            }
+            attributes.attr(4, &element.timeout_ms.to_be_bytes());
+            attributes.attr(5, &element.expires_in_ms.min(element.timeout_ms).to_be_bytes());
+        };
+        for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
+            self.push_message(kind::NEW_ELEMENT, NLM_F_CREATE, |message| {
+                message.text(2, map).nest(3, |list| {
+                    for element in chunk {
+                        list.nest(1, |attributes| write(attributes, element));
+                    }
+                });
+            });
+        }
     }
 
     /// Removes elements of a set.
@@ -290,8 +321,14 @@ impl Transaction {
     }
 }
 
-fn concatenated_type_id(types: &[DataType]) -> u32 {
-    types.iter().fold(0, |number, part| number << 6 | *part as u32)
+/// Returns nft's ID of a concatenated type. With `typeof`, a number has the type of `numgen`.
+fn concatenated_type_id(types: &[DataType], uses_typeof: bool) -> u32 {
+    const INTEGER: u32 = 4;
+    let id = |part: DataType| match part {
+        DataType::Number if uses_typeof => INTEGER,
+        other => other as u32,
+    };
+    types.iter().fold(0, |number, part| number << 6 | id(*part))
 }
 
 fn encoded_element_size((key, data): &(Vec<u8>, Data)) -> usize {

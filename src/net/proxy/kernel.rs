@@ -1,16 +1,23 @@
 //! Applies the desired state to the nftables table, one transaction per sync.
 //!
-//! Startup also applies only a diff, so the previous process's rules keep working and the session
-//! affinity map is preserved. The table is replaced, atomically, only if the layout version or a CIDR
-//! changed.
+//! Startup also applies only a diff, so the previous process's rules keep working. The table is replaced
+//! if its chains, rules or sets are not what this release would create: after an upgrade, a change of a
+//! CIDR, a flush, or a restore by nft. The replacement is atomic and keeps the Services and their session
+//! affinity.
 
 use std::collections::BTreeSet;
 
-use super::layout::{self, ClusterCidrs, EndpointSelectionChain, Set};
+use super::affinity;
+use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use crate::net::netlink::{Result, Socket};
+use crate::net::nft::ruleset::{self, Chains, Element, TableId};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
+use crate::reconcile::ObjectKey;
+
+/// The table in which kernel features are probed. It exists only within a transaction.
+pub(crate) const PROBE_TABLE: &str = "clusterd-trial";
 
 /// Manages the nftables table in the network namespace of the thread that created it.
 pub struct Kernel {
@@ -24,8 +31,12 @@ impl Kernel {
     /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
     pub fn open(ranges: ClusterCidrs) -> Result<Self> {
         let mut kernel = Self { socket: Socket::open()?, ranges, picks: BTreeSet::new() };
-        if !kernel.read_chains()? {
-            kernel.replace_nftables_table()?;
+        if !kernel.has_expected_layout()? {
+            let existing = kernel.read_existing_services();
+            if let Err(error) = kernel.replace_table(&existing) {
+                tracing::debug!(%error, "failed to keep the elements of the existing nftables table");
+                kernel.replace_table(&Table::default())?;
+            }
         }
         Ok(kernel)
     }
@@ -37,7 +48,6 @@ impl Kernel {
 
     /// Probes whether nftables supports the `socket` expression, which may need a kernel module.
     pub fn supports_socket_match(&mut self) -> bool {
-        const PROBE_TABLE: &str = "clusterd-trial";
         let mut transaction = Transaction::on(PROBE_TABLE);
         transaction.add_table().add_chain("rule", None).add_rule("rule", |rule| {
             rule.has_local_socket().verdict(Verdict::Accept);
@@ -55,30 +65,52 @@ impl Kernel {
     /// Applies a diff of set elements to nftables. If this fails, the table was probably modified
     /// externally and needs a full resync.
     pub fn apply(&mut self, table: &Table, delta: &Delta) -> Result<()> {
-        let wanted = table.picks();
         let mut transaction = Transaction::on(TABLE);
-        for pick in wanted.difference(&self.picks) {
-            layout::add_pick_chain(&mut transaction, &self.ranges, *pick);
+        self.write_changes(&mut transaction, &self.picks, table, delta);
+        let invalidates_affinity = affinity::write_timeouts(&mut transaction, delta);
+        transaction.commit(&mut self.socket, "update service rules")?;
+        self.picks = table.picks();
+        if invalidates_affinity {
+            affinity::delete_invalid_entries(&mut self.socket, table)?;
         }
-        table::write(&mut transaction, delta);
-        for pick in self.picks.difference(&wanted) {
+        Ok(())
+    }
+
+    /// Adds the changes of chains and elements, starting from the endpoint selection chains `existing`.
+    fn write_changes(
+        &self,
+        transaction: &mut Transaction,
+        existing: &BTreeSet<EndpointSelectionChain>,
+        table: &Table,
+        delta: &Delta,
+    ) {
+        let wanted = table.picks();
+        for pick in wanted.difference(existing) {
+            layout::add_pick_chain(transaction, &self.ranges, *pick);
+        }
+        if affinity::rule_variants(&wanted) != affinity::rule_variants(existing) {
+            affinity::add_rules(transaction.flush_chain(affinity::CHAIN), &wanted);
+        }
+        table::write(transaction, delta);
+        for pick in existing.difference(&wanted) {
             transaction.delete_chain(&pick.to_string());
         }
-        transaction.commit(&mut self.socket, "update service rules")?;
-        self.picks = wanted;
-        Ok(())
     }
 
     /// Compares the whole nftables table with the desired state and repairs it. Returns the number of
     /// changed set elements.
     pub fn resync(&mut self, table: &Table) -> Result<usize> {
-        if !self.read_chains()? {
-            tracing::info!("recreating missing or outdated nftables table `ip {TABLE}`");
-            self.replace_nftables_table()?;
+        if self.has_expected_layout()? {
+            let elements = self.read_elements()?;
+            if self.has_affinity_timeouts_of(&elements)? {
+                let delta = table.difference(&elements);
+                self.apply(table, &delta)?;
+                affinity::delete_invalid_entries(&mut self.socket, table)?;
+                return Ok(delta.len());
+            }
         }
-        let delta = table.difference(&self.read_elements()?);
-        self.apply(table, &delta)?;
-        Ok(delta.len())
+        tracing::info!("recreating the nftables table `ip {TABLE}`, which was changed externally");
+        self.replace_table(table)
     }
 
     /// Reads the elements of all managed sets from the kernel.
@@ -92,20 +124,87 @@ impl Kernel {
         Ok(found)
     }
 
-    /// Reloads the list of chains. Returns whether the table exists and has the current layout.
-    fn read_chains(&mut self) -> Result<bool> {
-        let chains = nft::chains(&mut self.socket, TABLE)?;
-        self.picks = chains.iter().filter_map(|chain| chain.parse().ok()).collect();
-        Ok(chains.contains(&self.ranges.layout_chain()))
+    /// Reads the elements that a table of any release has, so that its Services work until the first sync.
+    fn read_existing_services(&mut self) -> Table {
+        let mut elements = Elements::new();
+        for set in Set::ALL {
+            // The table or the set may not exist.
+            let found = nft::elements(&mut self.socket, TABLE, set.name()).unwrap_or_default();
+            elements
+                .extend(found.into_iter().map(|(key, data)| ((set, key), Value::from_data(&data))));
+        }
+        elements.retain(|_, value| *value != Value::Foreign);
+        let mut table = Table::default();
+        table.set(ObjectKey::new("", ""), elements, &mut Delta::new());
+        table
     }
 
-    fn replace_nftables_table(&mut self) -> Result<()> {
+    /// Reloads the list of endpoint selection chains. Returns whether the table has the sets, chains and
+    /// rules that this release creates for them.
+    fn has_expected_layout(&mut self) -> Result<bool> {
+        let id = TableId::ip(TABLE);
+        if !ruleset::active_tables(&mut self.socket)?.contains(&id) {
+            return Ok(false);
+        }
+        let found = id.chains(&mut self.socket)?;
+        self.picks = found.keys().filter_map(|chain| chain.parse().ok()).collect();
+        let mut expected = Transaction::on(TABLE);
+        layout::replace(&mut expected, &self.ranges);
+        for pick in &self.picks {
+            layout::add_pick_chain(&mut expected, &self.ranges, *pick);
+        }
+        affinity::add_rules(&mut expected, &self.picks);
+        let sets = id.set_names(&mut self.socket)?;
+        let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS]);
+        Ok(expected_sets.all(|spec| sets.iter().any(|name| name == spec.name))
+            && have_same_structure(&found, &expected.into_chains()))
+    }
+
+    fn has_affinity_timeouts_of(&mut self, elements: &Elements) -> Result<bool> {
+        let found = nft::elements(&mut self.socket, TABLE, affinity::TIMEOUTS.name)?;
+        let found: BTreeSet<_> = found.into_iter().map(|(key, _)| key).collect();
+        let expected = elements.iter().filter_map(|(key, value)| affinity::timeout_key(key, value));
+        Ok(found == expected.collect::<BTreeSet<_>>())
+    }
+
+    /// Reads the session affinity entries that are valid for `table`, from a table of any release.
+    fn read_affinity_entries(&mut self, table: &Table) -> Result<Vec<Element>> {
+        // The table or the map may not exist.
+        let mut entries = affinity::read_entries(&mut self.socket).unwrap_or_default();
+        // In version 2 of the layout, the client's address was the first part of the key.
+        let chains = nft::chains(&mut self.socket, TABLE)?;
+        if chains.contains(&self.ranges.layout_chain_of_version(2)) {
+            entries.retain(|entry| entry.key.len() >= 4);
+            entries.iter_mut().for_each(|entry| entry.key.rotate_left(4));
+        }
+        entries.retain(|entry| entry.expires_in_ms > 0 && affinity::is_valid(entry, table));
+        Ok(entries)
+    }
+
+    /// Replaces the nftables table in one transaction. Returns the number of set elements.
+    fn replace_table(&mut self, table: &Table) -> Result<usize> {
+        let everything = table.difference(&Elements::new());
         let mut transaction = Transaction::on(TABLE);
         layout::replace(&mut transaction, &self.ranges);
+        self.write_changes(&mut transaction, &BTreeSet::new(), table, &everything);
+        affinity::write_timeouts(&mut transaction, &everything);
+        transaction.add_expiring_elements(affinity::MAP, &self.read_affinity_entries(table)?);
         transaction.commit(&mut self.socket, "create table `ip clusterd`")?;
-        self.picks.clear();
-        Ok(())
+        self.picks = table.picks();
+        Ok(everything.len())
     }
+}
+
+/// Compares the chains' names, hooks and policies, and the kinds of expressions in each rule. The kernel
+/// normalizes the expressions' parameters, so those cannot be compared.
+fn have_same_structure(found: &Chains, expected: &Chains) -> bool {
+    let outline = |chain: &ruleset::Chain| {
+        let rules =
+            chain.rules.iter().map(|rule| rule.iter().map(|part| part.name.clone()).collect());
+        (chain.hook, chain.drops_by_default, rules.collect::<Vec<Vec<String>>>())
+    };
+    found.keys().eq(expected.keys())
+        && found.values().map(outline).eq(expected.values().map(outline))
 }
 
 /// Deletes the table. Returns whether it existed.

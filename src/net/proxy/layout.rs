@@ -15,23 +15,23 @@
 //! With `externalTrafficPolicy: Local`, the local endpoints are listed again in a separate slot range
 //! and the chain is `pick-K-local-L`. Each CIDR of `loadBalancerSourceRanges` is an element of
 //! `allowed`. A `hostPort` is a node port, or an address and port, with one endpoint. Each node serves
-//! cluster DNS itself; while its process is down, the chain `pick-K-spare` fails over to other nodes.
+//! cluster DNS itself; while its process is down, the chain `pick-K-local-1-spare` fails over to other nodes.
 //!
-//! ClientIP affinity uses the dynamic map `affinity`, with the Service's timeout encoded in the chain
-//! name. An entry is valid only while its endpoint is in `sticky`, so entries for removed endpoints
-//! need no cleanup: the next packet replaces them.
+//! ClientIP session affinity is described in `affinity`.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use super::affinity;
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::podnet::tunnel::TUNNEL_LINK;
+use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::cidr::Cidr;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
-const LAYOUT_VERSION: u32 = 2;
+const LAYOUT_VERSION: u32 = 3;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
@@ -54,8 +54,8 @@ pub const SETS: [SetSpec; 10] = [
     nft_set_spec("refused-nodeports", &[Protocol, Port], SetValue::None),
     nft_set_spec("allowed", &[Address, Protocol, Port, Address, Number], SetValue::None),
     SetSpec {
-        name: "affinity",
-        key: &[Address, Address, Protocol, Port],
+        name: affinity::MAP,
+        key: &[Address, Protocol, Port, Address],
         value: SetValue::Data(&[Address, Port]),
         dynamic: Some(AFFINITY_ENTRIES_MAX),
     },
@@ -121,7 +121,11 @@ pub struct ClusterCidrs {
 impl ClusterCidrs {
     /// Returns the name of an empty marker chain that encodes the layout version and the CIDRs.
     pub fn layout_chain(&self) -> String {
-        let text = format!("{LAYOUT_VERSION} {} {}", self.cluster, self.service);
+        self.layout_chain_of_version(LAYOUT_VERSION)
+    }
+
+    pub(super) fn layout_chain_of_version(&self, version: u32) -> String {
+        let text = format!("{version} {} {}", self.cluster, self.service);
         format!("layout-{:08x}", crc32fast::hash(text.as_bytes()))
     }
 }
@@ -140,8 +144,8 @@ pub struct EndpointSelectionChain {
     pub sticky: Option<u32>,
     /// Whether the chain enforces `loadBalancerSourceRanges`.
     pub ranged: bool,
-    /// Whether this is a DNS failover chain, which applies only while no local socket listens on the
-    /// destination port.
+    /// Whether this is a DNS failover chain, which selects another node only while the local DNS server
+    /// is not listening.
     pub spare: bool,
 }
 
@@ -186,12 +190,13 @@ impl FromStr for EndpointSelectionChain {
 /// empty sets.
 pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     transaction.add_table().delete_table().add_table();
-    for (index, spec) in SETS.iter().enumerate() {
+    for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS]).enumerate() {
         transaction.add_set(spec, index as u32 + 1);
     }
     transaction.add_chain(&ranges.layout_chain(), None);
     add_source_ranges_chain(transaction);
     add_dnat_chains(transaction, ranges);
+    add_affinity_hooks(transaction);
     add_masquerade_chain(transaction, ranges);
     add_filter_chains(transaction, ranges);
 }
@@ -241,7 +246,7 @@ fn add_source_ranges_chain(transaction: &mut Transaction) {
             load_frontend_key(rule);
             let mask = Cidr::new(Ipv4Addr::UNSPECIFIED, length).mask().octets();
             rule.source_address(register(4)).mask(register(4), &mask);
-            rule.constant(&u32::from(length).to_ne_bytes(), register(5));
+            rule.number(u32::from(length), register(5));
             rule.member("allowed", register(1)).verdict(Verdict::Return);
         });
     }
@@ -265,6 +270,18 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_DNAT));
         transaction.add_rule(chain, |rule| {
             rule.verdict(Verdict::Jump("services"));
+        });
+    }
+}
+
+/// Passes the first packet of each connection to the chain that records session affinity, after DNAT and
+/// before any masquerading.
+fn add_affinity_hooks(transaction: &mut Transaction) {
+    transaction.add_chain(affinity::CHAIN, None);
+    for (chain, number) in [("affinity-input", INPUT), ("affinity-postrouting", POSTROUTING)] {
+        transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_SNAT - 1));
+        transaction.add_rule(chain, |rule| {
+            rule.destination_was_translated().verdict(Verdict::Jump(affinity::CHAIN));
         });
     }
 }
@@ -361,9 +378,8 @@ pub fn add_pick_chain(
         });
     }
     if pick.spare {
-        transaction.add_rule(&chain, |rule| {
-            rule.has_local_socket().verdict(Verdict::Accept);
-        });
+        add_local_dns_rules(transaction, &chain, &pick);
+        return add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
     }
     let cluster = ranges.cluster;
     let from_pod = |rule: &mut Expr<'_>| {
@@ -380,9 +396,28 @@ pub fn add_pick_chain(
     add_endpoint_rules(transaction, &chain, &pick, LOCAL_SLOTS, local, &|_| {});
 }
 
+/// Adds the rules that keep a DNS query on this node while its DNS server is running. The server is the
+/// local endpoint. Without one, it listens on the destination port itself.
+fn add_local_dns_rules(transaction: &mut Transaction, chain: &str, pick: &EndpointSelectionChain) {
+    let Some(local) = pick.local else {
+        transaction.add_rule(chain, |rule| {
+            rule.has_local_socket().verdict(Verdict::Accept);
+        });
+        return;
+    };
+    // The socket lookup uses the packet's port, so the packet has the server's port for its duration.
+    add_endpoint_rules(transaction, chain, pick, LOCAL_SLOTS, local, &|rule| {
+        rule.overwrite_destination_port(DNS_SERVER_PORT).has_local_socket();
+        rule.overwrite_destination_port(DNS_PORT);
+    });
+    transaction.add_rule(chain, |rule| {
+        rule.overwrite_destination_port(DNS_PORT);
+    });
+}
+
 /// Adds rules that DNAT the clients matched by `match_client` to one of `slots` endpoints.
 ///
-/// Registers: 0 client address, 1 destination address, 2 protocol, 3 port, 4 slot and then endpoint
+/// Registers: 1 destination address, 2 protocol, 3 port, 4 client address or slot and then endpoint
 /// address, 5 endpoint port.
 fn add_endpoint_rules(
     transaction: &mut Transaction,
@@ -399,50 +434,25 @@ fn add_endpoint_rules(
         });
         return;
     }
-    let key = |rule: &mut Expr<'_>| {
-        match_client(rule);
-        if pick.node_port {
-            rule.constant(&[0; 4], register(1));
-            rule.protocol(register(2)).destination_port(register(3));
-        } else {
-            load_frontend_key(rule);
-        }
-    };
-    let random = |rule: &mut Expr<'_>| {
-        rule.random(first, slots, register(4)).find("endpoints", register(1), register(4));
-    };
-    let dnat = |rule: &mut Expr<'_>| {
-        rule.mark_connection(SERVICE_MARK, register(6));
-        rule.translate_destination(register(4), register(5));
-    };
-    if let Some(seconds) = pick.sticky {
-        let milliseconds = u64::from(seconds) * 1000;
-        let dnat_with_affinity = |rule: &mut Expr<'_>| {
-            rule.update_map("affinity", register(0), register(4), milliseconds);
-            dnat(rule);
-        };
+    let mut add_dnat_rule = |map: &str, load_last_key_part: &dyn Fn(&mut Expr<'_>)| {
         transaction.add_rule(chain, |rule| {
-            key(rule);
-            rule.source_address(register(0));
-            rule.find("affinity", register(0), register(4)).member("sticky", register(1));
-            dnat_with_affinity(rule);
+            match_client(rule);
+            rule.mark_connection(SERVICE_MARK, register(0)).destination_address(register(1));
+            if pick.node_port {
+                rule.mask(register(1), &[0; 4]);
+            }
+            load_last_key_part(rule.protocol(register(2)).destination_port(register(3)));
+            rule.find(map, register(1), register(4));
+            rule.translate_destination(register(4), register(5));
         });
-        transaction.add_rule(chain, |rule| {
-            key(rule);
-            rule.source_address(register(0));
-            rule.constant(&[0; 8], register(4)).delete_from_map(
-                "affinity",
-                register(0),
-                register(4),
-            );
-            random(rule);
-            dnat_with_affinity(rule);
+    };
+    if pick.sticky.is_some() {
+        add_dnat_rule(affinity::MAP, &|rule| {
+            rule.source_address(register(4));
         });
     }
-    transaction.add_rule(chain, |rule| {
-        key(rule);
-        random(rule);
-        dnat(rule);
+    add_dnat_rule("endpoints", &|rule| {
+        rule.random(first, slots, register(4));
     });
 }
 

@@ -2,9 +2,10 @@
 //! nftables set elements.
 //!
 //! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
-//! defines the static rules, `conntrack` deletes stale UDP entries, and `health` serves load balancer
-//! health checks.
+//! defines the static rules, `affinity` adds session affinity, `conntrack` deletes stale UDP entries, and
+//! `health` serves load balancer health checks.
 
+mod affinity;
 pub mod conntrack;
 pub mod health;
 pub mod kernel;
@@ -13,9 +14,10 @@ pub mod plan;
 pub mod table;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use crate::client::node::PortMapping;
+use crate::net::DNS_SERVER_PORT;
 use crate::net::netlink::Result;
 use crate::net::podnet::links::Links;
 use crate::reconcile::ObjectKey;
@@ -83,7 +85,8 @@ impl Proxy {
         let probe = || self.kernel.supports_socket_match();
         let usable = !others.is_empty() && *self.socket_match_supported.get_or_insert_with(probe);
         let others = if usable { others } else { &[] };
-        let wanted = plan::resolvers(self.node.dns, local_gateway, others);
+        let server = SocketAddrV4::new(self.node.dns, DNS_SERVER_PORT);
+        let wanted = plan::dns_elements(server, local_gateway, others);
         self.table.set(ObjectKey::new("", "dns"), wanted, &mut self.pending);
     }
 
@@ -116,6 +119,11 @@ impl Proxy {
         if !self.in_sync {
             elements = self.kernel.resync(&self.table)?;
             self.in_sync = true;
+            if elements > 0 {
+                // UDP flows that began while rules were missing have bypassed DNAT.
+                let everything = self.table.difference(&Elements::new());
+                self.pending_conntrack.extend(conntrack::changed_udp_frontends(&everything));
+            }
         }
         tracing::debug!(services, elements, "synced service rules");
         self.flush_conntrack()

@@ -247,26 +247,34 @@ pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
 /// Returns the elements for DNS failover. While the local DNS server is down, queries go to the pod
 /// gateway addresses of other nodes. Queries to this node's gateway go to the local server.
 pub fn resolvers(dns: Ipv4Addr, local_gateway: Option<Ipv4Addr>, others: &[Ipv4Addr]) -> Elements {
+    dns_elements(SocketAddrV4::new(dns, DNS_PORT), local_gateway, others)
+}
+
+/// Like [`resolvers`], for a local DNS server on any port. Port 53 of its address is translated to it.
+pub(super) fn dns_elements(
+    server: SocketAddrV4,
+    local_gateway: Option<Ipv4Addr>,
+    others: &[Ipv4Addr],
+) -> Elements {
     let mut elements = Elements::new();
     let others: Vec<_> =
         others.iter().map(|address| SocketAddrV4::new(*address, DNS_PORT)).collect();
-    let here = [SocketAddrV4::new(dns, DNS_PORT)];
+    let here = [server];
+    let translated = (server.port() != DNS_PORT).then_some(&here[..]);
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let mut add = |address, all, spare| {
-            let targets = FrontendEndpoints { has_endpoints: true, all, local: None, spare };
-            add_frontend(
-                &mut elements,
-                Frontend { address, protocol, port: DNS_PORT },
-                &targets,
-                None,
-                &[],
-            );
+        let mut add = |address, all, spare: bool| {
+            let local = translated.filter(|_| spare);
+            let targets = FrontendEndpoints { has_endpoints: true, all, local, spare };
+            let frontend = Frontend { address, protocol, port: DNS_PORT };
+            add_frontend(&mut elements, frontend, &targets, None, &[]);
         };
         if !others.is_empty() {
-            add(dns, &others, true);
+            add(*server.ip(), &others[..], true);
+        } else if translated.is_some() {
+            add(*server.ip(), &here[..], false);
         }
         if let Some(local_gateway) = local_gateway {
-            add(local_gateway, &here, false);
+            add(local_gateway, &here[..], false);
         }
     }
     elements

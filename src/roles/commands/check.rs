@@ -1,16 +1,20 @@
 //! `clusterd check`: verifies the host's prerequisites and lists what clusterd has created on it.
 
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
 
 use super::host::{Role, running_role};
 use super::inventory::HostInventory;
-use crate::net;
+use crate::membership::agent;
+use crate::net::{self, PodNetworkMode, firewall};
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{CheckOptions, HostOptions};
-use crate::runtime::engine::Engine;
+use crate::roles::settings::ClusterSettings;
 use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::engine::{Engine, EngineFeatures};
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
@@ -22,53 +26,62 @@ const CLOCK_MIN_SECONDS: i64 = 1_767_225_600;
 /// The cgroup controllers that container limits need.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
-/// The name and result of one check.
-struct CheckResult {
-    what: &'static str,
-    state: Result<String, String>,
+/// The hard limit of open files below which `check` warns. DNS alone may use over 1,000.
+const OPEN_FILES_MIN: u64 = 16_384;
+/// The free share of Docker's disk, in percent, below which `check` warns: twice the default eviction
+/// threshold.
+const IMAGE_DISK_FREE_PERCENT_MIN: u64 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Severity {
+    Ok,
+    /// clusterd runs, but the user should know.
+    Warning,
+    Failure,
 }
 
-fn check_result(what: &'static str, state: Result<String, String>) -> CheckResult {
-    CheckResult { what, state }
+/// The name and result of one check.
+#[derive(Debug)]
+struct CheckResult {
+    what: &'static str,
+    severity: Severity,
+    message: String,
+}
+
+/// Returns the result of a check that clusterd cannot run without.
+fn requirement(what: &'static str, state: Result<String, String>) -> CheckResult {
+    let severity = if state.is_ok() { Severity::Ok } else { Severity::Failure };
+    CheckResult { what, severity, message: state.unwrap_or_else(|message| message) }
+}
+
+/// Returns the result of a check whose failure is only a warning.
+fn recommendation(what: &'static str, state: Result<String, String>) -> CheckResult {
+    let severity = if state.is_ok() { Severity::Ok } else { Severity::Warning };
+    CheckResult { severity, ..requirement(what, state) }
+}
+
+/// Returns one line per result, and whether any check failed.
+fn format_results(results: &[CheckResult]) -> (String, bool) {
+    let lines = results.iter().map(|CheckResult { what, severity, message }| {
+        let mark = match severity {
+            Severity::Ok => "ok  ",
+            Severity::Warning => "warn",
+            Severity::Failure => "FAIL",
+        };
+        format!("{mark}  {what:<10}  {message}\n")
+    });
+    (lines.collect(), results.iter().any(|result| result.severity == Severity::Failure))
 }
 
 /// Runs `clusterd check` and returns the exit code.
-pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
-    let options = check.host;
+pub async fn check(mut check: CheckOptions) -> anyhow::Result<i32> {
+    apply_cached_cluster_settings(&mut check.host);
+    let options = &check.host;
+    let (mut text, failed) = check_prerequisites(&check).await?;
+    let (firewall_text, firewall_failed) = format_results(&check_firewall(&check));
+    text.push_str(&firewall_text);
+    let resources = HostInventory::inspect_host(options, &[]).await;
     let running = running_role(&options.data_dir)?;
-    let role = running.or_else(|| Role::from_data_dir(&options.data_dir));
-    let mut findings = vec![check_result("root", check_running_as_root())];
-    findings.push(check_result("network", check_network(&options)));
-    findings.push(check_result("docker", check_docker(&options.docker_host).await));
-    findings.push(check_result("cgroups", check_cgroups(Path::new("/sys/fs/cgroup"))));
-    findings.push(check_result("overlay", check_overlayfs()));
-    findings.push(check_result("forwarding", check_ip_forwarding()));
-    // Only masters need listening ports.
-    if !check.agent && !matches!(role, Some(Role::Agent)) {
-        let running = running.is_some();
-        findings.push(check_result(
-            "API port",
-            check_port_available(options.https_port, running, "--https-port"),
-        ));
-        findings.push(check_result(
-            "node port",
-            check_port_available(options.kubelet_port, running, "--kubelet-port"),
-        ));
-    }
-    findings.push(check_result("clock", check_clock(jiff::Timestamp::now().as_second())));
-    findings.push(check_result("disk", check_disk_space(&options.data_dir)));
-    findings.extend(
-        check_store_encryption(&options.data_dir).map(|state| check_result("encryption", state)),
-    );
-    let mut text = String::new();
-    for CheckResult { what, state } in &findings {
-        let (mark, message) = match state {
-            Ok(message) => ("ok  ", message),
-            Err(message) => ("FAIL", message),
-        };
-        text.push_str(&format!("{mark}  {what:<10}  {message}\n"));
-    }
-    let resources = HostInventory::inspect_host(&options, &[]).await;
     let state =
         running.map(|role| format!("; {} is running", role.description())).unwrap_or_default();
     match resources.lines.is_empty() && resources.unknown.is_empty() {
@@ -79,8 +92,81 @@ pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
         )),
     }
     std::io::stdout().write_all(text.as_bytes())?;
-    let failed = findings.iter().any(|finding| finding.state.is_err());
-    Ok(if failed { EXIT_FAILURE } else { 0 })
+    Ok(if failed || firewall_failed { EXIT_FAILURE } else { 0 })
+}
+
+/// Runs all checks except the firewall's. Returns their lines, and whether any failed.
+pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<(String, bool)> {
+    let options = &check.host;
+    let running = running_role(&options.data_dir)?.is_some();
+    let (docker, docker_advice) = check_docker(&options.docker_host).await;
+    let mut results = vec![
+        requirement("root", check_running_as_root()),
+        requirement("network", check_network(options)),
+        requirement("docker", docker),
+        requirement("cgroups", check_cgroups(Path::new("/sys/fs/cgroup"))),
+        requirement("overlay", check_overlayfs()),
+        requirement("forwarding", check_ip_forwarding()),
+    ];
+    // Only masters need listening ports.
+    if !is_agent(check) {
+        for (what, port, flag) in [
+            ("API port", options.https_port, "--https-port"),
+            ("node port", options.kubelet_port, "--kubelet-port"),
+        ] {
+            results.push(requirement(what, check_port_available(port, running, flag)));
+        }
+    }
+    results.push(requirement("clock", check_clock(jiff::Timestamp::now().as_second())));
+    results.push(requirement("disk", check_disk_space(&options.data_dir)));
+    let encryption = check_store_encryption(&options.data_dir);
+    results.extend(encryption.map(|state| requirement("encryption", state)));
+    results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
+    results.extend(check_kernel_modules(options.pod_network));
+    results.push(recommendation("route", check_default_route(options.node_ip.is_some())));
+    results
+        .push(recommendation("open files", check_open_files(getrlimit(Resource::Nofile).maximum)));
+    results.extend(docker_advice);
+    Ok(format_results(&results))
+}
+
+fn is_agent(check: &CheckOptions) -> bool {
+    check.agent || Role::from_data_dir(&check.host.data_dir) == Some(Role::Agent)
+}
+
+/// Takes the address ranges that an agent has received from its masters, for which it has no flags.
+fn apply_cached_cluster_settings(options: &mut HostOptions) {
+    let read = || {
+        let file = options.data_dir.join(agent::DIRECTORY).join(agent::CLUSTER);
+        ClusterSettings::read(&serde_json::from_slice(&std::fs::read(file).ok()?).ok()?).ok()
+    };
+    if let Some(cluster) = read() {
+        options.cluster_cidr = cluster.cluster_cidr;
+        options.service_cidr = cluster.service_cidr;
+        options.pod_network = cluster.pod_network;
+    }
+}
+
+fn check_firewall(check: &CheckOptions) -> Vec<CheckResult> {
+    let options = &check.host;
+    let findings = firewall::inspect(&firewall::Requirements {
+        cluster_cidr: options.cluster_cidr,
+        service_cidr: options.service_cidr,
+        node_ip: options.node_ip,
+        api_port: (!is_agent(check)).then_some(options.https_port),
+        kubelet_port: options.kubelet_port,
+        pod_network: options.pod_network,
+    });
+    let report = |finding: &firewall::Finding| match finding.blocks_pods {
+        true => requirement("firewall", Err(finding.to_string())),
+        false => recommendation("firewall", Err(finding.to_string())),
+    };
+    let state = match findings {
+        Ok(findings) if !findings.is_empty() => return findings.iter().map(report).collect(),
+        Ok(_) => Ok("no rule blocks the cluster's traffic".to_owned()),
+        Err(error) => Err(format!("cannot read the rules: {error:#}")),
+    };
+    vec![recommendation("firewall", state)]
 }
 
 fn check_running_as_root() -> Result<String, String> {
@@ -98,21 +184,120 @@ fn check_network(options: &HostOptions) -> Result<String, String> {
     }
 }
 
-async fn check_docker(host: &str) -> Result<String, String> {
+/// Returns whether Docker is usable, and the recommendations for its configuration.
+async fn check_docker(host: &str) -> (Result<String, String>, Vec<CheckResult>) {
     let hint = "install Docker Engine and start it (scripts/up does), or set --docker-host";
-    let info = match DockerEngine::new(host) {
-        Ok(engine) => engine.info().await,
-        Err(error) => Err(error),
+    let query = async {
+        let engine = DockerEngine::new(host)?;
+        crate::runtime::engine::Result::Ok((engine.info().await?, engine.features().await?))
     };
-    match info {
-        Err(error) => Err(format!("cannot reach Docker at {host} ({error}): {hint}")),
-        Ok(info) if !info.memory_limits => {
-            Err("Docker cannot limit memory: boot with cgroup_enable=memory".to_owned())
+    let (info, features) = match query.await {
+        Ok(found) => found,
+        Err(error) => {
+            return (Err(format!("cannot reach Docker at {host} ({error}): {hint}")), Vec::new());
         }
-        Ok(info) => Ok(format!(
-            "Docker {} is running at {host}, cgroup v{}",
-            info.version, info.cgroup_version
+    };
+    let (version, cgroup_version) = (&info.version, &info.cgroup_version);
+    let state = match info.memory_limits {
+        true => Ok(format!("Docker {version} is running at {host}, cgroup v{cgroup_version}")),
+        false => Err("Docker cannot limit memory: boot with cgroup_enable=memory".to_owned()),
+    };
+    let systemd_owns_cgroups = cgroup_version == "2" && Path::new("/run/systemd/system").exists();
+    let advice = vec![
+        recommendation("driver", check_cgroup_driver(&features, systemd_owns_cgroups)),
+        recommendation("restarts", check_live_restore(&features)),
+        recommendation("image disk", check_image_disk(Path::new(&info.root))),
+    ];
+    (state, advice)
+}
+
+fn check_cgroup_driver(features: &EngineFeatures, systemd: bool) -> Result<String, String> {
+    match features.cgroup_driver.as_str() {
+        "" => Err("Docker uses no cgroups, so resource limits are not enforced".to_owned()),
+        "cgroupfs" if systemd => {
+            Err("Docker's cgroup driver is cgroupfs, but systemd manages this \
+            host's cgroups: remove native.cgroupdriver from Docker's options"
+                .to_owned())
+        }
+        driver => Ok(format!("Docker's cgroup driver is {driver}")),
+    }
+}
+
+fn check_live_restore(features: &EngineFeatures) -> Result<String, String> {
+    match features.live_restore {
+        true => Ok("pods keep running while Docker restarts (live-restore)".to_owned()),
+        false => {
+            Err("a restart or upgrade of Docker restarts all pods: set \"live-restore\": true \
+            in /etc/docker/daemon.json, then run systemctl reload docker"
+                .to_owned())
+        }
+    }
+}
+
+fn check_image_disk(root: &Path) -> Result<String, String> {
+    let stat = rustix::fs::statvfs(root)
+        .map_err(|error| format!("cannot inspect {}: {error}", root.display()))?;
+    let percent = (stat.f_bavail * 100).checked_div(stat.f_blocks).unwrap_or(100);
+    let mebibytes = stat.f_bavail * stat.f_frsize / (1024 * 1024);
+    let text = format!("{mebibytes} MiB ({percent}%) free for {}", root.display());
+    match percent >= IMAGE_DISK_FREE_PERCENT_MIN {
+        true => Ok(text),
+        false => Err(format!(
+            "{text}: the node evicts pods when this disk is nearly full; free up space (docker \
+             system df) or change --eviction-hard"
         )),
+    }
+}
+
+fn check_open_files(hard_limit: Option<u64>) -> Result<String, String> {
+    match hard_limit {
+        None => Ok("there is no limit".to_owned()),
+        Some(limit) if limit >= OPEN_FILES_MIN => Ok(format!("the hard limit is {limit}")),
+        Some(limit) => Err(format!(
+            "the hard limit is {limit}: raise it to at least {OPEN_FILES_MIN} (ulimit -Hn, or \
+             LimitNOFILE in a systemd unit)"
+        )),
+    }
+}
+
+fn check_default_route(has_node_ip: bool) -> Result<String, String> {
+    match net::default_route_interface() {
+        Ok(Some(link)) => Ok(format!("the default route uses {link}")),
+        Ok(None) if has_node_ip => Ok("there is no default route; --node-ip is set".to_owned()),
+        Ok(None) => Err("there is no default route to take the node's address from: add one, or \
+            set --node-ip"
+            .to_owned()),
+        Err(error) => Err(format!("cannot read the routes: {error:#}")),
+    }
+}
+
+/// Returns `None` if nftables is unavailable, which the network check reports.
+fn check_kernel_modules(pod_network: PodNetworkMode) -> Option<CheckResult> {
+    let missing = net::modules::find_missing(pod_network == PodNetworkMode::Vxlan).ok()?;
+    let describe = |modules: &[&str], needed_by: &str| {
+        Err(format!(
+            "{needed_by} need {}: install the running kernel's modules, or reboot if the kernel was \
+             upgraded",
+            modules.join(", ")
+        ))
+    };
+    Some(match (&missing.required[..], &missing.for_several_nodes[..]) {
+        ([], []) => requirement("modules", Ok("the kernel has the network modules".to_owned())),
+        ([], modules) => recommendation("modules", describe(modules, "clusters of several nodes")),
+        (modules, _) => requirement("modules", describe(modules, "Services")),
+    })
+}
+
+/// Checks that no process has bound the DNS server's port on all addresses.
+fn check_dns_port(port: u16) -> Result<String, String> {
+    // The cluster DNS address may not exist yet. An unused loopback address has the same conflicts.
+    let address = (Ipv4Addr::new(127, 0, 53, 53), port);
+    match TcpListener::bind(address).and_then(|_| UdpSocket::bind(address)) {
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err(format!(
+            "{port} is in use on all addresses; stop the process that uses it (ss -lntup), or bind \
+             it to specific addresses"
+        )),
+        _ => Ok(format!("{port} is available to cluster DNS")),
     }
 }
 
@@ -235,5 +420,20 @@ mod tests {
                 .contains("--https-port")
         );
         assert!(check_port_available(number, true, "--https-port").is_ok());
+        assert!(check_dns_port(number).unwrap_err().contains("ss -lntup"));
+    }
+
+    #[test]
+    fn a_warning_does_not_fail_the_check() {
+        let mut features = EngineFeatures::default();
+        let mut results = vec![recommendation("restarts", check_live_restore(&features))];
+        let (text, failed) = format_results(&results);
+        assert!(text.starts_with("warn  restarts    ") && text.contains("live-restore") && !failed);
+        results.push(requirement("clock", check_clock(0)));
+        assert!(format_results(&results).1);
+        assert!(check_open_files(Some(4096)).is_err() && check_open_files(Some(524_288)).is_ok());
+        features.cgroup_driver = "cgroupfs".to_owned();
+        assert!(check_cgroup_driver(&features, false).is_ok());
+        assert!(check_cgroup_driver(&features, true).is_err());
     }
 }

@@ -18,19 +18,26 @@ pub(super) struct HostInventory {
     pub(super) lines: Vec<String>,
     /// The categories of host resources that could not be inspected, each with its error.
     pub(super) unknown: Vec<String>,
-    /// A message that says which snapshots and volumes `uninstall` preserves.
+    /// A message that says which snapshots, volumes and files of the user `uninstall` preserves.
     pub(super) preserved_note: String,
 }
 
-/// Returns the directories with user data in `dir`, each with the name of the flag that removes it.
+/// The directories in the data directory that hold only files which the user put there. `uninstall` never
+/// removes them unless they are empty.
+const USER_FILE_DIRS: [&str; 3] = ["manifests", "images", "pod-manifests"];
+
+/// Returns the directories with user data in `dir`, each with its name. For snapshots and volumes, that is
+/// also the flag that removes them.
 fn user_data_dirs(dir: &Path) -> Vec<(&'static str, PathBuf)> {
     let storage = dir.join(STORAGE);
-    let has_volumes = match std::fs::read_dir(&storage) {
+    let has_content = |path: &Path| match std::fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
-        Err(_) => storage.symlink_metadata().is_ok(),
+        Err(_) => path.symlink_metadata().is_ok(),
     };
     let snapshots = backup::non_empty_dir_in(dir).map(|dir| ("snapshots", dir));
-    snapshots.into_iter().chain(has_volumes.then_some(("volumes", storage))).collect()
+    let others = USER_FILE_DIRS.map(|name| (name, dir.join(name)));
+    let others = [("volumes", storage)].into_iter().chain(others);
+    snapshots.into_iter().chain(others.filter(|(_, path)| has_content(path))).collect()
 }
 
 impl HostInventory {
@@ -64,12 +71,13 @@ impl HostInventory {
         found.lines.extend(describe_data_dir(&options.data_dir));
         for (what, dir) in user_data_dirs(&options.data_dir) {
             let line = format!("{what} in {}", dir.display());
-            match preserved.contains(&dir) {
-                true => {
-                    found.preserved_note +=
-                        &format!("The {line} are kept; use --{what} to remove them.\n")
-                }
-                false => found.lines.push(line),
+            if USER_FILE_DIRS.contains(&what) {
+                found.preserved_note += &format!("Your files in {} are kept.\n", dir.display());
+            } else if preserved.contains(&dir) {
+                found.preserved_note +=
+                    &format!("The {line} are kept; use --{what} to remove them.\n");
+            } else {
+                found.lines.push(line);
             }
         }
         if kubelet_dir::is_mounted(&options.data_dir.join("node")) {
@@ -98,7 +106,8 @@ pub(super) fn entries_except(dir: &Path, preserved: &[PathBuf]) -> std::io::Resu
 
 /// Returns the user data directories that `uninstall` preserves with these flags.
 pub(super) fn preserved_dirs(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
-    let is_selected = |what: &str| if what == "snapshots" { snapshots } else { volumes };
+    let is_selected =
+        |what: &str| (what == "snapshots" && snapshots) || (what == "volumes" && volumes);
     user_data_dirs(dir)
         .into_iter()
         .filter(|(what, _)| !is_selected(what))

@@ -1,7 +1,8 @@
 //! `clusterd uninstall`: removes everything that clusterd has created on this host.
 //!
 //! Snapshots are removed only with `--snapshots`, because the cluster may still run elsewhere or be
-//! restored from them. Likewise, `local-path` volumes are removed only with `--volumes`.
+//! restored from them. Likewise, `local-path` volumes are removed only with `--volumes`. Manifests and
+//! image archives that the user put into the data directory are never removed.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -219,6 +220,24 @@ mod tests {
         check_is_data_dir(&data).unwrap();
         remove_data(&data, &preserved_dirs(&data, false, true)).unwrap();
         assert!(!data.exists());
+    }
+
+    #[test]
+    fn manifests_and_image_archives_are_always_preserved() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        for name in ["manifests", "images", "pod-manifests", "pki"] {
+            std::fs::create_dir_all(data.join(name)).unwrap();
+        }
+        let files = ["manifests/app.yaml", "pod-manifests/pod.yaml"].map(|name| data.join(name));
+        files.iter().for_each(|file| std::fs::write(file, "").unwrap());
+        let line = describe_data_dir(&data).unwrap();
+        assert!(line.ends_with("except its manifests and pod-manifests"), "{line}");
+        remove_data(&data, &preserved_dirs(&data, true, true)).unwrap();
+        assert!(files.iter().all(|file| file.exists()));
+        assert!(!data.join("images").exists() && !data.join("pki").exists());
+        assert_eq!(describe_data_dir(&data), None);
+        check_is_data_dir(&data).unwrap();
     }
 
     #[test]

@@ -46,6 +46,9 @@ fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         Arc::new(builder.worker_threads(2).enable_all().build().unwrap())
     });
+    // Another DNS server, such as dnsmasq, listens on all addresses.
+    serve(&space, "0.0.0.0:53", "other DNS server");
+    let _other_dns_server = space.run(|| std::net::UdpSocket::bind("0.0.0.0:53").unwrap());
     let tasks = Tasks::new();
     let setup = runtime.spawn({
         let tasks = tasks.clone();
@@ -88,8 +91,12 @@ fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
     assert_eq!(eventually(), format!("web to {address}"));
     let found = client.run(|| lookup([10, 43, 0, 10].into(), b"\x03web\x07default\x03svc"));
     assert!(found.ends_with(&[10, 43, 1, 1]), "{found:?}");
-    space.run(|| command("nft flush ruleset"));
-    assert_eq!(eventually(), format!("web to {address}"), "the rules must be restored");
+    assert_eq!(space.run(|| lookup([10, 43, 0, 10].into(), b"\x03web\x07default\x03svc")), found);
+    assert!(fetch(&space, "127.0.0.1:53").unwrap().starts_with("other DNS server"));
+    for flush in ["nft flush ruleset", "nft flush table ip clusterd"] {
+        space.run(move || command(flush));
+        assert_eq!(eventually(), format!("web to {address}"), "after {flush}");
+    }
     assert!(!space.run(|| inventory().unwrap()).is_empty());
     runtime.block_on(async { tasks.shutdown().await });
     assert_eq!(fetch(&client, service).unwrap(), format!("web to {address}"), "without a process");

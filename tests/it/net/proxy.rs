@@ -16,41 +16,41 @@ use serde_json::{Value, json};
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, GATEWAY, Host, fetch, ranges, serve};
 
-const SERVICE: &str = "10.43.1.1";
+pub const SERVICE: &str = "10.43.1.1";
 
 /// A simulated host with a service proxy.
-struct Node {
-    host: Host,
-    proxy: Arc<Mutex<Proxy>>,
+pub struct Node {
+    pub host: Host,
+    pub proxy: Arc<Mutex<Proxy>>,
 }
 
 impl Node {
-    fn new() -> Option<Self> {
+    pub fn new() -> Option<Self> {
         let host = Host::new()?;
         let proxy = Self::open(&host);
         Some(Self { host, proxy })
     }
 
-    fn open(host: &Host) -> Arc<Mutex<Proxy>> {
+    pub fn open(host: &Host) -> Arc<Mutex<Proxy>> {
         let node = NodeInfo { name: "here".into(), dns: DNS };
         Arc::new(Mutex::new(host.space.run(move || Proxy::open(ranges(), node).unwrap())))
     }
 
-    fn set(&self, spec: Value, endpoints: &[Ipv4Addr]) {
+    pub fn set(&self, spec: Value, endpoints: &[Ipv4Addr]) {
         self.sync(vec![(ObjectKey::new("default", "web"), Some(state(spec, endpoints)))]).unwrap();
     }
 
-    fn sync(&self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
+    pub fn sync(&self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
         let proxy = self.proxy.clone();
         self.host.space.run(move || proxy.lock().sync(changed))
     }
 
-    fn rules(&self) -> String {
+    pub fn rules(&self) -> String {
         self.host.space.run(|| command("nft list ruleset"))
     }
 }
 
-fn state(spec: Value, endpoints: &[Ipv4Addr]) -> ServiceState {
+pub fn state(spec: Value, endpoints: &[Ipv4Addr]) -> ServiceState {
     let mut body = json!({"clusterIP": SERVICE, "ports": [
         {"name": "http", "port": 80, "nodePort": 30080},
         {"name": "dns", "port": 53, "nodePort": 30053, "protocol": "UDP"}]});
@@ -70,7 +70,7 @@ fn state(spec: Value, endpoints: &[Ipv4Addr]) -> ServiceState {
     ServiceState { service: Arc::new(service), slices }
 }
 
-fn assert_refused(response: std::io::Result<String>) {
+pub fn assert_refused(response: std::io::Result<String>) {
     let error = response.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused, "{error}");
 }
@@ -131,7 +131,7 @@ fn node_port_works_on_every_node_address() {
 }
 
 /// Links the host (192.168.7.1) to a namespace outside the cluster (192.168.7.2) with a veth pair.
-fn link(host: &Namespace, outside: &Namespace) {
+pub fn link(host: &Namespace, outside: &Namespace) {
     let target = outside.path.clone();
     let id = target.iter().nth(4).unwrap().to_str().unwrap().to_owned();
     host.run(move || {
@@ -265,6 +265,28 @@ fn thousands_of_services_fit_one_transaction() {
     );
     node.sync(services([10, 42, 0, 8].into()).map(|(key, _)| (key, None)).collect()).unwrap();
     assert_eq!(count(), 0);
+}
+
+#[test]
+fn pod_traffic_passes_a_drop_policy_without_docker_user() {
+    for program in ["iptables-nft", "iptables-legacy"] {
+        let Some(node) = Node::new() else { return };
+        let (_server, one) = node.host.pod("one");
+        let (client, _) = node.host.pod("client");
+        let host = &node.host.space;
+        let iptables = |line: &'static str| host.run(move || command(&format!("{program} {line}")));
+        iptables("-P FORWARD ACCEPT");
+        assert!(!host.run(docker_user::ensure).unwrap(), "{program}: nothing drops");
+        iptables("-P FORWARD DROP");
+        assert!(host.run(docker_user::ensure).unwrap(), "{program}");
+        assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
+        assert_refused(fetch(&client, format!("{one}:8080")));
+        // The rules move when Docker creates its chain.
+        iptables("-N DOCKER-USER");
+        assert!(host.run(docker_user::ensure).unwrap());
+        assert_eq!(iptables("-S FORWARD").matches("clusterd").count(), 0);
+        assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 3);
+    }
 }
 
 #[test]

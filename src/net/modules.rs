@@ -1,0 +1,66 @@
+//! Finds the kernel modules that the node's network needs and the host cannot load.
+
+use std::path::Path;
+
+use super::netlink::{Result, Socket};
+use super::nft::{Expr, Hook, Transaction, register};
+use super::proxy::kernel::PROBE_TABLE;
+
+/// A module with a rule that needs it.
+type Probe = (&'static str, fn(&mut Expr<'_>));
+
+/// The modules without which Services do not work.
+const REQUIRED: [Probe; 7] = [
+    ("nft_chain_nat", |_| {}),
+    ("nft_ct", |rule| _ = rule.destination_was_translated()),
+    ("nft_fib_ipv4", |rule| _ = rule.source_is_local()),
+    ("nft_masq", |rule| _ = rule.masquerade()),
+    ("nft_nat", |rule| {
+        rule.constant(&[0; 8], register(0)).translate_destination(register(0), register(1));
+    }),
+    ("nft_numgen", |rule| _ = rule.random(0, 1, register(0))),
+    ("nft_reject_ipv4", |rule| _ = rule.reject()),
+];
+/// The module for DNS failover to other nodes.
+const SOCKET: Probe = ("nft_socket", |rule| _ = rule.has_local_socket());
+
+/// The names of the missing modules.
+pub(crate) struct MissingModules {
+    pub(crate) required: Vec<&'static str>,
+    /// Those that only a cluster of several nodes needs.
+    pub(crate) for_several_nodes: Vec<&'static str>,
+}
+
+/// Probes the kernel. Fails if nftables itself is unavailable.
+pub(crate) fn find_missing(needs_vxlan: bool) -> Result<MissingModules> {
+    let mut socket = Socket::open()?;
+    super::nft::tables(&mut socket)?;
+    let mut missing = |probe: Probe| (!is_supported(&mut socket, probe)).then_some(probe.0);
+    let required = REQUIRED.into_iter().filter_map(&mut missing).collect();
+    let vxlan = (needs_vxlan && !is_installed("vxlan")).then_some("vxlan");
+    Ok(MissingModules {
+        required,
+        for_several_nodes: missing(SOCKET).into_iter().chain(vxlan).collect(),
+    })
+}
+
+/// Creates and deletes a table with the rule in one transaction, so that no packet ever reaches it.
+fn is_supported(socket: &mut Socket, (module, fill): Probe) -> bool {
+    let hook = (module == "nft_chain_nat").then_some(Hook { kind: "nat", number: 0, priority: 0 });
+    let mut transaction = Transaction::on(PROBE_TABLE);
+    transaction.add_table().add_chain("rule", hook).add_rule("rule", fill).delete_table();
+    transaction.commit(socket, module).is_ok()
+}
+
+/// Returns whether a module is loaded, built in or installed for the running kernel.
+fn is_installed(module: &str) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let directory = Path::new("/lib/modules").join(release.trim());
+    let lists = |index: &str| {
+        let text = std::fs::read_to_string(directory.join(index)).unwrap_or_default();
+        text.contains(&format!("/{module}.ko"))
+    };
+    Path::new("/sys/module").join(module).exists()
+        || lists("modules.builtin")
+        || lists("modules.dep")
+}

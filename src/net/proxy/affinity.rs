@@ -1,0 +1,119 @@
+//! ClientIP session affinity.
+//!
+//! The dynamic map `affinity` gives the endpoint of each frontend and client. A Service's endpoint
+//! selection chain looks there first. After DNAT, the chain `record-affinity` adds or refreshes the entry,
+//! with the timeout that `affinity-timeouts` lists for the frontend. One rule cannot do both, because nft
+//! has no syntax for storing the result of a lookup.
+//!
+//! When an endpoint leaves the set `sticky`, no rule records it any more and the proxy deletes its entries.
+
+use std::collections::BTreeSet;
+
+use super::layout::{EndpointSelectionChain, Set};
+use super::plan::{ElementKey, Protocol, Value};
+use super::table::{Delta, Table};
+use crate::net::netlink::{Result, Socket};
+use crate::net::nft::ruleset::{Element, TableId};
+use crate::net::nft::{Data, DataType, Expr, SetSpec, SetValue, TABLE, Transaction, register};
+
+pub(super) const MAP: &str = "affinity";
+pub(super) const CHAIN: &str = "record-affinity";
+/// The frontends with affinity, each with its timeout in seconds.
+pub(super) const TIMEOUTS: SetSpec = SetSpec {
+    name: "affinity-timeouts",
+    key: &[DataType::Address, DataType::Protocol, DataType::Port, DataType::Number],
+    value: SetValue::None,
+    dynamic: None,
+};
+/// The size of an encoded address, protocol and port.
+const FRONTEND_BYTES: usize = 12;
+/// How often the deletion of entries is tried. It fails if one of them has just expired.
+const DELETE_ATTEMPTS_MAX: usize = 5;
+
+/// Returns the timeouts in use, each with whether it is for node ports. Each pair needs its own rules.
+pub(super) fn rule_variants(picks: &BTreeSet<EndpointSelectionChain>) -> BTreeSet<(u32, bool)> {
+    picks.iter().filter_map(|pick| Some((pick.sticky?, pick.node_port))).collect()
+}
+
+/// Adds the rules of the chain `record-affinity`.
+pub(super) fn add_rules(transaction: &mut Transaction, picks: &BTreeSet<EndpointSelectionChain>) {
+    for (seconds, node_port) in rule_variants(picks) {
+        let load_frontend = |rule: &mut Expr<'_>| {
+            rule.original_address(register(0));
+            if node_port {
+                rule.mask(register(0), &[0; 4]);
+            }
+            rule.protocol(register(1)).original_port(register(2));
+        };
+        // nft knows the type of a conntrack port only after a match on the protocol.
+        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+            transaction.add_rule(CHAIN, |rule| {
+                load_frontend(rule.has_protocol(protocol as u8));
+                load_frontend(rule.number(seconds, register(3)).member(TIMEOUTS.name, register(0)));
+                rule.translated_destination(register(3));
+                load_frontend(rule.member(Set::Sticky.name(), register(0)));
+                rule.source_address(register(3)).translated_destination(register(4));
+                rule.update_map(MAP, register(0), register(4), u64::from(seconds) * 1000);
+            });
+        }
+    }
+}
+
+/// Returns the element of `affinity-timeouts` that belongs to an element of `services` or `nodeports`.
+pub(super) fn timeout_key((set, key): &ElementKey, value: &Value) -> Option<Vec<u8>> {
+    let Value::Pick(pick) = value else { return None };
+    let address: &[u8] = if *set == Set::NodePorts { &[0; 4] } else { &[] };
+    Some([address, key, &pick.sticky?.to_ne_bytes()].concat())
+}
+
+/// Adds the changes to `affinity-timeouts` that follow from `delta`. Returns whether the delta makes
+/// entries of `affinity` invalid.
+pub(super) fn write_timeouts(transaction: &mut Transaction, delta: &Delta) -> bool {
+    let (mut removed, mut added, mut endpoint_removed) = (Vec::new(), Vec::new(), false);
+    for (element, (before, after)) in delta {
+        let key = |value: &Option<Value>| timeout_key(element, value.as_ref()?);
+        let (old, new) = (key(before), key(after));
+        if old != new {
+            removed.extend(old.map(|key| (key, Data::None)));
+            added.extend(new.map(|key| (key, Data::None)));
+        }
+        endpoint_removed |= element.0 == Set::Sticky && after.is_none();
+    }
+    transaction.delete_elements(TIMEOUTS.name, &removed).add_elements(TIMEOUTS.name, &added);
+    endpoint_removed || !removed.is_empty()
+}
+
+pub(super) fn read_entries(socket: &mut Socket) -> Result<Vec<Element>> {
+    TableId::ip(TABLE).elements(socket, MAP)
+}
+
+/// Returns whether an entry leads to a current endpoint and has its Service's current timeout.
+pub(super) fn is_valid(entry: &Element, table: &Table) -> bool {
+    let Some((frontend, [_, _, _, _])) = entry.key.split_at_checked(FRONTEND_BYTES) else {
+        return false;
+    };
+    let dispatch = match frontend.strip_prefix(&[0; 4]) {
+        Some(port) => (Set::NodePorts, port.to_vec()),
+        None => (Set::Services, frontend.to_vec()),
+    };
+    let Some(Value::Pick(pick)) = table.get(&dispatch) else { return false };
+    pick.sticky.is_some_and(|seconds| u64::from(seconds) * 1000 == entry.timeout_ms)
+        && table.get(&(Set::Sticky, [frontend, &entry.value].concat())).is_some()
+}
+
+/// Deletes the entries that are no longer valid.
+pub(super) fn delete_invalid_entries(socket: &mut Socket, table: &Table) -> Result<()> {
+    let mut attempts = 0;
+    loop {
+        let invalid = read_entries(socket)?.into_iter().filter(|entry| !is_valid(entry, table));
+        let keys: Vec<_> = invalid.map(|entry| (entry.key, Data::None)).collect();
+        let mut transaction = Transaction::on(TABLE);
+        transaction.delete_elements(MAP, &keys);
+        attempts += 1;
+        match transaction.commit(socket, "delete session affinity entries") {
+            Err(error) if error.errno() == Some(libc::ENOENT) && attempts < DELETE_ATTEMPTS_MAX => {
+            }
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Tests that `clusterd check` finds real firewall rules, and that the commands it prints are sufficient.
+
+use std::process::Command;
+
+use super::namespace::{Namespace, command};
+use super::podnet::{DNS, fetch, serve};
+use super::proxy::{Node, link};
+
+/// Returns the `firewall` lines of `clusterd check`, and the commands below them.
+fn check(host: &Namespace) -> (String, Vec<String>) {
+    let output = host.run(|| {
+        let data = tempfile::tempdir().unwrap();
+        Command::new(env!("CARGO_BIN_EXE_clusterd"))
+            .args(["check", "--node-ip=192.168.7.1", "--docker-host=unix:///nonexistent"])
+            .arg("--data-dir")
+            .arg(data.path())
+            .output()
+            .unwrap()
+    });
+    let text = String::from_utf8(output.stdout).unwrap();
+    let findings: Vec<&str> = text.lines().filter(|line| line.contains("  firewall  ")).collect();
+    assert!(!findings.is_empty(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    let commands = text.lines().filter_map(|line| line.strip_prefix("    "));
+    (findings.join("\n"), commands.map(str::to_owned).collect())
+}
+
+fn run_all(host: &Namespace, lines: Vec<String>) {
+    host.run(move || lines.iter().for_each(|line| drop(command(line))));
+}
+
+fn iptables_rules(program: &str) -> Vec<String> {
+    [
+        "-P INPUT DROP",
+        "-N before",
+        "-A INPUT -j before",
+        "-A before -i lo -j ACCEPT",
+        "-A before -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+        "-A before -p tcp -m multiport --dports 22,10200:10300 -j ACCEPT",
+        "-A before -p udp --dport 68 -j ACCEPT",
+        "-A FORWARD -j REJECT",
+    ]
+    .map(|line| format!("{program} {line}"))
+    .into()
+}
+
+fn nft_rules() -> Vec<String> {
+    [
+        "add table inet host",
+        "add chain inet host in { type filter hook input priority 0 ; policy drop ; }",
+        "add rule inet host in ct state vmap { established : accept, invalid : drop }",
+        "add rule inet host in iif lo accept",
+        "add rule inet host in tcp dport { 22, 10200-10300 } accept",
+        "add rule inet host in ip saddr { 10.41.0.0/16, 172.16.0.0/12 } accept",
+        "add chain inet host routed { type filter hook forward priority 0 ; policy drop ; }",
+    ]
+    .map(|line| format!("nft {line}"))
+    .into()
+}
+
+#[test]
+fn the_printed_commands_open_the_firewall() {
+    for rules in [iptables_rules("iptables-nft"), iptables_rules("iptables-legacy"), nft_rules()] {
+        let Some(node) = Node::new() else { return };
+        let (host, outside) = (&node.host.space, Namespace::new().unwrap());
+        link(host, &outside);
+        let ((client, _), (server, address)) = (node.host.pod("client"), node.host.pod("server"));
+        assert!(check(host).0.starts_with("ok  "), "without a firewall");
+        run_all(host, rules);
+        let (finding, commands) = check(host);
+        assert!(finding.starts_with("FAIL"), "{finding}");
+        for blocked in ["DNS", "API requests", "between pods", "6443/tcp", "8472/udp"] {
+            assert!(finding.contains(blocked), "{finding}");
+        }
+        assert!(!finding.contains("10250"), "the kubelet port is open: {finding}");
+        run_all(host, commands.clone());
+        assert!(check(host).0.starts_with("ok  "), "{commands:?}");
+        serve(host, "0.0.0.0:6443", "host");
+        serve(&server, "0.0.0.0:8080", "pod");
+        fetch(&client, format!("{DNS}:6443")).unwrap();
+        fetch(&client, format!("{address}:8080")).unwrap();
+        fetch(&outside, "192.168.7.1:6443").unwrap();
+    }
+}
+
+#[test]
+fn ufw_gets_its_own_commands_and_closed_ports_are_a_warning() {
+    let Some(node) = Node::new() else { return };
+    let (host, outside) = (&node.host.space, Namespace::new().unwrap());
+    link(host, &outside);
+    let iptables = |line: &str| run_all(host, vec![format!("iptables-nft {line}")]);
+    for line in
+        ["-P INPUT DROP", "-P FORWARD DROP", "-N ufw-user-input", "-A INPUT -j ufw-user-input"]
+    {
+        iptables(line);
+    }
+    let ports = ["ufw allow 6443/tcp", "ufw allow 8472/udp", "ufw allow 10250/tcp"];
+    let pods = [
+        "ufw allow from 10.42.0.0/16",
+        "ufw allow from 10.43.0.0/16",
+        "ufw route allow from 10.42.0.0/16",
+        "ufw route allow to 10.42.0.0/16",
+    ];
+    assert_eq!(check(host).1, [&pods[..], &ports].concat());
+    iptables("-A ufw-user-input -s 10.0.0.0/8 -j ACCEPT");
+    let (finding, commands) = check(host);
+    assert!(finding.starts_with("warn  firewall    ufw blocks 6443/tcp"), "{finding}");
+    assert_eq!(commands, ports);
+}
