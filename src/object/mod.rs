@@ -15,6 +15,7 @@ pub mod meta;
 pub(crate) mod names;
 pub(crate) mod node_identity;
 pub mod patch;
+pub(crate) mod pod_resources;
 pub mod quantity;
 pub mod quota;
 pub mod schedule;

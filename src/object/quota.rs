@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
 
@@ -38,49 +39,6 @@ pub fn amounts(value: Option<&Value>) -> Amounts {
         number => Quantity::parse(&number.to_string()).ok(),
     };
     entries.filter_map(|(name, amount)| Some((name.clone(), read(amount)?))).collect()
-}
-
-fn add_amounts(into: &mut Amounts, more: &Amounts) {
-    for (name, amount) in more {
-        let sum = into.get(name).map_or(*amount, |current| current.plus(amount));
-        into.insert(name.clone(), sum);
-    }
-}
-
-fn merge_max(into: &mut Amounts, floor: &Amounts) {
-    for (name, amount) in floor {
-        let max = into.get(name).map_or(*amount, |current| *current.max(amount));
-        into.insert(name.clone(), max);
-    }
-}
-
-/// Returns a pod's effective requests or limits: the maximum of its containers' sum and of each init
-/// container stage, plus overhead.
-fn pod_resources(spec: &Value, list_name: &str) -> Amounts {
-    let own = |container: &Value| amounts(meta::at(container, &["resources", list_name]));
-    let mut total = Amounts::new();
-    array_at_path(spec, &["containers"])
-        .iter()
-        .for_each(|container| add_amounts(&mut total, &own(container)));
-    let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
-    for container in array_at_path(spec, &["initContainers"]) {
-        let mut step = own(container);
-        if container["restartPolicy"] == "Always" {
-            add_amounts(&mut total, &step);
-            add_amounts(&mut sidecars, &step);
-            step.clone_from(&sidecars);
-        } else {
-            add_amounts(&mut step, &sidecars);
-        }
-        merge_max(&mut peak, &step);
-    }
-    merge_max(&mut total, &peak);
-    total.extend(amounts(meta::at(spec, &["resources", list_name])));
-    let mut overhead = amounts(spec.get("overhead"));
-    // Pod overhead is added to every request, but only to the limits that are set.
-    overhead.retain(|name, _| list_name == "requests" || total.contains_key(name));
-    add_amounts(&mut total, &overhead);
-    total
 }
 
 /// Converts a pod's requests and limits to quota usage, keyed by names such as `requests.cpu`.
@@ -123,8 +81,8 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
                 return used;
             }
             used.extend(compute_usage(
-                &pod_resources(spec, "requests"),
-                &pod_resources(spec, "limits"),
+                &reserved_amounts(object, ResourceField::Requests),
+                &reserved_amounts(object, ResourceField::Limits),
             ));
         }
         "services" => {
@@ -263,7 +221,8 @@ pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> b
 /// there are none.
 pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
     let spec = pod.get("spec").unwrap_or(&Value::Null);
-    if meta::at(spec, &["resources"]).is_some_and(|level| level != &Value::Null) {
+    let is_set_for_pod = |field| !amounts(meta::at(spec, &["resources", field])).is_empty();
+    if is_set_for_pod("requests") || is_set_for_pod("limits") {
         return String::new();
     }
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();

@@ -7,11 +7,14 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Container, Node, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
+    Container, Node, NodeSelectorRequirement, NodeSelectorTerm, Pod, ResourceRequirements, Taint,
+    Toleration,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
+use crate::object::pod_resources::{self, ContainerAmounts, ResourceField};
 use crate::object::quantity::Quantity;
+use crate::object::quota::Amounts as Quantities;
 
 /// Amounts by resource name: millicores for CPU, whole units otherwise.
 pub type Amounts = BTreeMap<String, i64>;
@@ -27,51 +30,91 @@ pub fn amounts(list: Option<&BTreeMap<String, ApiQuantity>>) -> Amounts {
     list.into_iter().flatten().map(|(name, have)| (name.clone(), amount(name, have))).collect()
 }
 
-fn container_requests(container: &Container) -> Amounts {
-    amounts(container.resources.as_ref().and_then(|all| all.requests.as_ref()))
+/// Parses a `ResourceList`, skipping invalid quantities.
+pub(crate) fn quantities(list: Option<&BTreeMap<String, ApiQuantity>>) -> Quantities {
+    let entries = list.into_iter().flatten();
+    entries
+        .filter_map(|(name, text)| Some((name.clone(), Quantity::parse(&text.0).ok()?)))
+        .collect()
 }
 
-fn add_resource_amounts(into: &mut Amounts, other: &Amounts) {
-    for (name, more) in other {
-        *into.entry(name.clone()).or_insert(0) += more;
-    }
+fn own_quantities(resources: Option<&ResourceRequirements>, field: ResourceField) -> Quantities {
+    quantities(resources.and_then(|resources| match field {
+        ResourceField::Requests => resources.requests.as_ref(),
+        ResourceField::Limits => resources.limits.as_ref(),
+    }))
 }
 
-fn merge_max_amounts(into: &mut Amounts, other: &Amounts) {
-    for (name, floor) in other {
-        let have = into.entry(name.clone()).or_insert(0);
-        *have = (*have).max(*floor);
-    }
+fn to_amounts(quantities: Quantities) -> Amounts {
+    let convert = |(name, quantity): (String, Quantity)| {
+        let amount = if name == "cpu" { quantity.millis() } else { quantity.units() };
+        (name, amount)
+    };
+    quantities.into_iter().map(convert).collect()
+}
+
+/// Combines the amounts of a pod's containers with the pod-level amounts and the overhead.
+fn combine_quantities(
+    pod: &Pod,
+    field: ResourceField,
+    of_container: impl Fn(&Container) -> Quantities,
+    pod_level: Quantities,
+) -> Quantities {
+    let Some(spec) = &pod.spec else { return Quantities::new() };
+    let init = spec.init_containers.iter().flatten();
+    let init = init.map(|one| (one.restart_policy.as_deref() != Some("Always"), one));
+    let all = init.chain(spec.containers.iter().map(|one| (false, one)));
+    let mut total = pod_resources::peak_of_containers(all.map(|(runs_to_completion, one)| {
+        ContainerAmounts { runs_to_completion, amounts: of_container(one) }
+    }));
+    total.extend(pod_level);
+    pod_resources::add_overhead(&mut total, field, quantities(spec.overhead.as_ref()));
+    total
+}
+
+fn pod_level_quantities(pod: &Pod, field: ResourceField) -> Quantities {
+    own_quantities(pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()), field)
+}
+
+/// The effective requests or limits in a pod's spec, as quantities.
+pub(crate) fn pod_quantities(pod: &Pod, field: ResourceField) -> Quantities {
+    let of_container = |one: &Container| own_quantities(one.resources.as_ref(), field);
+    combine_quantities(pod, field, of_container, pod_level_quantities(pod, field))
 }
 
 /// The effective requests of a pod: the maximum of the sum of its containers and of each init container
 /// plus the sidecars started before it. Pod-level requests override this, and the overhead is added
 /// (component-helpers `resource.PodRequests`).
 pub fn pod_requests(pod: &Pod) -> Amounts {
-    let Some(spec) = &pod.spec else { return Amounts::new() };
-    let mut total = Amounts::new();
-    for container in &spec.containers {
-        add_resource_amounts(&mut total, &container_requests(container));
-    }
-    let mut sidecars = Amounts::new();
-    let mut peak = Amounts::new();
-    for container in spec.init_containers.iter().flatten() {
-        let mut step = container_requests(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            add_resource_amounts(&mut total, &step);
-            add_resource_amounts(&mut sidecars, &step);
-            step = sidecars.clone();
-        } else {
-            add_resource_amounts(&mut step, &sidecars);
-        }
-        merge_max_amounts(&mut peak, &step);
-    }
-    merge_max_amounts(&mut total, &peak);
-    if let Some(level) = spec.resources.as_ref().and_then(|all| all.requests.as_ref()) {
-        total.extend(amounts(Some(level)));
-    }
-    add_resource_amounts(&mut total, &amounts(spec.overhead.as_ref()));
-    total
+    to_amounts(pod_quantities(pod, ResourceField::Requests))
+}
+
+/// Like [`pod_requests`], for the limits. Containers without a limit add nothing.
+pub(crate) fn pod_limits(pod: &Pod) -> Amounts {
+    to_amounts(pod_quantities(pod, ResourceField::Limits))
+}
+
+/// Like [`pod_requests`], but during a resize the larger of the requests in the spec and in the status.
+pub(crate) fn reserved_requests(pod: &Pod) -> Amounts {
+    let Some(status) = &pod.status else { return pod_requests(pod) };
+    let field = ResourceField::Requests;
+    let is_infeasible = status.conditions.iter().flatten().any(|condition| {
+        condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
+    });
+    let of_container = |container: &Container| {
+        let spec = own_quantities(container.resources.as_ref(), field);
+        let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
+        let Some(found) = statuses.flatten().find(|one| one.name == container.name) else {
+            return spec;
+        };
+        let actuated = own_quantities(found.resources.as_ref(), field);
+        let reported = [actuated, quantities(found.allocated_resources.as_ref())];
+        pod_resources::larger_of_spec_and_status(spec, reported, is_infeasible)
+    };
+    let reported = [own_quantities(status.resources.as_ref(), field), Quantities::new()];
+    let spec = pod_level_quantities(pod, field);
+    let pod_level = pod_resources::larger_of_spec_and_status(spec, reported, is_infeasible);
+    to_amounts(combine_quantities(pod, field, of_container, pod_level))
 }
 
 /// Whether a toleration matches a taint (core/v1 `Toleration.ToleratesTaint`).
@@ -225,6 +268,17 @@ mod tests {
         // Init container `last` (2000m) plus the sidecar (100m) exceeds the running containers (1100m).
         // Pod overhead adds 10m.
         assert_eq!(pod_requests(&pod)["cpu"], 2110);
+    }
+
+    #[test]
+    fn a_smaller_request_is_released_only_once_the_node_reports_it() {
+        let container = |cpu: &str| json!({"name": "a", "resources": {"requests": {"cpu": cpu}}});
+        let mut pod = pod(json!({"containers": [container("1")]}));
+        for (reported, reserved) in [("2", 2000), ("1", 1000), ("500m", 1000)] {
+            let status = json!({"containerStatuses": [container(reported)]});
+            pod.status = serde_json::from_value(status).unwrap();
+            assert_eq!(reserved_requests(&pod)["cpu"], reserved);
+        }
     }
 
     #[test]

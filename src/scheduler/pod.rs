@@ -27,7 +27,7 @@ pub struct PodInfo {
     pub key: (String, String),
     /// `spec.priority`.
     pub priority: i32,
-    /// The effective resource requests.
+    /// The effective resource requests, including those that a resize has not yet released.
     pub requests: Amounts,
     /// The non-zero requests for scoring: CPU in millicores and memory in bytes.
     pub weighed: (i64, i64),
@@ -51,7 +51,7 @@ impl PodInfo {
                 meta.name.clone().unwrap_or_default(),
             ),
             priority: spec.and_then(|spec| spec.priority).unwrap_or(0),
-            requests: predicates::pod_requests(&pod),
+            requests: predicates::reserved_requests(&pod),
             weighed: non_zero_requests(&pod),
             host_ports: predicates::host_ports(&pod),
             affinity: Affinity::of(&pod).map(Box::new),
@@ -123,7 +123,7 @@ impl PodInfo {
 }
 
 /// The pod's CPU and memory requests for scoring, with defaults for missing requests: the larger of the
-/// sum over its containers and its largest init container.
+/// sum over its containers and its largest init container. Pod-level requests override this.
 fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let Some(spec) = &pod.spec else { return (0, 0) };
     let of = |container: &k8s_openapi::api::core::v1::Container| {
@@ -137,7 +137,11 @@ fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let sum = |(cpu, memory): (i64, i64), (more, bytes)| (cpu + more, memory + bytes);
     let total = spec.containers.iter().map(of).fold((0, 0), sum);
     let inits = spec.init_containers.iter().flatten().map(of);
-    inits.fold(total, |(cpu, memory), (more, bytes)| (cpu.max(more), memory.max(bytes)))
+    let (cpu, memory) =
+        inits.fold(total, |(cpu, memory), (more, bytes)| (cpu.max(more), memory.max(bytes)));
+    let pod_level =
+        predicates::amounts(spec.resources.as_ref().and_then(|all| all.requests.as_ref()));
+    (*pod_level.get("cpu").unwrap_or(&cpu), *pod_level.get("memory").unwrap_or(&memory))
 }
 
 // Former names, kept for compatibility.

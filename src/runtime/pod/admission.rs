@@ -6,74 +6,175 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::reconcile::Object;
 use crate::reconcile::predicates::{
-    Amounts, amounts, host_ports, is_terminal, node_affinity_matches, pod_requests,
+    Amounts, amounts, host_ports, node_affinity_matches, pod_requests, untolerated,
 };
 use crate::runtime::Host;
 
-/// The resources that kubelet admission checks. As upstream, the scheduler's accounting is trusted for
-/// all others.
-const CHECKED_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+/// The resources that every node has, in the order in which upstream checks them.
+const STANDARD_RESOURCES: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
+
+/// A resource of which a node has too little for a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::runtime) struct Shortage {
+    pub resource: String,
+    pub requested: i64,
+    pub used: i64,
+    pub capacity: i64,
+}
+
+impl Shortage {
+    /// Returns the amount that other pods would have to release.
+    pub(in crate::runtime) fn missing(&self) -> i64 {
+        self.used.saturating_add(self.requested).saturating_sub(self.capacity)
+    }
+
+    pub(in crate::runtime) fn message(&self) -> String {
+        let Self { resource, requested, used, capacity } = self;
+        format!(
+            "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
+             capacity: {capacity}"
+        )
+    }
+}
+
+/// The reason for which a node rejects a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::runtime) struct Rejection {
+    pub reason: String,
+    pub message: String,
+    /// The missing resources, if nothing else keeps the pod from running.
+    pub shortages: Vec<Shortage>,
+}
+
+impl Rejection {
+    pub(in crate::runtime) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { reason: reason.into(), message: message.into(), shortages: Vec::new() }
+    }
+}
 
 /// Returns the reason and message if the node must reject the pod.
 pub fn check_pod_admission(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
-    let others = host
-        .pods
-        .list("")
-        .into_iter()
-        .filter(|other| other.uid() != pod.uid() && has_started(other) && !is_terminal(other));
-    let others: Vec<Arc<core::Pod>> = others.collect();
-    // Admit the pod if the Node is not registered yet: it cannot have been scheduled by node labels.
-    let node = host.nodes.get("", &host.config.name);
-    check_admission_on_node(pod, &others, node.as_deref()?)
+    let mut others = host.active_pods();
+    others.retain(|other| other.uid() != pod.uid());
+    let rejection = check_fit(pod, &others, &cached_node(host)).err()?;
+    Some((rejection.reason, rejection.message))
 }
 
-/// Whether the kubelet has admitted the pod, which sets `status.startTime`.
-fn has_started(pod: &core::Pod) -> bool {
-    pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
+/// Whether the kubelet has reported the Node's resources.
+pub(in crate::runtime) fn has_allocatable(node: &core::Node) -> bool {
+    node.status.as_ref().is_some_and(|status| status.allocatable.is_some())
 }
 
-fn check_admission_on_node(
+/// Returns this node's Node. Until that is known, returns one with the local labels and resources.
+pub(in crate::runtime) fn cached_node(host: &Host) -> Arc<core::Node> {
+    let known = host.nodes.get("", &host.config.name);
+    known.filter(|node| has_allocatable(node)).unwrap_or_else(|| {
+        let allocatable = host.downward_api_node_info().allocatable.into_iter();
+        let allocatable = allocatable.map(|(name, amount)| (name, Quantity(amount.to_string())));
+        let mut node = core::Node::default();
+        node.metadata.name = Some(host.config.name.clone());
+        node.metadata.labels = Some(crate::runtime::node::labels(&host.config));
+        node.status.get_or_insert_default().allocatable = Some(allocatable.collect());
+        Arc::new(node)
+    })
+}
+
+/// Whether a pod comes from a manifest file on this node.
+pub(in crate::runtime) fn is_static(pod: &core::Pod) -> bool {
+    pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
+}
+
+/// Runs upstream's admission predicates, in upstream's order.
+pub(in crate::runtime) fn check_fit(
     pod: &core::Pod,
     others: &[Arc<core::Pod>],
     node: &core::Node,
-) -> Option<(String, String)> {
+) -> Result<(), Rejection> {
+    check_operating_system(pod)?;
+    let shortages = find_shortages(pod, others, node);
+    let failed = failed_predicate(pod, others, node);
+    let first =
+        shortages.first().map(|first| (format!("OutOf{}", first.resource), first.message()));
+    match (first, failed) {
+        (Some((reason, message)), None) => Err(Rejection { reason, message, shortages }),
+        (Some((reason, message)), Some(_)) => Err(Rejection::new(reason, message)),
+        (None, Some((name, text))) => {
+            Err(Rejection::new(name, format!("Predicate {name} failed: {text}")))
+        }
+        (None, None) => Ok(()),
+    }
+}
+
+fn check_operating_system(pod: &core::Pod) -> Result<(), Rejection> {
+    if pod.label("kubernetes.io/os").is_some_and(|name| name != "linux") {
+        let message =
+            "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+        return Err(Rejection::new("PodOSSelectorNodeLabelDoesNotMatch", message));
+    }
+    if pod.spec.as_ref().and_then(|spec| spec.os.as_ref()).is_some_and(|os| os.name != "linux") {
+        let message = "Failed to admit pod as the OS field doesn't match node OS";
+        return Err(Rejection::new("PodOSNotSupported", message));
+    }
+    Ok(())
+}
+
+/// Returns the name and the message of the first failed predicate other than the resource check.
+fn failed_predicate(
+    pod: &core::Pod,
+    others: &[Arc<core::Pod>],
+    node: &core::Node,
+) -> Option<(&'static str, &'static str)> {
     if !node_affinity_matches(pod, node) {
-        let text =
-            "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
-        return Some(("NodeAffinity".to_owned(), text.to_owned()));
+        return Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
     }
-    let used_ports: Vec<_> = others.iter().flat_map(|other| host_ports(other)).collect();
-    if host_ports(pod).iter().any(|port| used_ports.iter().any(|other| port.conflicts(other))) {
-        let text = "Predicate NodePorts failed: node(s) didn't have free ports for the requested \
-                    pod ports";
-        return Some(("NodePorts".to_owned(), text.to_owned()));
+    let ports = host_ports(pod);
+    let mut used_ports = others.iter().flat_map(|other| host_ports(other));
+    if used_ports.any(|used| ports.iter().any(|port| port.conflicts(&used))) {
+        return Some(("NodePorts", "node(s) didn't have free ports for the requested pod ports"));
     }
-    let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
-    let capacity = amounts(allocatable);
-    let mut used = Amounts::new();
-    for (name, more) in others.iter().flat_map(|other| pod_requests(other)) {
-        *used.entry(name).or_insert(0) += more;
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+    let is_tainted = untolerated(taints, tolerations.unwrap_or_default(), &["NoExecute"]).is_some();
+    (is_tainted && !is_static(pod))
+        .then_some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))
+}
+
+/// Returns a pod's requests, with one for the resource "pods".
+pub(super) fn requests_with_count(pod: &core::Pod) -> Amounts {
+    let mut requests = pod_requests(pod);
+    requests.insert("pods".to_owned(), 1);
+    requests
+}
+
+/// Returns the resources that the node lacks for a pod. As upstream, an extended resource that the node
+/// does not advertise is skipped, because a scheduler extender may manage it for the whole cluster.
+pub(in crate::runtime) fn find_shortages(
+    pod: &core::Pod,
+    others: &[Arc<core::Pod>],
+    node: &core::Node,
+) -> Vec<Shortage> {
+    let allocatable = amounts(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
+    let others: Vec<Amounts> = others.iter().map(|other| requests_with_count(other)).collect();
+    let mut shortages = Vec::new();
+    for (resource, requested) in requests_with_count(pod) {
+        let capacity = allocatable.get(&resource).copied();
+        if requested == 0 || (capacity.is_none() && resource.contains('/')) {
+            continue;
+        }
+        let used = others.iter().filter_map(|other| other.get(&resource));
+        let used = used.fold(0, |sum: i64, more| sum.saturating_add(*more));
+        let shortage = Shortage { resource, requested, used, capacity: capacity.unwrap_or(0) };
+        if shortage.missing() > 0 {
+            shortages.push(shortage);
+        }
     }
-    let insufficient = |name: &str, wanted: i64, used: i64| {
-        let capacity = capacity.get(name).copied().unwrap_or(0);
-        (wanted > 0 && used + wanted > capacity).then(|| {
-            let text = format!(
-                "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, \
-                 capacity: {capacity}"
-            );
-            (format!("OutOf{name}"), text)
-        })
-    };
-    let requests = pod_requests(pod);
-    insufficient("pods", 1, others.len() as i64).or_else(|| {
-        CHECKED_RESOURCES.iter().find_map(|name| {
-            let of = |amounts: &Amounts| amounts.get(*name).copied().unwrap_or(0);
-            insufficient(name, of(&requests), of(&used))
-        })
-    })
+    let position = |name: &str| STANDARD_RESOURCES.iter().position(|known| *known == name);
+    shortages.sort_by_key(|shortage| position(&shortage.resource).unwrap_or(usize::MAX));
+    shortages
 }
 
 // Former names, kept for compatibility.
@@ -86,31 +187,36 @@ mod tests {
     use crate::runtime::pod::model::tests::pod_model_from_spec;
     use serde_json::{Value, json};
 
-    fn rejection_reason(spec: Value, other: Value) -> Option<String> {
+    fn spec(requests: &Value, port: i32) -> Value {
+        json!({"tolerations": [{"key": "drain", "operator": "Exists"}], "containers": [{"name": "a",
+            "ports": [{"containerPort": 1, "hostPort": port}], "resources": {"requests": requests}}]})
+    }
+
+    /// Returns the reason for rejecting a pod beside one that has 500m CPU, the only GPU and port 80.
+    fn rejection_reason(pod: Value) -> String {
         let node = json!({"metadata": {"name": "n1", "labels": {"disk": "ssd"}},
-            "status": {"allocatable": {"cpu": "1", "pods": "2"}}});
+            "spec": {"taints": [{"key": "drain", "effect": "NoExecute"},
+                {"key": "soft", "effect": "NoSchedule"}]},
+            "status": {"allocatable": {"cpu": "1", "pods": "2", "a.example/gpu": "1"}}});
+        let other = pod_model_from_spec(spec(&json!({"cpu": "500m", "a.example/gpu": "1"}), 80));
         let node = serde_json::from_value(node).unwrap();
-        let rejected = check_admission_on_node(
-            &pod_model_from_spec(spec).pod,
-            &[pod_model_from_spec(other).pod],
-            &node,
-        );
-        rejected.map(|(reason, _)| reason)
+        let result = check_fit(&pod_model_from_spec(pod).pod, &[other.pod], &node);
+        result.err().map(|rejection| rejection.reason).unwrap_or_default()
     }
 
     #[test]
     fn pods_that_do_not_fit_are_rejected_with_upstream_reasons() {
-        let pod = |cpu: &str, port: i32| {
-            json!({"containers": [{"name": "a", "ports": [{"containerPort": 1, "hostPort": port}],
-                "resources": {"requests": {"cpu": cpu}}}]})
-        };
-        assert_eq!(rejection_reason(pod("500m", 80), pod("500m", 81)), None);
-        assert_eq!(rejection_reason(pod("501m", 80), pod("500m", 81)).as_deref(), Some("OutOfcpu"));
-        assert_eq!(rejection_reason(pod("1m", 80), pod("1m", 80)).as_deref(), Some("NodePorts"));
-        let selector = json!({"nodeSelector": {"disk": "hdd"}, "containers": []});
-        assert_eq!(
-            rejection_reason(selector, json!({"containers": []})).as_deref(),
-            Some("NodeAffinity")
-        );
+        for (pod, reason) in [
+            (spec(&json!({"cpu": "500m", "a.example/licence": "9"}), 81), ""),
+            (spec(&json!({"cpu": "501m", "a.example/gpu": "1"}), 80), "OutOfcpu"),
+            (spec(&json!({"a.example/gpu": "1"}), 81), "OutOfa.example/gpu"),
+            (spec(&json!({"hugepages-2Mi": "2Mi"}), 81), "OutOfhugepages-2Mi"),
+            (spec(&json!({}), 80), "NodePorts"),
+            (json!({"nodeSelector": {"disk": "hdd"}, "containers": []}), "NodeAffinity"),
+            (json!({"containers": []}), "TaintToleration"),
+            (json!({"os": {"name": "windows"}, "containers": []}), "PodOSNotSupported"),
+        ] {
+            assert_eq!(rejection_reason(pod), reason);
+        }
     }
 }

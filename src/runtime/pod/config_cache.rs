@@ -55,6 +55,8 @@ pub struct ConfigCache {
     pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
     /// The kubelet's node-wide managers other than the volume manager.
     pub(in crate::runtime) managers: crate::runtime::managers::Managers,
+    /// The pods that have a worker.
+    pub(in crate::runtime) pods: crate::runtime::worker::registry::PodRegistry,
 }
 
 impl ConfigCache {
@@ -67,6 +69,7 @@ impl ConfigCache {
             watches: Mutex::default(),
             volumes: Default::default(),
             managers: Default::default(),
+            pods: Default::default(),
         }
     }
 

@@ -28,10 +28,7 @@ pub fn unsupported(model: &PodModel) -> Option<String> {
     let spec = model.spec();
     let pod = [
         ("spec.hostUsers: false", spec.host_users == Some(false)),
-        ("spec.runtimeClassName", spec.runtime_class_name.is_some()),
         ("spec.resourceClaims", spec.resource_claims.as_ref().is_some_and(|all| !all.is_empty())),
-        ("spec.resources", spec.resources.is_some()),
-        ("spec.os.name: windows", spec.os.as_ref().is_some_and(|os| os.name == "windows")),
     ];
     if let Some((field, _)) = pod.iter().find(|(_, set)| *set) {
         return Some((*field).to_owned());
@@ -39,14 +36,12 @@ pub fn unsupported(model: &PodModel) -> Option<String> {
     spec.volumes.iter().flatten().find_map(unsupported_volume).or_else(|| {
         let of = |unit: &PodContainer| {
             let claims = unit.spec.resources.as_ref().and_then(|own| own.claims.as_ref());
-            let signal = unit.spec.lifecycle.as_ref().and_then(|own| own.stop_signal.as_ref());
             let mut ports = unit.spec.ports.iter().flatten();
             // A hostNetwork pod binds its ports directly and needs no mapping.
             let own_network = !spec.host_network.unwrap_or(false);
             let ipv6 = |ip: &str| own_network && ip.parse::<std::net::Ipv6Addr>().is_ok();
             let fields = [
                 ("resources.claims", claims.is_some()),
-                ("lifecycle.stopSignal", signal.is_some()),
                 ("ports.hostIP", ports.any(|port| port.host_ip.as_deref().is_some_and(ipv6))),
             ];
             let (field, _) = fields.into_iter().find(|(_, set)| *set)?;
@@ -216,7 +211,11 @@ pub fn container(
         mounts: build_container_mounts(host, model, unit, inputs, &variables)?,
         resources: resources::container_cgroup_settings(model, unit, &host.machine),
         security: security::security_options(model, unit, &engine, &seccomp_dir)?,
-        stop_signal: String::new(),
+        stop_signal: spec
+            .lifecycle
+            .as_ref()
+            .and_then(|own| own.stop_signal.clone())
+            .unwrap_or_default(),
     })
 }
 

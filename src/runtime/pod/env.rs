@@ -208,7 +208,8 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Resolves a `resourceFieldRef`. An unset limit defaults to the node's allocatable amount.
+/// Resolves a `resourceFieldRef`. An unset limit defaults to the pod-level limit, or else to the node's
+/// allocatable amount.
 pub fn resource_field(
     model: &PodModel,
     unit: &PodContainer,
@@ -225,6 +226,8 @@ pub fn resource_field(
     let resources = unit.spec.resources.as_ref();
     let found = match list {
         "limits" => resources::quantity(resources.and_then(|all| all.limits.as_ref()), name)
+            .filter(|limit| !limit.is_zero())
+            .or_else(|| resources::quantity(model.spec().resources.as_ref()?.limits.as_ref(), name))
             .or_else(|| node.allocatable.get(name).copied()),
         "requests" => resources::quantity(resources.and_then(|all| all.requests.as_ref()), name),
         _ => return Err(format!("unsupported container resource : {}", field.resource)),

@@ -95,17 +95,26 @@ impl Resolver {
             match keyword {
                 "nameserver" => resolver.servers.extend(words.into_iter().take(1)),
                 "search" => {
-                    let bare = |word: String| match word.as_str() {
-                        "." => word,
-                        _ => word.trim_end_matches('.').to_owned(),
-                    };
-                    resolver.searches = words.into_iter().map(bare).collect();
+                    // systemd-resolved writes `search .` for an empty list.
+                    let bare = words.iter().map(|word| word.trim_end_matches('.').to_owned());
+                    resolver.searches = bare.filter(|word| !word.is_empty()).collect();
                 }
                 "options" => resolver.options.extend(words),
                 _ => {}
             }
         }
         resolver
+    }
+
+    /// Whether a pod with its own network can reach one of the name servers.
+    pub(in crate::runtime) fn is_reachable_from_pods(&self) -> bool {
+        let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+        self.servers.iter().any(|server| !server.parse().is_ok_and(is_local))
+    }
+
+    /// Returns a resolv.conf with these search domains and options, and another name server.
+    pub(in crate::runtime) fn resolv_conf_with_server(self, server: IpAddr) -> String {
+        Self { servers: vec![server.to_string()], ..self }.into_resolv_conf()
     }
 
     fn merge_dns_config(&mut self, config: &core::PodDNSConfig) {
@@ -212,6 +221,14 @@ mod tests {
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]});
         let own = "search a.b\nnameserver 192.0.2.1\noptions ndots:2 edns0\n";
         assert_eq!(text(json!({"containers": [], "dnsPolicy": "None", "dnsConfig": config})), own);
+    }
+
+    #[test]
+    fn the_stub_of_systemd_resolved_is_unreachable_and_has_no_search_domain() {
+        let stub = Resolver::parse("nameserver 127.0.0.53\r\noptions edns0\r\nsearch .\r\n");
+        assert!(!stub.is_reachable_from_pods() && Resolver::parse(HOST).is_reachable_from_pods());
+        let text = stub.resolv_conf_with_server("10.43.0.10".parse().unwrap());
+        assert_eq!(text, "nameserver 10.43.0.10\noptions edns0\n");
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! Pod configuration: turns a pod spec into the container specs and files that the engine needs.
 
 pub mod admission;
+pub(super) mod allocation;
 pub mod config_cache;
 pub mod container_spec;
 pub mod env;
 pub mod etc_files;
 pub mod model;
 mod nested_mounts;
+pub(super) mod placement;
+pub(super) mod preemption;
 pub mod resources;
 pub mod security;

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use serde::{Deserialize, Serialize};
 
-use super::model::{PodContainer, PodModel};
+use super::model::{ContainerKind, PodContainer, PodModel};
 use crate::object::quantity::Quantity;
+use crate::reconcile::predicates;
 use crate::runtime::Machine;
 use crate::runtime::engine::Resources;
 
 /// The period of CPU quotas in microseconds.
-const CPU_PERIOD: i64 = 100_000;
+pub(in crate::runtime) const CPU_PERIOD: i64 = 100_000;
 /// The kernel's minimum CFS quota in microseconds.
 const CPU_QUOTA_MIN: i64 = 1_000;
 /// The kernel's minimum CPU shares, also used for containers without a request.
@@ -24,39 +27,52 @@ const CPU_SHARES_MAX: i64 = 262_144;
 const GUARANTEED_OOM_SCORE: i64 = -997;
 /// The `oom_score_adj` of BestEffort pods' containers, which are OOM-killed first.
 const BEST_EFFORT_OOM_SCORE: i64 = 1000;
+/// The lowest memory limit that Docker accepts.
+pub(in crate::runtime) const ENGINE_MEMORY_MIN: i64 = 6 << 20;
 /// The lowest priority of a system-critical pod.
-const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
+pub(in crate::runtime) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Parses one entry of a resource list. The API server stores only valid quantities.
 pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
+/// Returns a request in millicores or whole units, if it is set.
+fn request(resources: Option<&core::ResourceRequirements>, name: &str) -> Option<i64> {
+    Some(predicates::amount(name, resources?.requests.as_ref()?.get(name)?))
+}
+
+/// Returns a limit in millicores or whole units, if it is set and not zero.
+fn limit(resources: Option<&core::ResourceRequirements>, name: &str) -> Option<i64> {
+    let limit = predicates::amount(name, resources?.limits.as_ref()?.get(name)?);
+    (limit > 0).then_some(limit)
+}
+
 /// A pod's quality-of-service class.
 pub fn qos(model: &PodModel) -> &'static str {
-    if let Some(known) = model.pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
-        return match known {
-            "Guaranteed" => "Guaranteed",
-            "BestEffort" => "BestEffort",
-            _ => "Burstable",
-        };
+    qos_class(&model.pod)
+}
+
+/// Returns the QoS class in a pod's status, or computes it if the API server has not.
+pub(in crate::runtime) fn qos_class(pod: &core::Pod) -> &'static str {
+    match pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
+        Some("Guaranteed") => return "Guaranteed",
+        Some("BestEffort") => return "BestEffort",
+        Some(_) => return "Burstable",
+        None => {}
     }
+    let Some(spec) = &pod.spec else { return "BestEffort" };
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let owners = match spec.resources.as_ref().filter(|all| **all != Default::default()) {
+        Some(pod_level) => vec![Some(pod_level)],
+        None => containers.map(|container| container.resources.as_ref()).collect(),
+    };
     let (mut any, mut all) = (false, true);
-    for unit in
-        model.units.iter().filter(|unit| unit.kind != super::model::ContainerKind::Ephemeral)
-    {
-        let resources = unit.spec.resources.as_ref();
-        let limits = resources.and_then(|resources| resources.limits.as_ref());
-        let requests = resources.and_then(|resources| resources.requests.as_ref());
-        for name in ["cpu", "memory"] {
-            let limit = quantity(limits, name).filter(|limit| !limit.is_zero());
-            let request = quantity(requests, name).filter(|request| !request.is_zero());
-            any |= limit.is_some() || request.is_some();
-            let same = |limit: Quantity| {
-                request.is_none_or(|request| request.plus(&Quantity::ZERO).minus(&limit).is_zero())
-            };
-            all &= limit.is_some_and(same);
-        }
+    for (resources, name) in owners.into_iter().flat_map(|one| [(one, "cpu"), (one, "memory")]) {
+        let request = request(resources, name).filter(|request| *request > 0);
+        let limit = limit(resources, name);
+        any |= limit.is_some() || request.is_some();
+        all &= limit.is_some() && (request.is_none() || request == limit);
     }
     match (any, all) {
         (false, _) => "BestEffort",
@@ -65,31 +81,52 @@ pub fn qos(model: &PodModel) -> &'static str {
     }
 }
 
-fn millicores_to_cpu_shares(millis: i64) -> i64 {
-    (millis * 1024 / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
+pub(in crate::runtime) fn millicores_to_cpu_shares(millis: i64) -> i64 {
+    (millis.saturating_mul(1024) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
 
-/// Returns a container's cgroup settings on this machine.
+pub(in crate::runtime) fn millicores_to_cpu_quota(millis: i64) -> i64 {
+    (millis.saturating_mul(CPU_PERIOD) / 1000).max(CPU_QUOTA_MIN)
+}
+
+/// The CPU (in millicores) and memory (in bytes) that apply to a container; 0 means unset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::runtime) struct ContainerResources {
+    pub cpu_request: i64,
+    pub cpu_limit: i64,
+    pub memory_request: i64,
+    pub memory_limit: i64,
+}
+
+impl ContainerResources {
+    /// As upstream, a missing limit defaults to the pod-level limit, and the CPU request to the CPU limit.
+    pub(in crate::runtime) fn new(model: &PodModel, unit: &PodContainer) -> Self {
+        let (own, pod_level) = (unit.spec.resources.as_ref(), model.spec().resources.as_ref());
+        let limit = |name| limit(own, name).or_else(|| limit(pod_level, name)).unwrap_or(0);
+        Self {
+            cpu_request: request(own, "cpu").unwrap_or_else(|| limit("cpu")),
+            cpu_limit: limit("cpu"),
+            memory_request: request(own, "memory").unwrap_or(0),
+            memory_limit: limit("memory"),
+        }
+    }
+}
+
+/// Returns a container's cgroup settings on this machine. A memory limit is raised to Docker's minimum;
+/// the kubelet lowers it once the container runs.
 pub fn container_cgroup_settings(
     model: &PodModel,
     unit: &PodContainer,
     machine: &Machine,
 ) -> Resources {
-    let resources = unit.spec.resources.as_ref();
-    let limits = resources.and_then(|resources| resources.limits.as_ref());
-    let requests = resources.and_then(|resources| resources.requests.as_ref());
-    let cpu_limit = quantity(limits, "cpu").map_or(0, |limit| limit.millis());
-    // The CPU request defaults to the CPU limit.
-    let cpu_request = quantity(requests, "cpu").map_or(cpu_limit, |request| request.millis());
-    let cpu_quota = match cpu_limit {
-        0 => 0,
-        limit => (limit * CPU_PERIOD / 1000).max(CPU_QUOTA_MIN),
-    };
+    let ContainerResources { cpu_request, cpu_limit, memory_limit, .. } =
+        ContainerResources::new(model, unit);
     Resources {
         cpu_shares: millicores_to_cpu_shares(cpu_request),
-        cpu_quota,
-        cpu_period: if cpu_quota == 0 { 0 } else { CPU_PERIOD },
-        memory: quantity(limits, "memory").map_or(0, |limit| limit.units()),
+        cpu_quota: if cpu_limit == 0 { 0 } else { millicores_to_cpu_quota(cpu_limit) },
+        cpu_period: if cpu_limit == 0 { 0 } else { CPU_PERIOD },
+        memory: if memory_limit == 0 { 0 } else { memory_limit.max(ENGINE_MEMORY_MIN) },
         oom_score_adj: oom_score(model, unit, machine.memory).max(machine.oom_floor),
     }
 }
@@ -102,13 +139,28 @@ fn oom_score(model: &PodModel, unit: &PodContainer, memory: i64) -> i64 {
         "Guaranteed" => GUARANTEED_OOM_SCORE,
         "BestEffort" => BEST_EFFORT_OOM_SCORE,
         _ => {
-            let requests =
-                unit.spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-            let request = quantity(requests, "memory").map_or(0, |request| request.units());
-            let score = 1000 - 1000 * i128::from(request) / i128::from(memory.max(1));
+            let request = memory_request_for_oom_score(model, unit);
+            let score = 1000 - 1000 * request / i128::from(memory.max(1));
             i64::try_from(score).unwrap_or(0).clamp(1000 + GUARANTEED_OOM_SCORE, 999)
         }
     }
+}
+
+/// Returns a container's memory request plus an equal share of the unassigned pod-level request. A sidecar
+/// counts as no smaller than the smallest regular container, so that it is not killed before them.
+fn memory_request_for_oom_score(model: &PodModel, unit: &PodContainer) -> i128 {
+    let own = |unit: &PodContainer| {
+        i128::from(request(unit.spec.resources.as_ref(), "memory").unwrap_or(0))
+    };
+    let counted = || model.units.iter().filter(|unit| unit.kind != ContainerKind::Ephemeral);
+    let assigned: i128 = counted().filter(|unit| unit.kind != ContainerKind::Init).map(own).sum();
+    let pod_level = i128::from(request(model.spec().resources.as_ref(), "memory").unwrap_or(0));
+    let share = (pod_level - assigned).max(0) / counted().count().max(1) as i128;
+    let floor = match unit.kind {
+        ContainerKind::Sidecar => model.of(ContainerKind::Regular).map(own).min().unwrap_or(0),
+        _ => 0,
+    };
+    own(unit).max(floor) + share
 }
 
 // Former names, kept for compatibility.
@@ -147,5 +199,15 @@ mod tests {
         let both = json!({"cpu": "5m", "memory": "64Mi"});
         let guaranteed = cgroup_settings_for(json!({"requests": both.clone(), "limits": both}));
         assert_eq!((guaranteed.cpu_quota, guaranteed.oom_score_adj), (1000, -997));
+        assert_eq!(cgroup_settings_for(json!({"limits": {"memory": "4Mi"}})).memory, 6 << 20);
+    }
+
+    #[test]
+    fn a_container_without_resources_gets_the_pod_level_ones() {
+        let model = pod_model_from_spec(json!({"containers": [{"name": "a"}, {"name": "b"}],
+            "resources": {"requests": {"memory": "512Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}}));
+        let machine = Machine { memory: 1 << 30, oom_floor: -1000, ..Machine::default() };
+        let found = container_cgroup_settings(&model, &model.units[0], &machine);
+        assert_eq!((found.cpu_quota, found.memory, found.oom_score_adj), (100_000, 1 << 30, 750));
     }
 }

@@ -88,7 +88,7 @@ async fn a_rejected_pod_has_a_reason_and_no_container_statuses() {
         tokio::time::sleep(Duration::from_secs(30)).await;
         let status =
             fixture.wait_for_pod("web", |pod| pod_phase(pod) == "Failed").await["status"].take();
-        assert_eq!(status["reason"], "UnsupportedField");
+        assert_eq!(status["reason"], "PodOSNotSupported");
         assert!(status["containerStatuses"].is_null() && status["initContainerStatuses"].is_null());
         node.shutdown().await;
     }

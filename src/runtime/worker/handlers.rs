@@ -8,9 +8,10 @@ use super::plan::{self, Health};
 use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, ops};
 use crate::reconcile::EventType;
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
-use crate::runtime::labels;
 use crate::runtime::pod::container_spec;
 use crate::runtime::pod::model::{PodContainer, PodModel};
+use crate::runtime::pod::resources::ContainerResources;
+use crate::runtime::{cgroups, labels};
 
 impl Worker {
     /// Replaces the known containers with a full list from the engine.
@@ -34,6 +35,22 @@ impl Worker {
         });
         self.sandbox = sandboxes.pop();
         self.sync_derived_state();
+    }
+
+    /// Sets the cgroup files of the running containers again, because a reload of systemd resets them.
+    pub(super) fn refresh_memory_options(&self) {
+        for unit in self.model.units.iter().filter(|_| !self.resize.is_in_progress()) {
+            let limit = ContainerResources::new(&self.model, unit).memory_limit;
+            let newest = plan::newest(&self.attempts, unit.name());
+            if let Some(container) = newest.filter(|_| plan::is_running(newest))
+                && cgroups::needs_memory_options(&self.host, limit)
+            {
+                let container = container.clone();
+                self.spawn_detached(async move {
+                    cgroups::set_container_memory_options(&container, limit).await;
+                });
+            }
+        }
     }
 
     /// Updates the sandbox state, probe results and termination messages to match the containers.
@@ -201,6 +218,7 @@ impl Worker {
                 self.volumes = ready.volumes;
                 self.renew_at = ready.renew;
                 self.torn_down = false;
+                self.refresh_memory_options();
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to set up pod");

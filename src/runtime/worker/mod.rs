@@ -4,6 +4,7 @@
 //! calls) run as separate tasks and report their result as an [`Event`]. So a slow pull cannot delay a
 //! deletion, and all state changes go through one event loop.
 
+mod admit;
 mod event;
 mod handlers;
 pub mod hooks;
@@ -12,10 +13,13 @@ mod ops;
 pub mod plan;
 pub mod probes;
 mod probing;
+pub(super) mod registry;
 mod report;
+mod resize;
 mod setup;
 pub mod start_limiter;
 pub mod status;
+mod stopping;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,17 +35,19 @@ use tracing::{Instrument, Span};
 
 use self::plan::{Health, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason};
 use self::probes::ProbeKind;
-use self::status::{REJECTED, Waiting};
+use self::registry::Registration;
+use self::resize::ResizeState;
+use self::status::Waiting;
 use super::engine::Container;
 use super::pod::config_cache;
 use super::pod::model::PodModel;
-use super::pod::{admission, container_spec};
 use super::volumes::Volumes;
 use super::{SharedHost, labels, pod_span};
 use crate::object::Value;
 use crate::reconcile::{CacheEntry, EventType, Object};
 
 pub use event::{Event, OperationResult, ReadySandbox, StartError};
+pub(crate) use registry::Termination;
 
 /// Capacity of a worker's event queue. On overflow the worker resyncs from the informer and engine.
 pub const EVENTS_MAX: usize = 256;
@@ -84,7 +90,16 @@ pub struct Worker {
     host: SharedHost,
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
+    /// The pod with the resources that the node has allocated, which lag its spec during a resize.
     model: Arc<PodModel>,
+    registration: Registration,
+    /// Whether admission has accepted or rejected the pod.
+    is_admission_done: bool,
+    resize: ResizeState,
+    /// The node's request to fail the pod, such as an eviction.
+    termination: Option<Termination>,
+    /// Whether the containers must stay stopped because the node is shutting down.
+    is_suspended: bool,
     /// The tracing span that adds the pod's name to the logs of the worker and its tasks.
     span: Span,
     /// The store revision at which the worker's copy of the pod was observed.
@@ -131,13 +146,19 @@ impl Worker {
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let mailbox = Mailbox { sender, overflow: Arc::default(), finished: Arc::default() };
-        let model = Arc::new(PodModel::new(pod.object));
+        let (resize, allocated) = ResizeState::from_status(pod.object);
+        let model = Arc::new(PodModel::new(allocated));
         let first_seen = host.clock.now();
         let grace = model.grace_seconds();
         // If any container was ever created, the pod had a sandbox, even if both have since been removed
         // from the container engine.
         let had_sandbox = model.units.iter().any(|unit| model.was_created(unit.name()));
         let mut worker = Self {
+            registration: Registration::new(&host, model.pod.uid()),
+            is_admission_done: false,
+            resize,
+            termination: None,
+            is_suspended: false,
             host,
             mailbox: mailbox.clone(),
             events,
@@ -177,6 +198,8 @@ impl Worker {
             Some(containers) => worker.replace_known_containers(containers),
             None => mailbox.overflow.store(true, Ordering::SeqCst),
         }
+        // Admit the pod here if possible, so that pods are admitted in the order of their workers.
+        worker.try_admit_from_cache();
         (mailbox, worker)
     }
 
@@ -192,8 +215,13 @@ impl Worker {
         if !self.wait_for_initial_list(&stop).await {
             return;
         }
-        self.admit();
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            () = Box::pin(self.restore_and_admit()) => {}
+        }
         loop {
+            self.apply_stop_request();
             let wake = self.sync();
             if self.ended {
                 break;
@@ -214,6 +242,8 @@ impl Worker {
                     Some(event) => self.handle_event(event).await,
                     None => break,
                 },
+                outcome = self.resize.wait_for_operation() => self.handle_resize_outcome(outcome),
+                () = self.registration.woken() => {}
                 () = sleep => {}
             }
             // Drain the queue, so that a batch of events causes one sync and one status update.
@@ -254,32 +284,14 @@ impl Worker {
             None => self.handle_event(Event::Gone).await,
         }
         match self.host.engine.list(labels::POD_UID, &uid).await {
-            Ok(containers) => self.replace_known_containers(containers),
+            Ok(containers) => {
+                self.replace_known_containers(containers);
+                self.refresh_memory_options();
+            }
             Err(error) => {
                 tracing::debug!(%error, "failed to list the pod's containers");
                 self.mailbox.overflow.store(true, Ordering::SeqCst);
             }
-        }
-    }
-
-    /// Runs kubelet admission for a pod that has not started on this node.
-    fn admit(&mut self) {
-        let fresh = self.attempts.is_empty() && self.sandbox.is_none();
-        if !fresh || self.model.is_terminal() || self.model.pod.is_deleting() {
-            return;
-        }
-        let rejection = match container_spec::unsupported(&self.model) {
-            Some(field) => {
-                let message = format!("{field} is not supported by this node");
-                Some(("UnsupportedField".to_owned(), message))
-            }
-            None => admission::check_pod_admission(&self.host, &self.model.pod),
-        };
-        if let Some((reason, message)) = rejection {
-            let model = &self.model;
-            self.host.pod_event(model, EventType::Warning, &reason, message.clone());
-            let message = format!("{REJECTED}{message}");
-            self.failure = Some((reason, message));
         }
     }
 
@@ -322,7 +334,8 @@ impl Worker {
         self.gone &= !pod.is_listed_after(self.revision);
         self.revision = pod.at;
         let before = self.model.clone();
-        self.model = Arc::new(PodModel::new(pod.object));
+        let allocated = self.resize.separate_request(&before.pod, pod.object);
+        self.set_allocated_pod(allocated);
         if before.pod.spec != self.model.pod.spec {
             self.register_references();
             self.retry_at.clear();
@@ -337,39 +350,12 @@ impl Worker {
                 self.retry_at.clear();
             }
             self.cancel_starts.cancel();
-            self.shorten_grace_period();
-        } else if self.termination_reason().is_none() && self.cancel_starts.is_cancelled() {
+            self.shorten_grace_period(self.model.grace_seconds());
+        } else if !self.is_stopping() && self.cancel_starts.is_cancelled() {
             // The pod was terminating, but a cluster restore has undone its deletion.
             (self.cancel_starts, self.grace) =
                 (CancellationToken::new(), self.model.grace_seconds());
         }
-    }
-
-    /// Applies a shortened grace period to containers that are already being stopped.
-    fn shorten_grace_period(&mut self) {
-        let grace = self.model.grace_seconds();
-        if grace >= self.grace {
-            return;
-        }
-        self.grace = grace;
-        for name in &self.busy {
-            if let Some(container) = plan::newest(&self.attempts, name)
-                && plan::is_running(Some(container))
-            {
-                self.spawn_detached(ops::stop_with_shorter_grace(
-                    self.host.clone(),
-                    container.id.clone(),
-                    grace,
-                ));
-            }
-        }
-    }
-
-    fn termination_reason(&self) -> Option<TerminationReason> {
-        if self.gone || self.model.pod.is_deleting() {
-            return Some(TerminationReason::Deleted);
-        }
-        self.failure.as_ref().map(|_| TerminationReason::Failed)
     }
 
     fn sandbox_state(&self) -> Sandbox {
@@ -389,6 +375,7 @@ impl Worker {
         let now = self.host.clock.now();
         self.retry_at.retain(|_, until| *until > now);
         self.write_retry_at.take_if(|until| *until <= now);
+        let resize_retry = self.sync_resize(now);
         let state = PodState {
             model: &self.model,
             sandbox: self.sandbox_state(),
@@ -397,49 +384,33 @@ impl Worker {
             busy: &self.busy,
             restarts: &self.restarts,
             held: &self.retry_at,
-            end: self.termination_reason(),
+            end: self
+                .termination_reason()
+                .or(self.is_suspended.then_some(TerminationReason::Failed)),
             torn_down: self.torn_down,
             now,
         };
-        let Plan { steps, wake } = plan::plan(&state);
+        let Plan { mut steps, wake } = plan::plan(&state);
+        if self.is_suspended && !self.has_ended_for_good() {
+            // A suspended pod keeps its sandbox and volumes.
+            steps.retain(|step| matches!(step, Step::Kill { .. }));
+        }
         let finished = steps.contains(&Step::Finished);
         for step in steps {
             self.execute_plan_step(step);
         }
         self.sync_probers();
         self.refresh_volumes_if_due(now);
+        self.publish_activity(finished);
         let idle = self.report_status_if_changed();
         if finished && idle {
             self.finalize_terminated_pod();
         }
         // Retry if the containers could not be listed.
         let relist_retry = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
-        let times = [wake, deadline, self.renew_at, self.write_retry_at, relist_retry];
+        let times =
+            [wake, deadline, self.renew_at, self.write_retry_at, relist_retry, resize_retry];
         times.into_iter().flatten().filter(|time| *time > now).min()
-    }
-
-    /// Fails the pod once `activeDeadlineSeconds` is exceeded; otherwise returns the deadline.
-    fn enforce_active_deadline(&mut self) -> Option<Timestamp> {
-        let seconds = self.model.spec().active_deadline_seconds?;
-        let status = self.model.pod.status.as_ref();
-        let started = status.and_then(|status| status.start_time.as_ref());
-        let started = started.map_or(self.first_seen, |time| time.0);
-        let deadline = started + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let is_terminating = self.model.is_terminal()
-            || self.failure.is_some()
-            || self.termination_reason().is_some();
-        if is_terminating || plan::is_pod_completed(&self.model, &self.attempts) {
-            return None;
-        }
-        if deadline > self.host.clock.now() {
-            return Some(deadline);
-        }
-        let message = "Pod was active on the node longer than the specified deadline".to_owned();
-        let model = &self.model;
-        self.host.pod_event(model, EventType::Normal, "DeadlineExceeded", message.clone());
-        self.failure = Some(("DeadlineExceeded".to_owned(), message));
-        self.cancel_starts.cancel();
-        None
     }
 
     fn execute_plan_step(&mut self, step: Step) {

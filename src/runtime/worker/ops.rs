@@ -9,13 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use k8s_openapi::api::core::v1::LifecycleHandler;
 use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
 use super::hooks;
 use super::plan::{self, FailedProbe};
 use super::probes::ProbeKind;
-use super::setup::{read_env_and_volume_inputs, remove_container_attempt, set_up_pod};
+use super::setup::{
+    SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
+};
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker};
 use crate::reconcile::informer::CacheSync;
@@ -24,8 +27,10 @@ use crate::runtime::engine::{Container, ContainerSpec, EngineError, LogQuery, Ou
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::{PodContainer, PodModel};
+use crate::runtime::pod::placement::Placement;
+use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::volumes::{self, Volumes};
-use crate::runtime::{Host, SharedHost, images, labels};
+use crate::runtime::{Host, SharedHost, cgroups, images, labels};
 
 /// Maximum size of a termination message (as upstream).
 const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -46,8 +51,9 @@ impl Worker {
         let existing = self.sandbox.clone();
         let (host, model, stop) =
             (self.host.clone(), self.model.clone(), self.cancel_starts.clone());
+        let request = SandboxRequest { attempt, existing, limits: self.pod_cgroup_limits() };
         self.spawn_operation("", async move {
-            let result = set_up_pod(&host, &model, attempt, existing, &stop).await;
+            let result = set_up_pod(&host, &model, request, &stop).await;
             OperationResult::Setup(result)
         });
     }
@@ -71,6 +77,7 @@ impl Worker {
             unit: unit.clone(),
             attempt,
             sandbox,
+            placement: self.sandbox.as_ref().map(Placement::from_sandbox).unwrap_or_default(),
             target,
             volumes: self.volumes.clone(),
             addresses: self.addresses.clone(),
@@ -158,6 +165,7 @@ struct StartContainerOperation {
     unit: PodContainer,
     attempt: u32,
     sandbox: String,
+    placement: Placement,
     target: Option<String>,
     volumes: Volumes,
     addresses: Vec<IpAddr>,
@@ -208,8 +216,21 @@ impl StartContainerOperation {
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let id = permit.run(self.create_and_start(&spec)).await?;
-        self.run_post_start_hook(&id).await?;
-        self.host.engine.inspect(&id).await.map_err(|error| {
+        let container = self.inspect_container(&id).await?;
+        let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
+        if cgroups::needs_memory_options(&self.host, memory_limit) {
+            cgroups::set_container_memory_options(&container, memory_limit).await;
+        }
+        let lifecycle = self.unit.spec.lifecycle.as_ref();
+        let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref()) else {
+            return Ok(container);
+        };
+        self.run_post_start_hook(&id, hook).await?;
+        self.inspect_container(&id).await
+    }
+
+    async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
+        self.host.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
         })
     }
@@ -239,11 +260,12 @@ impl StartContainerOperation {
     async fn create_container(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
         let devices = self.host.volume_manager().container_volume_devices(&self.model, &self.unit);
         let devices = devices.map_err(EngineError::Failed)?;
-        match self.host.engine.create_with_devices(spec, &devices).await {
+        let options = self.placement.container_options(&self.host, &self.model, devices);
+        match self.host.engine.create_with_options(spec, &options).await {
             Err(EngineError::Conflict(_)) => {
                 remove_container_attempt(&self.host, &self.model, self.unit.name(), self.attempt)
                     .await?;
-                self.host.engine.create_with_devices(spec, &devices).await
+                self.host.engine.create_with_options(spec, &options).await
             }
             other => other,
         }
@@ -262,11 +284,11 @@ impl StartContainerOperation {
         Ok(found)
     }
 
-    async fn run_post_start_hook(&self, id: &str) -> Result<(), StartError> {
-        let lifecycle = self.unit.spec.lifecycle.as_ref();
-        let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref()) else {
-            return Ok(());
-        };
+    async fn run_post_start_hook(
+        &self,
+        id: &str,
+        hook: &LifecycleHandler,
+    ) -> Result<(), StartError> {
         let run = hooks::run(&self.host, &self.unit, id, self.address, hook);
         let end = tokio::select! {
             end = run => end,
@@ -437,6 +459,7 @@ async fn teardown(host: &Host, model: &PodModel, sandbox: Option<Container>) -> 
     if let Some(sandbox) = sandbox {
         host.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
     }
+    host.cgroups().remove_pod(uid).await;
     volumes::manager::unmount_pod_volumes(host, uid).await.inspect_err(|error| {
         host.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
     })?;

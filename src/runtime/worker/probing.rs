@@ -29,7 +29,7 @@ impl Worker {
 
     /// Starts the probers that are missing. A terminating pod keeps only its readiness probers.
     pub(super) fn sync_probers(&mut self) {
-        if self.termination_reason().is_some() {
+        if self.is_stopping() {
             self.probers.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
             return;
         }

@@ -1,8 +1,8 @@
 //! A pod worker's API writes: status updates, and the final deletion of the pod.
 
 use super::plan;
-use super::status::{self, StatusInputs};
-use super::{OperationResult, WRITE_RETRY, Worker, ops};
+use super::status::{self, StatusInputs, TrueCondition};
+use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{CacheEntry, Object};
@@ -16,11 +16,25 @@ fn pods_gvr() -> Gvr {
 impl Worker {
     /// Computes the pod's current status.
     fn current_status(&self) -> core::PodStatus {
-        let running = self
-            .attempts
-            .values()
-            .filter_map(|list| list.last())
-            .any(|container| plan::is_running(Some(container)));
+        // As upstream, a terminated pod stays Running until its containers have stopped.
+        let is_draining = self.termination.is_some() && self.has_running_containers();
+        let draining = is_draining.then(|| self.status_with_failure(None));
+        let mut status = draining
+            .filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")))
+            .unwrap_or_else(|| self.status_with_failure(self.failure.as_ref()));
+        self.add_resize_status(&mut status);
+        if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
+            &self.termination
+        {
+            let generation = self.model.pod.metadata.generation;
+            let condition = TrueCondition { kind: "DisruptionTarget", reason, message, generation };
+            condition.set_in(&mut status, self.host.clock.now());
+        }
+        status
+    }
+
+    fn status_with_failure(&self, failure: Option<&(String, String)>) -> core::PodStatus {
+        let running = self.has_running_containers();
         let completed = plan::is_pod_completed(&self.model, &self.attempts);
         let ended =
             !running && self.busy.is_empty() && (self.termination_reason().is_some() || completed);
@@ -35,7 +49,7 @@ impl Worker {
                 && (self.sandbox_id.is_some() || self.addresses.is_empty()),
             addresses: &self.addresses,
             host: self.host.config.ip,
-            failure: self.failure.as_ref(),
+            failure,
             ended,
             first_seen: self.first_seen,
             now: self.host.clock.now(),

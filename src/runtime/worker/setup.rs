@@ -14,11 +14,13 @@ use super::{RETRY, ReadySandbox};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, meta, time};
 use crate::reconcile::{EventType, Object};
+use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::PodModel;
+use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::{config_cache, container_spec, etc_files};
 use crate::runtime::volumes::{self, Tokens, Volumes};
 use crate::runtime::{Host, SharedHost, labels};
@@ -40,12 +42,21 @@ pub(super) async fn read_env_and_volume_inputs(
     })
 }
 
+/// The sandbox that a pod needs.
+pub(super) struct SandboxRequest {
+    /// The attempt number of a new sandbox.
+    pub attempt: u32,
+    /// The pod's last sandbox, which is reused if it is running.
+    pub existing: Option<Container>,
+    /// The limits of the pod's cgroup.
+    pub limits: CgroupLimits,
+}
+
 /// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
 pub(super) async fn set_up_pod(
     host: &SharedHost,
     model: &PodModel,
-    attempt: u32,
-    existing: Option<Container>,
+    request: SandboxRequest,
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
@@ -58,7 +69,7 @@ pub(super) async fn set_up_pod(
         })
     };
     let sandbox = async {
-        let created = ensure_sandbox(host, model, attempt, existing, stop).await;
+        let created = ensure_sandbox(host, model, request, stop).await;
         created.inspect_err(|error| {
             // Do not emit a failure Event for a terminating pod.
             if !stop.is_cancelled() {
@@ -79,10 +90,10 @@ pub(super) async fn set_up_pod(
 async fn ensure_sandbox(
     host: &Host,
     model: &PodModel,
-    attempt: u32,
-    existing: Option<Container>,
+    request: SandboxRequest,
     stop: &CancellationToken,
 ) -> Result<(Container, Vec<IpAddr>), String> {
+    let SandboxRequest { attempt, existing, limits } = request;
     let (container, is_new) = match existing {
         Some(running) if plan::is_running(Some(&running)) => (running, false),
         dead => {
@@ -90,14 +101,27 @@ async fn ensure_sandbox(
             if let Some(dead) = dead {
                 host.engine.remove(&dead.id).await.map_err(|error| error.to_string())?;
             }
+            if attempt > 0 {
+                host.cgroups().forget_driver();
+            }
+            // A low CPU limit would slow down the start of the sandbox, so it is set afterwards.
+            let initial = CgroupLimits { cpu_quota: None, ..limits };
+            let placement = Placement::prepare(host, model, &initial).await?;
             let permit = tokio::select! {
                 permit = host.turns.sandbox() => permit,
                 () = stop.cancelled() => return Err("the pod is terminating".to_owned()),
             };
-            let created = permit.run(create_sandbox(host, model, attempt)).await;
+            let created = permit.run(create_sandbox(host, model, attempt, &placement)).await;
+            let created = created.inspect_err(|_| host.cgroups().forget_driver());
             (created.map_err(|error| error.to_string())?, true)
         }
     };
+    if !is_new || limits.cpu_quota.is_some() {
+        let placement = Placement::from_sandbox(&container);
+        if let Err(error) = placement.set_pod_limits(host, model, &limits).await {
+            host.cgroups().warn_once(&error);
+        }
+    }
     if model.host_network() {
         return Ok((container, Vec::new()));
     }
@@ -122,18 +146,21 @@ async fn create_sandbox(
     host: &Host,
     model: &PodModel,
     attempt: u32,
+    placement: &Placement,
 ) -> Result<Container, EngineError> {
-    let spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
-    let id = match host.engine.create(&spec).await {
+    let mut spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
+    spec.labels.extend(placement.sandbox_labels());
+    let options = placement.sandbox_options();
+    let id = match host.engine.create_with_options(&spec, &options).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
             embedded::ensure_pause_image(host.engine.as_ref()).await?;
-            host.engine.create(&spec).await?
+            host.engine.create_with_options(&spec, &options).await?
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
             remove_container_attempt(host, model, labels::SANDBOX_NAME, attempt).await?;
-            host.engine.create(&spec).await?
+            host.engine.create_with_options(&spec, &options).await?
         }
         other => other?,
     };
@@ -294,10 +321,13 @@ mod tests {
         let mut host = Arc::into_inner(fixture.unstarted_kubelet_host(&tasks)).unwrap();
         let model = pod_model_from_spec(json!({"containers": [{"name": "main"}]}));
         let stop = CancellationToken::new();
-        let (sandbox, _) = ensure_sandbox(&host, &model, 0, None, &stop).await.unwrap();
+        let limits = CgroupLimits::for_pod(&model, None);
+        let request = |attempt, existing| SandboxRequest { attempt, existing, limits };
+        let (sandbox, _) = ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap();
         host.network = Arc::new(FailingNetwork);
         for (attempt, existing) in [(0, Some(sandbox.clone())), (1, None)] {
-            let error = ensure_sandbox(&host, &model, attempt, existing, &stop).await.unwrap_err();
+            let error =
+                ensure_sandbox(&host, &model, request(attempt, existing), &stop).await.unwrap_err();
             assert!(error.contains("no pod CIDR"), "{error}");
             let left = host.engine.list(labels::POD_UID, model.pod.uid()).await.unwrap();
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");

@@ -1,5 +1,6 @@
 //! Computes the pod conditions that the kubelet owns, such as Initialized and Ready.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -21,6 +22,36 @@ struct ConditionWithoutTimestamps {
 impl ConditionWithoutTimestamps {
     fn new(name: &'static str, is_true: bool, reason: &'static str, message: String) -> Self {
         Self { name, is_true, reason, message }
+    }
+}
+
+/// A condition that exists only while it is true, such as DisruptionTarget.
+pub(in crate::runtime::worker) struct TrueCondition<'a> {
+    pub kind: &'a str,
+    pub reason: &'a str,
+    pub message: &'a str,
+    pub generation: Option<i64>,
+}
+
+impl TrueCondition<'_> {
+    /// Adds the condition, or updates it and keeps its transition time.
+    pub(in crate::runtime::worker) fn set_in(&self, status: &mut core::PodStatus, now: Timestamp) {
+        let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+        let all = status.conditions.get_or_insert_default();
+        let position = all.iter().position(|known| known.type_ == self.kind);
+        let known = position.map(|position| all.remove(position));
+        let since = known.filter(|known| known.status == "True");
+        all.push(core::PodCondition {
+            last_probe_time: None,
+            last_transition_time: since
+                .and_then(|known| known.last_transition_time)
+                .or(Some(Time(now))),
+            message: text(self.message),
+            observed_generation: self.generation,
+            reason: text(self.reason),
+            status: "True".to_owned(),
+            type_: self.kind.to_owned(),
+        });
     }
 }
 

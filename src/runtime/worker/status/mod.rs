@@ -19,6 +19,8 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
+pub(super) use conditions::TrueCondition;
+
 /// The start of `status.message` of a pod that the node has not admitted.
 pub(in crate::runtime) const REJECTED: &str = "Pod was rejected: ";
 
@@ -128,7 +130,8 @@ fn terminated_state(
         return None;
     };
     let reason = match code {
-        _ if *oom => "OOMKilled",
+        // With cgroup v1, the OOM killer may end a child process and leave the container to succeed.
+        _ if *oom && *code != 0 => "OOMKilled",
         _ if started_at.is_none() => "StartError",
         0 => "Completed",
         _ => "Error",
@@ -236,7 +239,7 @@ fn compute_container_status(
                     .filter(|old| old.restart_count == status.restart_count)
                     .and_then(|old| old.last_state.clone()),
             };
-            status.resources = unit.spec.resources.clone();
+            status.resources = Some(unit.spec.resources.clone().unwrap_or_default());
             status.allocated_resources =
                 unit.spec.resources.as_ref().and_then(|resources| resources.requests.clone());
         }
@@ -447,10 +450,15 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
             // Conditions and IP lists have a strategic merge key: send only changed conditions, and
             // replace IP lists entirely.
             ("conditions", Value::Array(list), Some(Value::Array(before))) => {
+                let removed = before
+                    .iter()
+                    .filter(|old| !list.iter().any(|one| one["type"] == old["type"]))
+                    .map(|old| json!({"$patch": "delete", "type": old["type"]}));
                 let changed: Vec<Value> = list
                     .iter()
                     .filter(|one| !before.contains(one))
                     .map(|one| condition_patch(before, one))
+                    .chain(removed)
                     .collect();
                 // If no condition has changed, the lists differ only in order and need no patch.
                 if changed.is_empty() {

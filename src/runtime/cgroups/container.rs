@@ -1,0 +1,49 @@
+//! The settings of a container's cgroup that Docker's API does not offer.
+
+use std::path::Path;
+
+use super::hierarchy::write_file;
+use crate::runtime::Host;
+use crate::runtime::engine::{Container, State};
+use crate::runtime::pod::resources::ENGINE_MEMORY_MIN;
+use crate::runtime::stats::cgroup::Cgroups;
+
+/// Whether a container with this memory limit needs [`set_container_memory_options`].
+pub(in crate::runtime) fn needs_memory_options(host: &Host, memory_limit: i64) -> bool {
+    let is_v2 = host.engine_info.read().cgroup_version == "2";
+    host.cgroups().hierarchy().is_some() && (is_v2 || is_below_engine_minimum(memory_limit))
+}
+
+fn is_below_engine_minimum(memory_limit: i64) -> bool {
+    (1..ENGINE_MEMORY_MIN).contains(&memory_limit)
+}
+
+/// Makes the OOM killer end all processes of a running container together (cgroup v2 only), and sets a
+/// memory limit that is below Docker's minimum.
+pub(in crate::runtime) async fn set_container_memory_options(
+    container: &Container,
+    memory_limit: i64,
+) {
+    let State::Running { pid, .. } = container.state else { return };
+    let id = container.id.clone();
+    let write = move || {
+        let (dir, group, limit_files): (_, _, &[&str]) = match Cgroups::of(pid)? {
+            Cgroups::V1 { memory, .. } => {
+                (memory, None, &["memory.limit_in_bytes", "memory.memsw.limit_in_bytes"])
+            }
+            Cgroups::V2(dir) => (dir, Some(("memory.oom.group", 1)), &["memory.max"]),
+        };
+        // The pid may have been reused, or the process may have moved to a cgroup below the container's.
+        let is_own =
+            |dir: &&Path| dir.file_name().is_some_and(|name| name.to_string_lossy().contains(&id));
+        let dir = dir.ancestors().find(is_own)?;
+        let limits = limit_files.iter().filter(|_| is_below_engine_minimum(memory_limit));
+        for (file, value) in group.into_iter().chain(limits.map(|file| (*file, memory_limit))) {
+            if let Err(error) = write_file(&dir.join(file), &value.to_string()) {
+                tracing::debug!(container = %id, file, %error, "failed to write cgroup file");
+            }
+        }
+        Some(())
+    };
+    tokio::task::spawn_blocking(write).await.ok();
+}

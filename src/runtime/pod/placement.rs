@@ -1,0 +1,128 @@
+//! The cgroup and the OCI runtime in which a pod's containers run.
+//!
+//! Both are chosen once per sandbox and recorded in its labels. A sandbox of an older release has no such
+//! labels, so its pod stays in Docker's default cgroup.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use k8s_openapi::api::node::v1::RuntimeClass;
+
+use super::model::PodModel;
+use crate::client::Target;
+use crate::object::meta;
+use crate::reconcile::Object;
+use crate::runtime::Host;
+use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
+use crate::runtime::engine::{Container, ContainerOptions, Device, EngineError};
+
+const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
+const RUNTIME_LABEL: &str = "io.clusterd.runtime";
+
+/// The limit of open files, as in k3s. Docker's own can be a billion, and some programs allocate memory or
+/// loop for each possible descriptor.
+static OPEN_FILES_LIMIT: LazyLock<Option<i64>> = LazyLock::new(|| {
+    let kernel_max = std::fs::read_to_string("/proc/sys/fs/nr_open").ok()?;
+    Some(kernel_max.trim().parse::<i64>().ok()?.min(1 << 20))
+});
+
+/// The cgroup parent and OCI runtime of a pod's containers. Empty values select Docker's defaults.
+#[derive(Clone, Debug, Default)]
+pub(in crate::runtime) struct Placement {
+    cgroup_parent: String,
+    runtime: String,
+}
+
+impl Placement {
+    /// Resolves the pod's RuntimeClass and creates the pod's cgroup, for a new sandbox.
+    pub(in crate::runtime) async fn prepare(
+        host: &Host,
+        model: &PodModel,
+        limits: &CgroupLimits,
+    ) -> Result<Self, String> {
+        let runtime = match model.spec().runtime_class_name.as_deref() {
+            None | Some("") => String::new(),
+            Some(class) => resolve_runtime_class(host, class).await?,
+        };
+        let parent = match host.cgroups().apply_pod(host, &model.pod, limits).await {
+            Ok(parent) => parent,
+            // An unreachable engine is no reason to run the pod without a cgroup.
+            Err(error) if error.is::<EngineError>() => {
+                return Err(error.to_string());
+            }
+            Err(error) => {
+                host.cgroups().warn_once(&error);
+                None
+            }
+        };
+        Ok(Self { cgroup_parent: parent.unwrap_or_default(), runtime })
+    }
+
+    pub(in crate::runtime) fn from_sandbox(sandbox: &Container) -> Self {
+        let label = |name: &str| sandbox.labels.get(name).cloned().unwrap_or_default();
+        Self { cgroup_parent: label(CGROUP_PARENT_LABEL), runtime: label(RUNTIME_LABEL) }
+    }
+
+    pub(in crate::runtime) fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
+        let labels = [(CGROUP_PARENT_LABEL, &self.cgroup_parent), (RUNTIME_LABEL, &self.runtime)];
+        let set = labels.into_iter().filter(|(_, value)| !value.is_empty());
+        set.map(|(name, value)| (name.to_owned(), value.clone()))
+    }
+
+    /// Sets the limits of the pod's cgroup, if the pod has one.
+    pub(in crate::runtime) async fn set_pod_limits(
+        &self,
+        host: &Host,
+        model: &PodModel,
+        limits: &CgroupLimits,
+    ) -> anyhow::Result<()> {
+        if self.cgroup_parent.is_empty() {
+            return Ok(());
+        }
+        host.cgroups().apply_pod(host, &model.pod, limits).await.map(drop)
+    }
+
+    /// The sandbox always uses the default runtime, because the node configures its network namespace.
+    pub(in crate::runtime) fn sandbox_options(&self) -> ContainerOptions {
+        ContainerOptions {
+            cgroup_parent: self.cgroup_parent.clone(),
+            ..ContainerOptions::default()
+        }
+    }
+
+    pub(in crate::runtime) fn container_options(
+        &self,
+        host: &Host,
+        model: &PodModel,
+        devices: Vec<Device>,
+    ) -> ContainerOptions {
+        // Raising the limit of open files needs CAP_SYS_RESOURCE, as does the lowest OOM score.
+        let may_raise_limits = host.machine.oom_floor <= -1000;
+        ContainerOptions {
+            devices,
+            stop_timeout: Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs())),
+            runtime: self.runtime.clone(),
+            open_files_limit: OPEN_FILES_LIMIT.filter(|_| may_raise_limits),
+            // Without a limit of its own, a container gets the low default TasksMax of systemd.
+            pids_limit: (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX),
+            ..self.sandbox_options()
+        }
+    }
+}
+
+/// Returns the handler of a RuntimeClass, if Docker has a runtime of that name.
+async fn resolve_runtime_class(host: &Host, class: &str) -> Result<String, String> {
+    let found = host.client.get(&Target::object(&RuntimeClass::gvr(), "", class)).await;
+    let found = found.map_err(|status| format!("cannot get RuntimeClass {class:?}: {status}"))?;
+    let handler = meta::text(&found, &["handler"]);
+    let runtimes = host.engine.features().await.map_err(|error| error.to_string())?.runtimes;
+    if runtimes.iter().any(|runtime| runtime == handler) {
+        return Ok(handler.to_owned());
+    }
+    Err(format!(
+        "no runtime for {handler:?} is configured: RuntimeClass {class:?} needs it under \"runtimes\" \
+         in Docker's daemon.json on node {}, which has {}",
+        host.config.name,
+        runtimes.join(", ")
+    ))
+}

@@ -1,0 +1,87 @@
+//! Selects the pods that the kubelet terminates to admit a critical pod.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::admission::{Shortage, is_static, requests_with_count};
+use super::resources::{SYSTEM_CRITICAL_PRIORITY, qos_class};
+use crate::reconcile::predicates::Amounts;
+
+fn priority(pod: &core::Pod) -> i32 {
+    pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
+}
+
+/// Whether a pod may preempt others: a static pod, or one with a system-critical priority.
+pub(in crate::runtime) fn is_critical(pod: &core::Pod) -> bool {
+    is_static(pod) || priority(pod) >= SYSTEM_CRITICAL_PRIORITY
+}
+
+/// Returns pods whose requests cover the shortages, or `None` if there are no such pods. As upstream, it
+/// spares Guaranteed pods first, then Burstable ones, and within a class the larger pods.
+pub(in crate::runtime) fn select_victims(
+    pod: &core::Pod,
+    mut candidates: Vec<Arc<core::Pod>>,
+    shortages: &[Shortage],
+) -> Option<Vec<Arc<core::Pod>>> {
+    candidates.retain(|other| !is_critical(other) || priority(other) < priority(pod));
+    let mut victims: Vec<_> =
+        candidates.into_iter().map(|other| (requests_with_count(&other), other)).collect();
+    let amount = |requests: &Amounts, name: &str| requests.get(name).copied().unwrap_or(0);
+    victims.sort_by_key(|(requests, other)| {
+        let class = ["BestEffort", "Burstable"].iter().position(|name| *name == qos_class(other));
+        (class.unwrap_or(usize::MAX), amount(requests, "memory"), amount(requests, "cpu"))
+    });
+    let is_enough = |victims: &[(Amounts, Arc<core::Pod>)]| {
+        shortages.iter().all(|shortage| {
+            let freed = victims.iter().map(|(requests, _)| amount(requests, &shortage.resource));
+            freed.fold(0, i64::saturating_add) >= shortage.missing()
+        })
+    };
+    if !is_enough(&victims) {
+        return None;
+    }
+    for position in (0..victims.len()).rev() {
+        let spared = victims.remove(position);
+        if !is_enough(&victims) {
+            victims.insert(position, spared);
+        }
+    }
+    Some(victims.into_iter().map(|(_, victim)| victim).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::reconcile::Object;
+
+    fn pod(name: &str, class: &str, cpu: &str, priority: i32) -> Arc<core::Pod> {
+        let container = json!({"name": "a", "resources": {"requests": {"cpu": cpu}}});
+        let pod = json!({"metadata": {"name": name}, "status": {"qosClass": class},
+            "spec": {"priority": priority, "containers": [container]}});
+        Arc::new(serde_json::from_value(pod).unwrap())
+    }
+
+    #[test]
+    fn only_the_needed_pods_of_the_lowest_class_are_preempted() {
+        let critical = pod("critical", "Burstable", "4", SYSTEM_CRITICAL_PRIORITY);
+        let running = vec![
+            pod("idle", "BestEffort", "0", 0),
+            pod("guaranteed", "Guaranteed", "2", 0),
+            pod("large", "Burstable", "1", 0),
+            pod("small", "Burstable", "100m", 0),
+            critical.clone(),
+        ];
+        let victims = |requested| {
+            let shortage = Shortage { resource: "cpu".into(), requested, used: 0, capacity: 0 };
+            let victims = select_victims(&critical, running.clone(), &[shortage])?;
+            Some(victims.iter().map(|victim| victim.name()).collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(victims(100).as_deref(), Some("small"));
+        assert_eq!(victims(1100).as_deref(), Some("small large"));
+        assert_eq!(victims(2000).as_deref(), Some("guaranteed"));
+        assert_eq!(victims(3101), None);
+    }
+}

@@ -1,0 +1,99 @@
+//! Admits a new pod to the node, or rejects it. A critical pod may preempt others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::registry::was_admitted;
+use super::status::REJECTED;
+use super::{Termination, Worker};
+use crate::client::Target;
+use crate::reconcile::{EventType, Object};
+use crate::runtime::Host;
+use crate::runtime::pod::admission::{self, Rejection};
+use crate::runtime::pod::model::PodModel;
+use crate::runtime::pod::{container_spec, preemption};
+
+/// Timeout for reading the Node from a master; after it the cached Node decides.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a critical pod may preempt others, in case new pods take the released resources.
+const PREEMPTIONS_MAX: usize = 3;
+const PREEMPTED: &str = "Preempted in order to admit critical pod";
+
+impl Worker {
+    /// Admits the pod if that needs no request to a master. A rejection is left to
+    /// [`Worker::restore_and_admit`], because the cached Node may be stale.
+    pub(super) fn try_admit_from_cache(&mut self) {
+        let pod = &self.model.pod;
+        let has_containers = !self.attempts.is_empty() || self.sandbox.is_some();
+        if self.model.is_terminal() {
+            self.is_admission_done = true;
+        } else if has_containers || was_admitted(pod) || pod.is_deleting() {
+            self.registration.allocate(pod);
+            self.is_admission_done = true;
+        } else if self.observed {
+            self.is_admission_done = self.try_admit(&admission::cached_node(&self.host)).is_ok();
+        }
+    }
+
+    /// Restores the state of an earlier resize, then finishes the pod's admission.
+    pub(super) async fn restore_and_admit(&mut self) {
+        self.restore_resize_checkpoint().await;
+        if !self.is_admission_done {
+            self.try_admit_from_cache();
+        }
+        if std::mem::replace(&mut self.is_admission_done, true) {
+            return;
+        }
+        let node = read_node(&self.host).await;
+        let mut result = self.try_admit(&node);
+        for _ in 0..PREEMPTIONS_MAX {
+            let Err(Rejection { shortages, .. }) = &result else { break };
+            if !preemption::is_critical(&self.model.pod) || shortages.is_empty() {
+                break;
+            }
+            let running = self.host.active_pods();
+            let Some(victims) = preemption::select_victims(&self.model.pod, running, shortages)
+            else {
+                break;
+            };
+            futures::future::join_all(victims.into_iter().map(|pod| preempt(&self.host, pod)))
+                .await;
+            result = self.try_admit(&node);
+        }
+        if let Err(Rejection { reason, message, .. }) = result {
+            self.host.pod_event(&self.model, EventType::Warning, &reason, message.clone());
+            self.failure = Some((reason, format!("{REJECTED}{message}")));
+        }
+    }
+
+    fn try_admit(&self, node: &core::Node) -> Result<(), Rejection> {
+        let pod = &self.model.pod;
+        if let Some(field) = container_spec::unsupported(&self.model) {
+            let message = format!("{field} is not supported by this node");
+            return Err(Rejection::new("UnsupportedField", message));
+        }
+        self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
+    }
+}
+
+async fn read_node(host: &Host) -> Arc<core::Node> {
+    let target = Target::object(&core::Node::gvr(), "", &host.config.name);
+    let response = tokio::time::timeout(NODE_TIMEOUT, host.client.get(&target)).await;
+    let node =
+        response.ok().and_then(Result::ok).and_then(|node| core::Node::from_value(node).ok());
+    node.filter(admission::has_allocatable).map_or_else(|| admission::cached_node(host), Arc::new)
+}
+
+async fn preempt(host: &Host, victim: Arc<core::Pod>) {
+    let victim = PodModel::new(victim);
+    host.pod_event(&victim, EventType::Warning, "Preempting", PREEMPTED.to_owned());
+    let termination = Termination {
+        reason: "Preempting".to_owned(),
+        message: PREEMPTED.to_owned(),
+        disruption_reason: Some("TerminationByKubelet".to_owned()),
+        grace_seconds: None,
+    };
+    host.terminate_pod(victim.pod.uid(), termination).await;
+}

@@ -1,0 +1,215 @@
+//! The node's record of the pods that have a worker: their allocated resources, and requests to stop them.
+//!
+//! Admission and resizing check and allocate under one lock, so two pods cannot take the same resources.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::reconcile::Object;
+use crate::reconcile::predicates::is_terminal;
+use crate::runtime::{Host, SharedHost};
+
+/// A request to stop a pod and set its phase to Failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Termination {
+    /// The pod's `status.reason`, such as "Evicted".
+    pub reason: String,
+    /// The pod's `status.message`.
+    pub message: String,
+    /// The reason of the DisruptionTarget condition, if the pod gets one.
+    pub disruption_reason: Option<String>,
+    /// An upper bound for the pod's grace period.
+    pub grace_seconds: Option<i64>,
+}
+
+/// What the node has asked of a pod worker.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StopRequest {
+    pub termination: Option<Termination>,
+    /// An upper bound for the grace period while the pod is suspended; `None` if it is not.
+    pub suspension_grace: Option<i64>,
+}
+
+/// How far a pod has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    Running,
+    /// The pod is suspended, and its containers have stopped.
+    Suspended,
+    /// The pod is torn down, or its worker has exited.
+    Finished,
+}
+
+/// The state that a pod worker shares with the rest of the kubelet.
+struct SharedPodState {
+    /// The pod with its allocated resources; `None` before admission and once they are released.
+    allocated: Mutex<Option<Arc<core::Pod>>>,
+    request: Mutex<StopRequest>,
+    activity: watch::Sender<Activity>,
+    /// Whether the worker must be woken when another pod releases resources.
+    has_deferred_resize: AtomicBool,
+    wake: Notify,
+}
+
+type PodStates = BTreeMap<String, Arc<SharedPodState>>;
+
+/// The shared state of each pod worker, by pod uid.
+#[derive(Default)]
+pub(in crate::runtime) struct PodRegistry {
+    pods: Mutex<PodStates>,
+}
+
+fn list_active_pods(host: &Host, states: &PodStates) -> Vec<Arc<core::Pod>> {
+    let pods = host.pods.list("").into_iter().filter(|pod| !is_terminal(pod));
+    let allocated = |pod: Arc<core::Pod>| match states.get(pod.uid()) {
+        Some(state) => state.allocated.lock().clone(),
+        // After a restart, the workers of running pods may not exist yet.
+        None => was_admitted(&pod).then_some(pod),
+    };
+    pods.filter_map(allocated).collect()
+}
+
+/// Whether the kubelet has reported a pod's status, which it does only after admission.
+pub(super) fn was_admitted(pod: &core::Pod) -> bool {
+    pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
+}
+
+impl Host {
+    fn pod_states(&self) -> &Mutex<PodStates> {
+        &self.sources.pods.pods
+    }
+
+    /// Returns the admitted pods that have not finished, with their allocated resources.
+    pub(crate) fn active_pods(&self) -> Vec<Arc<core::Pod>> {
+        list_active_pods(self, &self.pod_states().lock())
+    }
+
+    /// Changes the request to a pod's worker. Returns the pod's activity, or `None` if it has no worker.
+    fn change_stop_request(
+        &self,
+        uid: &str,
+        change: impl FnOnce(&mut StopRequest),
+    ) -> Option<watch::Receiver<Activity>> {
+        let state = self.pod_states().lock().get(uid).cloned()?;
+        change(&mut state.request.lock());
+        state.wake.notify_one();
+        Some(state.activity.subscribe())
+    }
+
+    /// Fails a pod, and waits until it is torn down. The request stays in force if the future is dropped. A
+    /// second call can only shorten the grace period.
+    pub(crate) async fn terminate_pod(&self, uid: &str, termination: Termination) {
+        let activity = self.change_stop_request(uid, |request| {
+            let grace = termination.grace_seconds;
+            let first = request.termination.get_or_insert(termination);
+            first.grace_seconds = first.grace_seconds.into_iter().chain(grace).min();
+        });
+        if let Some(mut activity) = activity {
+            activity.wait_for(|activity| *activity == Activity::Finished).await.ok();
+        }
+    }
+
+    /// Stops a pod's containers without failing the pod, and waits for that. None starts again until
+    /// [`Host::resume_pod`] or a restart of the kubelet.
+    pub(crate) async fn suspend_pod(&self, uid: &str, grace_seconds: i64) {
+        let suspend = |request: &mut StopRequest| request.suspension_grace = Some(grace_seconds);
+        if let Some(mut activity) = self.change_stop_request(uid, suspend) {
+            activity.wait_for(|activity| *activity != Activity::Running).await.ok();
+        }
+    }
+
+    /// Lets the containers of a suspended pod start again.
+    pub(crate) fn resume_pod(&self, uid: &str) {
+        self.change_stop_request(uid, |request| request.suspension_grace = None);
+    }
+}
+
+/// A worker's entry in the [`PodRegistry`]. Dropping it releases the pod's resources.
+pub(super) struct Registration {
+    host: SharedHost,
+    uid: String,
+    state: Arc<SharedPodState>,
+}
+
+impl Registration {
+    pub(super) fn new(host: &SharedHost, uid: &str) -> Self {
+        let state = Arc::new(SharedPodState {
+            allocated: Mutex::default(),
+            request: Mutex::default(),
+            activity: watch::Sender::new(Activity::Running),
+            has_deferred_resize: AtomicBool::new(false),
+            wake: Notify::new(),
+        });
+        host.pod_states().lock().insert(uid.to_owned(), state.clone());
+        Self { host: host.clone(), uid: uid.to_owned(), state }
+    }
+
+    /// Allocates a pod's resources if `check` accepts it beside the node's other active pods.
+    pub(super) fn try_allocate<E>(
+        &self,
+        pod: &Arc<core::Pod>,
+        check: impl FnOnce(&[Arc<core::Pod>]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let states = self.host.pod_states().lock();
+        let mut others = list_active_pods(&self.host, &states);
+        others.retain(|other| other.uid() != self.uid);
+        check(&others)?;
+        self.allocate(pod);
+        Ok(())
+    }
+
+    /// Records the current copy of a pod that was admitted earlier.
+    pub(super) fn allocate(&self, pod: &Arc<core::Pod>) {
+        *self.state.allocated.lock() = Some(pod.clone());
+    }
+
+    /// Releases the pod's resources to other pods.
+    pub(super) fn release(&self) {
+        let released = self.state.allocated.lock().take();
+        if released.is_some() {
+            self.wake_deferred_resizes();
+        }
+    }
+
+    pub(super) fn wake_deferred_resizes(&self) {
+        let states = self.host.pod_states().lock();
+        let deferred = states.values().filter(|one| one.has_deferred_resize.load(Ordering::SeqCst));
+        deferred.for_each(|state| state.wake.notify_one());
+    }
+
+    pub(super) fn set_deferred_resize(&self, is_deferred: bool) {
+        self.state.has_deferred_resize.store(is_deferred, Ordering::SeqCst);
+    }
+
+    pub(super) fn stop_request(&self) -> StopRequest {
+        self.state.request.lock().clone()
+    }
+
+    pub(super) fn set_activity(&self, activity: Activity) {
+        self.state
+            .activity
+            .send_if_modified(|known| std::mem::replace(known, activity) != activity);
+    }
+
+    /// Waits for a new stop request, or for resources that a deferred resize may use.
+    pub(super) async fn woken(&self) {
+        self.state.wake.notified().await;
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.release();
+        self.set_activity(Activity::Finished);
+        let mut states = self.host.pod_states().lock();
+        // A replacement worker may have registered already.
+        if states.get(&self.uid).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
+            states.remove(&self.uid);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Applies a resize to a pod's cgroup and its running containers, and records it in the pod's directory.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1 as core;
+use serde::{Deserialize, Serialize};
+
+use crate::reconcile::Object;
+use crate::runtime::cgroups::{self, CgroupLimits};
+use crate::runtime::engine::Container;
+use crate::runtime::pod::allocation::Allocation;
+use crate::runtime::pod::model::{PodContainer, PodModel};
+use crate::runtime::pod::placement::Placement;
+use crate::runtime::pod::resources::{ContainerResources, container_cgroup_settings};
+use crate::runtime::{Host, SharedHost};
+
+/// A container that was started before a resize and does not have the allocated resources yet.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct OutdatedContainer {
+    pub id: String,
+    /// The resources to report in the container's status.
+    pub reported: core::ResourceRequirements,
+    /// The values that the container's cgroup has.
+    pub actual: ContainerResources,
+    /// Whether the container's `resizePolicy` requires a restart.
+    pub needs_restart: bool,
+}
+
+/// A resize that the node has accepted and not yet completed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct AcceptedResize {
+    /// The pod's generation that asked for the resize.
+    pub generation: Option<i64>,
+    /// The pod-level resources to report until the resize completes.
+    pub reported: core::ResourceRequirements,
+    /// Limits for the pod's cgroup that hold both the old and the new containers.
+    pub interim_limits: CgroupLimits,
+}
+
+/// The state of a pod's resizes that must survive a restart. Only a resized pod has this file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    pub allocation: Allocation,
+    pub accepted: Option<AcceptedResize>,
+    /// The outdated containers, by name.
+    pub outdated: BTreeMap<String, OutdatedContainer>,
+}
+
+impl Checkpoint {
+    fn path(host: &Host, model: &PodModel) -> PathBuf {
+        host.config.pod_dir(model.pod.uid()).join("resources.json")
+    }
+
+    pub(super) async fn read(host: &Host, model: &PodModel) -> Option<Self> {
+        serde_json::from_slice(&tokio::fs::read(Self::path(host, model)).await.ok()?).ok()
+    }
+
+    async fn write(&self, host: &Host, model: &PodModel) -> anyhow::Result<()> {
+        let (path, bytes) = (Self::path(host, model), serde_json::to_vec(self)?);
+        let write = move || {
+            path.parent().map(std::fs::create_dir_all).transpose()?;
+            crate::stdx::files::replace(&path, &bytes)
+        };
+        let written = tokio::task::spawn_blocking(write).await?;
+        written.map_err(|error| anyhow::anyhow!("cannot record the pod's resources: {error}"))
+    }
+}
+
+/// The result of a [`ResizeOperation`].
+#[derive(Debug, Default)]
+pub(in crate::runtime::worker) struct ResizeOutcome {
+    /// The names of the containers that now have the allocated resources.
+    pub(super) updated: Vec<String>,
+    /// Whether the pod's cgroup has its final limits.
+    pub(super) is_complete: bool,
+    pub(super) error: Option<String>,
+}
+
+/// One attempt to apply the allocated resources. It can be repeated after a failure or a crash.
+pub(super) struct ResizeOperation {
+    pub host: SharedHost,
+    pub model: Arc<PodModel>,
+    pub placement: Placement,
+    pub checkpoint: Checkpoint,
+    /// The running containers to update in place, with their present values.
+    pub in_place: Vec<(PodContainer, Container, ContainerResources)>,
+    pub interim_limits: CgroupLimits,
+    /// The pod's final limits; `None` while a container that must restart still runs.
+    pub final_limits: Option<CgroupLimits>,
+}
+
+impl ResizeOperation {
+    pub(super) async fn run(mut self) -> ResizeOutcome {
+        let mut updated = Vec::new();
+        let error = self.apply(&mut updated).await.err().map(|error| format!("{error:#}"));
+        ResizeOutcome {
+            updated,
+            is_complete: error.is_none() && self.final_limits.is_some(),
+            error,
+        }
+    }
+
+    /// The pod's limits rise first and fall last, because a container's cannot exceed them.
+    async fn apply(&mut self, updated: &mut Vec<String>) -> anyhow::Result<()> {
+        let (host, model) = (&self.host, &self.model);
+        self.checkpoint.write(host, model).await?;
+        for (unit, container, actual) in &self.in_place {
+            self.check_container_memory(unit, container, actual).await?;
+        }
+        self.placement.set_pod_limits(host, model, &self.interim_limits).await?;
+        for (unit, container, _) in &self.in_place {
+            let settings = container_cgroup_settings(model, unit, &host.machine);
+            host.engine.update(&container.id, &settings).await?;
+            let memory_limit = ContainerResources::new(model, unit).memory_limit;
+            if cgroups::needs_memory_options(host, memory_limit) {
+                cgroups::set_container_memory_options(container, memory_limit).await;
+            }
+            self.checkpoint.outdated.remove(unit.name());
+            updated.push(unit.name().to_owned());
+        }
+        if let Some(limits) = &self.final_limits {
+            self.check_pod_memory(limits).await?;
+            self.placement.set_pod_limits(host, model, limits).await?;
+            self.checkpoint.accepted = None;
+        }
+        self.checkpoint.write(host, model).await
+    }
+
+    async fn check_container_memory(
+        &self,
+        unit: &PodContainer,
+        container: &Container,
+        actual: &ContainerResources,
+    ) -> anyhow::Result<()> {
+        let limit = ContainerResources::new(&self.model, unit).memory_limit;
+        if limit == 0 || (1..=limit).contains(&actual.memory_limit) {
+            return Ok(());
+        }
+        let used = self.host.engine.usage(&container.id).await?.working_set;
+        check_memory_limit(&format!("container {:?}", unit.name()), limit, used)
+    }
+
+    async fn check_pod_memory(&self, limits: &CgroupLimits) -> anyhow::Result<()> {
+        let lowered = limits.memory.filter(|_| limits.memory != self.interim_limits.memory);
+        let (Some(limit), Some(cgroup)) =
+            (lowered, self.host.cgroups().pod_cgroup(&self.model.pod))
+        else {
+            return Ok(());
+        };
+        let usage = tokio::task::spawn_blocking(move || cgroup.usage()).await?;
+        check_memory_limit("pod", limit, usage.map_or(0, |usage| usage.working_set))
+    }
+}
+
+/// Refuses a memory limit that would cause an OOM kill at once.
+fn check_memory_limit(subject: &str, limit: i64, used: u64) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        used < limit.unsigned_abs(),
+        "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below \
+         current usage ({used})"
+    );
+    Ok(())
+}
