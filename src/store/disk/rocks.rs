@@ -2,6 +2,7 @@
 //!
 //! RocksDB's write-ahead log is disabled, because replaying the Raft log restores unflushed state.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +28,8 @@ const BLOCK_CACHE_BYTES: usize = 1024 * 1024;
 const OPEN_FILES_MAX: i32 = 32;
 /// The number of threads for flushes and compactions.
 const BACKGROUND_JOBS: i32 = 2;
+/// A concurrent automatic compaction can move a file out of the range of a manual one.
+const COMPACTION_ATTEMPTS_MAX: usize = 3;
 
 /// The subdirectory of the log segments.
 pub(in crate::store) const JOURNAL_DIR: &str = "journal";
@@ -209,6 +212,37 @@ impl RocksDbEngine {
         self.log.as_ref().map_err(Clone::clone)
     }
 
+    /// Compacts a table and verifies that none of its files is left. The RocksDB C API discards the
+    /// result of a manual compaction, so a full disk or a corrupt file shows only in this way.
+    fn rewrite_table_files(&self, table: Table) -> Result<(), Error> {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        let mut old_files = self.table_files(table)?;
+        for _ in 0..COMPACTION_ATTEMPTS_MAX {
+            let all = (None::<&[u8]>, None::<&[u8]>);
+            self.state.compact_range_cf_opt(self.column_family(table), all.0, all.1, &options);
+            let live_files = self.table_files(table)?;
+            old_files.retain(|name| live_files.contains(name));
+            if old_files.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(Error::Disk(format!(
+            "failed to compact {}: old files remain; the file LOG there has the cause",
+            self.state.path().display()
+        )))
+    }
+
+    /// Returns the names of the files that hold a table.
+    fn table_files(&self, table: Table) -> Result<BTreeSet<String>, Error> {
+        let files = self.state.live_files();
+        let files =
+            files.map_err(|error| db_error("list the files of", self.state.path(), &error))?;
+        let files = files.into_iter().filter(|file| file.column_family_name == table_name(table));
+        Ok(files.map(|file| file.name).collect())
+    }
+
     fn column_family(&self, table: Table) -> &ColumnFamily {
         // `open` creates all column families, so a missing one is a bug and not a disk failure.
         self.state.cf_handle(table_name(table)).expect("column family")
@@ -279,13 +313,8 @@ impl Engine for RocksDbEngine {
 
     fn compact(&self, location: RowLocation) -> Result<(), Error> {
         let RowLocation::State(table) = location else { return self.log()?.rewrite_live_rows() };
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.flush_state(true)?;
-        let all = (None::<&[u8]>, None::<&[u8]>);
-        self.state.compact_range_cf_opt(self.column_family(table), all.0, all.1, &options);
-        Ok(())
+        self.rewrite_table_files(table)
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -307,6 +336,24 @@ impl Engine for RocksDbEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_compaction_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(dir.path()).unwrap();
+        let (location, mut batch) = (RowLocation::State(Table::State), Batch::default());
+        for key in 0..1000_u32 {
+            engine.add(&mut batch, location, Change::Put(&key.to_be_bytes(), &[7; 100]));
+        }
+        engine.write_state(batch).unwrap();
+        engine.compact(location).unwrap();
+        let name = engine.table_files(Table::State).unwrap().pop_first().unwrap();
+        let path = dir.path().join(STATE_DIR).join(name.trim_start_matches('/'));
+        let file = fs::File::options().write(true).open(path).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, b"corrupt", 50_000).unwrap();
+        let error = engine.compact(location).unwrap_err().to_string();
+        assert!(error.contains("failed to compact"), "{error}");
+    }
 
     #[test]
     fn only_read_errors_count_as_corruption() {
