@@ -107,7 +107,7 @@ impl Passphrase {
 /// Reads a passphrase file, if one is given.
 pub fn read_passphrase_file(file: Option<&Path>) -> anyhow::Result<Option<Passphrase>> {
     let Some(file) = file else { return Ok(None) };
-    let text = std::fs::read_to_string(file);
+    let text = crate::stdx::text::read(file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
     Passphrase::from_file_content(&text).with_context(|| file.display().to_string()).map(Some)
 }
@@ -224,6 +224,9 @@ pub struct Reader<R> {
     header: Header,
     line: Vec<u8>,
     cipher: Option<SnapshotCipher>,
+    /// The passphrase after a byte order mark, which earlier releases read as a part of it. It is tried
+    /// if the first part does not decrypt.
+    legacy_passphrase: Option<Passphrase>,
 }
 
 impl<R: Read> Reader<R> {
@@ -244,7 +247,7 @@ impl<R: Read> Reader<R> {
         }
         let header = serde_json::from_slice(&line).context("the snapshot's header is corrupt")?;
         let checksum = Sha256::new().chain_update(first).chain_update(&line);
-        Ok(Self { input, checksum, header, line, cipher: None })
+        Ok(Self { input, checksum, header, line, cipher: None, legacy_passphrase: None })
     }
 
     pub fn header(&self) -> &Header {
@@ -256,6 +259,8 @@ impl<R: Read> Reader<R> {
     pub fn set_passphrase(&mut self, passphrase: &Passphrase) -> anyhow::Result<()> {
         if let Some(derivation) = &self.header.passphrase {
             self.cipher = Some(SnapshotCipher::new(passphrase.derive_key(derivation)?, &self.line));
+            let with_mark = ["\u{feff}".as_bytes(), &passphrase.0].concat();
+            self.legacy_passphrase = Some(Passphrase(with_mark));
         }
         Ok(())
     }
@@ -291,13 +296,15 @@ impl<R: Read> Reader<R> {
     /// Returns the snapshot's next part, decrypted but still compressed, or `None` at the end.
     pub fn read_compressed_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let Some(part) = self.read_raw_part()? else { return Ok(None) };
-        if self.header.passphrase.is_none() {
-            return Ok(Some(part));
-        }
+        let Some(derivation) = &self.header.passphrase else { return Ok(Some(part)) };
         let cipher = self.cipher.as_mut();
         let cipher = cipher.context("the snapshot is encrypted: use --passphrase-file")?;
         let number = cipher.next_part_number();
-        let opened = cipher.key.open(number, &cipher.header, &part);
+        let mut opened = cipher.key.open(number, &cipher.header, &part);
+        if let Some(legacy) = self.legacy_passphrase.take().filter(|_| opened.is_none()) {
+            cipher.key = legacy.derive_key(derivation)?;
+            opened = cipher.key.open(number, &cipher.header, &part);
+        }
         opened.map(Some).context(
             "wrong passphrase or corrupt snapshot (`clusterd snapshot inspect` verifies the \
              checksum)",
@@ -439,6 +446,13 @@ mod tests {
         Reader::open(&forged[..]).unwrap().verify().unwrap();
         assert!(read_all_parts(&forged, Some("open sesame")).is_err());
         assert!(Passphrase::from_file_content("\n").is_err());
+    }
+
+    #[test]
+    fn a_passphrase_that_included_a_byte_order_mark_still_decrypts() {
+        let old = Passphrase::from_file_content("\u{feff}words\r\n").unwrap();
+        let bytes = write_sample_snapshot(Some(&old));
+        assert_eq!(read_all_parts(&bytes, Some("words")).unwrap().len(), sample_parts().len());
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `source` | collects a snapshot's content and serves it for download |
 //! | `format` | the file format |
-//! | `storage`, `s3`, `http_client`, `chunks` | directory and bucket storage |
+//! | `storage`, `s3`, `chunks` | directory and bucket storage |
 //! | `schedule` | automatic snapshots |
 //! | `restore` | builds a data directory from a snapshot |
 //!
@@ -16,7 +16,6 @@ pub mod s3;
 
 mod chunks;
 pub mod format;
-mod http_client;
 pub mod restore;
 mod schedule;
 mod source;

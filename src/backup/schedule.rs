@@ -50,9 +50,13 @@ pub struct ScheduleConfig {
 
 /// Starts taking scheduled snapshots as the Raft leader of `term`, until `tasks` stop.
 pub fn start(source: Source, plan: ScheduleConfig, term: u64, tasks: &Tasks) {
-    tasks.spawn_loop("snapshots", RESTART, move || {
+    tasks.spawn("snapshots", RESTART, move |stop| {
         let (source, plan) = (source.clone(), plan.clone());
-        async move { run(&source, &plan, term).await }
+        async move {
+            let result = stop.run_until_cancelled(run(&source, &plan, term)).await;
+            plan.storage.abort_incomplete_uploads().await;
+            result.unwrap_or(Ok(()))
+        }
     });
 }
 
@@ -291,7 +295,10 @@ mod tests {
                 let response = service_fn(|request: Request<Incoming>| async move {
                     let code = if request.method() == Method::PUT { 200 } else { 403 };
                     let _ = request.into_body().collect().await;
-                    Response::builder().status(code).body(Full::<Bytes>::default())
+                    Response::builder()
+                        .status(code)
+                        .header("etag", "1")
+                        .body(Full::<Bytes>::default())
                 });
                 let _ = http1::Builder::new().serve_connection(TokioIo::new(tcp), response).await;
             }

@@ -91,7 +91,7 @@ impl Source {
         ];
         if let Some(path) = &self.config {
             // The configuration file is only for reference, so a snapshot without it is still complete.
-            match std::fs::read_to_string(path) {
+            match crate::stdx::text::read(path) {
                 Ok(text) => files.push((restore::CONFIG, text)),
                 Err(error) => {
                     tracing::warn!(?path, %error, "failed to add the configuration file to the snapshot")

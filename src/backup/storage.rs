@@ -150,6 +150,13 @@ impl Storage {
         }
     }
 
+    /// Cleans up after a [`Self::save`] whose future was dropped.
+    pub(crate) async fn abort_incomplete_uploads(&self) {
+        if let Self::Bucket(bucket) = self {
+            bucket.abort_incomplete_uploads().await;
+        }
+    }
+
     /// Opens a stored snapshot. The returned reader does blocking I/O.
     pub async fn open(&self, name: &Name) -> anyhow::Result<OpenedSnapshot> {
         match self {
@@ -178,7 +185,7 @@ impl Storage {
             |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
         let names: Vec<Name> = names.filter(is_candidate).collect();
         let mut deleted = Vec::new();
-        for group in names.chunk_by(|left, correct| left.cluster == correct.cluster) {
+        for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
             let old = &group[..group.len().saturating_sub(keep)];
             // Never delete the new snapshot: at equal revisions the order depends on the clock, so it may
             // sort before older ones.

@@ -1,16 +1,12 @@
 //! Snapshots end to end: taken from a running server, stored in a directory or a bucket, and restored as
 //! a server that existing clients accept.
-//!
-//! The bucket is served by moto (`pip install 'moto[server]'`). That test is skipped without it.
 
 use std::fs::File;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clusterd::client::kubeconfig;
 use clusterd::object::{Value, meta};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,8 +14,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
+use crate::support;
 use crate::support::wait::{text, within};
-use crate::support::{self, skipped};
+
+mod s3;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 /// Timeout for any wait; generous, for a loaded machine.
@@ -59,6 +57,12 @@ impl Host {
         command.args(line.split_whitespace()).env_remove("CLUSTERD_CONFIG").stdin(Stdio::null());
         command.env("KUBECONFIG", self.path("kubeconfig")).current_dir(self.dir.path());
         command.env("CLUSTERD_SNAPSHOT_DIR", self.path("kept"));
+        for (name, _) in std::env::vars_os() {
+            let upper = name.to_string_lossy().to_uppercase();
+            if upper.starts_with("AWS_") || upper.ends_with("_PROXY") {
+                command.env_remove(name);
+            }
+        }
         command
     }
 
@@ -278,86 +282,4 @@ fn scheduled_snapshots_are_taken_and_pruned() {
     assert!(listed.contains(&left[0]) && listed.contains(&location), "{listed}");
     run_with_config(&format!("snapshot restore {}", left[0]));
     assert!(host.path("new/store").exists());
-}
-
-/// An S3 mock server on loopback.
-struct Moto {
-    process: Child,
-    port: u16,
-}
-
-impl Moto {
-    pub fn start() -> Option<Self> {
-        let port = free_port();
-        let process = Command::new("moto_server")
-            .args(["-H", "127.0.0.1", "-p", &port.to_string()])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .ok()?;
-        let moto = Self { process, port };
-        eventually("moto answers", || TcpStream::connect(("127.0.0.1", port)).ok());
-        Some(moto)
-    }
-
-    /// Creates a bucket. moto accepts this request without a signature.
-    fn make_bucket(&self, name: &str) {
-        use std::io::{Read, Write};
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        let request = format!(
-            "PUT /{name} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nContent-Length: 0\r\n\
-             Connection: close\r\n\r\n",
-            self.port
-        );
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.contains(" 200 "), "{response}");
-    }
-}
-
-impl Drop for Moto {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-#[test]
-fn snapshots_can_be_stored_in_s3() {
-    let Some(moto) = Moto::start() else {
-        return skipped("no moto_server here (pip install 'moto[server]')");
-    };
-    moto.make_bucket("backups");
-    let mut host = Host::new();
-    let credentials = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n";
-    std::fs::write(host.path("credentials"), credentials).unwrap();
-    host.start("data", "kubeconfig", "");
-    // Add enough incompressible data to require a multipart upload.
-    for number in 0..8 {
-        let noise: Vec<u8> = (0..700_000).map(|_| rand::random::<u8>()).collect();
-        let data = json!({"noise": STANDARD.encode(noise)});
-        let secret = json!({"metadata": {"name": format!("noise-{number}")}, "data": data});
-        host.post("/api/v1/namespaces/default/secrets", secret);
-    }
-    let location = format!(
-        "--dir s3://backups/a/b?endpoint=http://127.0.0.1:{}&credentials=credentials",
-        moto.port
-    );
-    let name = host.must(&format!("snapshot save {location}"));
-    let name = name.trim();
-    let listed = host.must(&format!("snapshot ls {location}"));
-    assert!(listed.contains(name) && listed.contains(" kB"), "{listed}");
-    let report = host.must(&format!("snapshot inspect {name} {location}"));
-    assert!(report.contains("whole:       yes"), "{report}");
-    let before = host.json("ctl get secret noise-7 -o json");
-    host.stop();
-    host.must(&format!("snapshot restore {name} {location} --data-dir new"));
-    host.start("new", "kubeconfig.new", "");
-    assert_eq!(host.json("ctl get secret noise-7 -o json"), before);
-    host.must(&format!("snapshot delete {name} {location}"));
-    assert!(!host.must(&format!("snapshot ls {location}")).contains(name));
-    let wrong = text(&host.run(&format!("snapshot ls {}", location.replace("backups", "nowhere"))));
-    assert!(wrong.contains("NoSuchBucket"), "{wrong}");
-    host.stop();
 }

@@ -8,21 +8,23 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
+use futures::TryStreamExt;
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
+use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::host;
 use super::output::Output;
 use crate::api::kind::human_duration;
 use crate::backup::format::{Header, Reader, Writer, read_passphrase_file};
-use crate::backup::s3::blocking_body_reader;
-use crate::backup::storage::{Name, OpenedSnapshot, Storage, open_file};
+use crate::backup::storage::{Name, OpenedSnapshot, Producer, Storage, open_file};
 use crate::backup::{self, restore};
 use crate::client::http::{Http, status_from_response};
 use crate::config::LocalPaths;
 use crate::ctl::GlobalFlags;
 use crate::object::Value;
 use crate::object::time;
+use crate::roles::process::ShutdownSignals;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
@@ -162,7 +164,8 @@ async fn save(
     }
     // The snapshot is streamed to its destination, so the progress bar also covers an S3 upload.
     let bar = progress::byte_progress_bar("Saving snapshot", None);
-    let input = bar.wrap_read(blocking_body_reader(response));
+    let body = response.into_body().into_data_stream().map_err(std::io::Error::other);
+    let input = bar.wrap_read(SyncIoBridge::new(StreamReader::new(Box::pin(body))));
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
@@ -180,13 +183,31 @@ async fn save(
         }
         writer.end().map(drop)
     };
-    storage.save(&name, Box::new(copy)).await?;
+    save_until_interrupted(storage, &name, Box::new(copy)).await?;
     bar.finish_and_clear();
     output.print(&format!("{name}\n"), &json)?;
     if !output.is_json() {
         eprintln!("saved in {storage}");
     }
     Ok(())
+}
+
+/// Saves a snapshot. SIGINT and SIGTERM abort an upload to a bucket, so that no parts stay behind.
+async fn save_until_interrupted(
+    storage: &Storage,
+    name: &Name,
+    produce: Producer,
+) -> anyhow::Result<()> {
+    if matches!(storage, Storage::Directory(_)) {
+        return storage.save(name, produce).await;
+    }
+    let mut signals = ShutdownSignals::new()?;
+    tokio::select! {
+        saved = storage.save(name, produce) => return saved,
+        () = signals.next() => {}
+    }
+    storage.abort_incomplete_uploads().await;
+    anyhow::bail!("the upload was interrupted")
 }
 
 async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {

@@ -1,0 +1,240 @@
+//! Snapshot storage in an S3-compatible bucket, such as Amazon S3, SeaweedFS or MinIO.
+//!
+//! `object_store` signs and retries the requests. A snapshot's size is not known in advance, so it is
+//! sent as a multipart upload with only a few parts in memory; one that fits into a single part uses a
+//! plain PUT.
+
+mod credentials;
+mod location;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
+use object_store::multipart::MultipartStore;
+use object_store::path::Path as Key;
+use object_store::{BackoffConfig, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
+use parking_lot::Mutex;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use self::location::Location;
+use self::transport::{IsTruncated, Transport};
+use super::chunks::{self, Chunk};
+use super::storage::{OpenedSnapshot, Producer};
+
+/// Size of each part of a multipart upload. This is S3's minimum; an upload has at most 10,000 parts.
+const PART_BYTES: usize = 5 * 1024 * 1024;
+/// Maximum number of pages in a list. A page has up to 1,000 objects.
+const LIST_PAGES_MAX: usize = 1000;
+/// How often a request is repeated after a server error, throttling or a broken connection.
+const RETRIES_MAX: usize = 6;
+/// The time after a request's first attempt at which it is no longer repeated.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Timeout for aborting incomplete uploads, which must not hold up a shutdown.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of incomplete uploads that are remembered until they can be aborted.
+const INCOMPLETE_UPLOADS_MAX: usize = 16;
+
+/// A bucket and the key prefix of the snapshots in it.
+#[derive(Clone)]
+pub struct Bucket {
+    location: Arc<Location>,
+    /// How long the server may send nothing before a request is repeated.
+    stall_timeout: Duration,
+    /// The delay before the first repetition of a request. Later delays grow.
+    first_retry_delay: Duration,
+    /// The keys and IDs of the multipart uploads that failed or were cancelled.
+    incomplete_uploads: Arc<Mutex<Vec<(Key, String)>>>,
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}", self.location)
+    }
+}
+
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+impl Bucket {
+    /// Parses `s3://BUCKET/PREFIX?endpoint=URL&region=NAME&credentials=FILE&ca=FILE`.
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            location: Arc::new(Location::parse(text, env_var)?),
+            stall_timeout: Duration::from_secs(30),
+            first_retry_delay: Duration::from_millis(200),
+            incomplete_uploads: Arc::default(),
+        })
+    }
+
+    /// Creates a client for one operation, because the credentials may be rotated while a master runs.
+    async fn client(&self) -> anyhow::Result<AmazonS3> {
+        let this = self.clone();
+        tokio::task::spawn_blocking(move || this.build_client()).await?
+    }
+
+    fn build_client(&self) -> anyhow::Result<AmazonS3> {
+        let Location { name, url, region, credentials_file, ca_file, .. } = &*self.location;
+        let credentials = credentials::load(credentials_file.as_deref(), env_var)?;
+        let backoff =
+            BackoffConfig { init_backoff: self.first_retry_delay, ..BackoffConfig::default() };
+        let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
+        let builder = AmazonS3Builder::new()
+            // Without a provider, `object_store` would ask the cloud's instance metadata service.
+            .with_credentials(Arc::new(StaticCredentialProvider::new(credentials)))
+            .with_http_connector(Transport::new(url, ca_file.as_deref(), self.stall_timeout)?)
+            .with_retry(retry)
+            .with_region(region)
+            .with_bucket_name(name)
+            // This option makes it use the endpoint as it is, without appending the bucket name.
+            .with_virtual_hosted_style_request(true)
+            .with_endpoint(url)
+            // Not every server has the DeleteObjects operation.
+            .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
+        Ok(builder.build()?)
+    }
+
+    fn object_key(&self, name: &str) -> anyhow::Result<Key> {
+        Ok(Key::parse(format!("{}{name}", self.location.prefix))?)
+    }
+
+    /// Describes a failed request by its root cause. The outer errors only repeat that.
+    fn request_error(&self, action: &str, error: &object_store::Error) -> anyhow::Error {
+        let cause = anyhow::Chain::new(error).last().map(ToString::to_string).unwrap_or_default();
+        let cause = cause.trim_start_matches("Server returned non-2xx status code: ");
+        anyhow::anyhow!("cannot {action} {self} at {}: {}", self.location.url, cause.trim_end())
+    }
+
+    /// Returns the names and sizes of the objects directly under the prefix.
+    pub async fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
+        let (client, prefix) = (self.client().await?, &self.location.prefix);
+        let (mut found, mut page_token, mut tokens) = (Vec::new(), None, HashSet::new());
+        for _ in 0..LIST_PAGES_MAX {
+            let options = PaginatedListOptions {
+                page_token: page_token.take(),
+                delimiter: Some("/".into()),
+                ..PaginatedListOptions::default()
+            };
+            let filter = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
+            let page = client.list_paginated(filter, options).await;
+            let page = page.map_err(|error| self.request_error("list", &error))?;
+            found.extend(page.result.objects.iter().filter_map(|object| {
+                let key: &str = object.location.as_ref();
+                Some((key.strip_prefix(prefix.as_str())?.to_owned(), object.size))
+            }));
+            if !matches!(page.result.extensions.get(), Some(IsTruncated(true))) {
+                return Ok(found);
+            }
+            let next = page.page_token.unwrap_or_default();
+            ensure!(
+                !next.is_empty() && tokens.insert(next.clone()),
+                "cannot list {self}: the server truncated the list without a new continuation token"
+            );
+            page_token = Some(next);
+        }
+        bail!("cannot list {self}: it has too many objects; use a prefix only for snapshots")
+    }
+
+    /// Deletes an object from the bucket.
+    pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
+        let (client, key) = (self.client().await?, self.object_key(name)?);
+        client.delete(&key).await.map_err(|error| self.request_error("delete from", &error))
+    }
+
+    /// Starts downloading an object. The returned reader does blocking I/O, and resumes the download after
+    /// an interruption.
+    pub async fn open(&self, name: &str) -> anyhow::Result<OpenedSnapshot> {
+        let (client, key) = (self.client().await?, self.object_key(name)?);
+        let this = self.clone();
+        let describe = move |error| this.request_error("download from", &error);
+        let object = client.get(&key).await.map_err(&describe)?;
+        let size = Some(object.meta.size);
+        let body = object.into_stream().map_err(move |error| io::Error::other(describe(error)));
+        Ok(OpenedSnapshot { reader: Box::new(SyncIoBridge::new(StreamReader::new(body))), size })
+    }
+
+    /// Uploads the snapshot that `produce` writes as the object `name`. A caller that drops the future
+    /// should then call [`Self::abort_incomplete_uploads`].
+    pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
+        let (client, key) = (self.client().await?, self.object_key(name)?);
+        let mut chunks = chunks::spawn_producer(produce, PART_BYTES);
+        let first = chunks.recv().await.context("the snapshot writer produced no output")??;
+        let result = match chunks.recv().await.transpose()? {
+            None => {
+                let result = client.put(&key, first.into()).await;
+                result.map(drop).map_err(|error| self.request_error("upload to", &error))
+            }
+            Some(second) => {
+                let parts = stream::iter([Ok(first), Ok(second)]);
+                self.upload_parts(&client, &key, parts.chain(ReceiverStream::new(chunks))).await
+            }
+        };
+        self.abort_incomplete_uploads().await;
+        result
+    }
+
+    async fn upload_parts(
+        &self,
+        client: &AmazonS3,
+        key: &Key,
+        mut chunks: impl Stream<Item = Chunk> + Unpin,
+    ) -> anyhow::Result<()> {
+        let describe = |error: object_store::Error| self.request_error("upload to", &error);
+        let id = client.create_multipart(key).await.map_err(describe)?;
+        let mut guard = UploadGuard { bucket: self, upload: Some((key.clone(), id.clone())) };
+        let mut parts = Vec::new();
+        while let Some(chunk) = chunks.next().await {
+            let part = client.put_part(key, &id, parts.len(), chunk?.into()).await;
+            parts.push(part.map_err(describe)?);
+        }
+        client.complete_multipart(key, &id, parts).await.map_err(describe)?;
+        guard.upload = None;
+        Ok(())
+    }
+
+    /// Deletes the parts of failed and cancelled uploads. If that fails, the next call tries again.
+    pub(super) async fn abort_incomplete_uploads(&self) {
+        let abort = async {
+            let uploads = self.incomplete_uploads.lock().clone();
+            for (key, id) in uploads {
+                match self.client().await?.abort_multipart(&key, &id).await {
+                    Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(self.request_error("abort an upload to", &error)),
+                }
+                self.incomplete_uploads.lock().retain(|(_, other)| *other != id);
+            }
+            anyhow::Ok(())
+        };
+        let result = tokio::time::timeout(ABORT_TIMEOUT, abort).await;
+        if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::warn!(bucket = %self, "failed to abort an incomplete upload: {error:#}");
+        }
+    }
+}
+
+/// Records a multipart upload as incomplete when it is dropped.
+struct UploadGuard<'a> {
+    bucket: &'a Bucket,
+    /// The upload's key and ID, or `None` once it is complete.
+    upload: Option<(Key, String)>,
+}
+
+impl Drop for UploadGuard<'_> {
+    fn drop(&mut self) {
+        let mut uploads = self.bucket.incomplete_uploads.lock();
+        uploads.extend(self.upload.take());
+        if uploads.len() > INCOMPLETE_UPLOADS_MAX {
+            uploads.remove(0);
+        }
+    }
+}
