@@ -7,6 +7,7 @@
 //! | `format` | the file format |
 //! | `storage`, `s3`, `chunks` | directory and bucket storage |
 //! | `schedule` | automatic snapshots |
+//! | `upgrade` | snapshots before an upgrade |
 //! | `restore` | builds a data directory from a snapshot |
 //!
 //! Snapshots are downloaded through the API port, so the usual authentication and authorization apply and
@@ -20,6 +21,7 @@ pub mod restore;
 mod schedule;
 mod source;
 pub mod storage;
+pub(crate) mod upgrade;
 
 use std::path::Path;
 

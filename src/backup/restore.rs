@@ -132,6 +132,7 @@ fn stage_data_dir(
     make_dir(staging)?;
     let old = header.cluster_id.as_deref();
     let (node_id, cluster_id) = files::init_restored(staging, data, settings, old)?;
+    super::upgrade::record_executable(staging)?;
     let names: String = header.names.iter().map(|name| format!("{name}\n")).collect();
     write_secret(&staging.join(OLD_NAMES), &names)?;
     if let Some(text) = old_config {

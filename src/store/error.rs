@@ -57,8 +57,8 @@ pub enum Error {
     /// No quorum responded in time. For a write, the outcome is unknown.
     #[error("the store did not answer in time")]
     Timeout,
-    /// The request is malformed or exceeds a limit. Nothing was proposed.
-    #[error("invalid transaction: {0}")]
+    /// A transaction, membership change, peer message or configuration was rejected. Nothing was changed.
+    #[error("{0}")]
     Invalid(String),
     /// The transaction refers to a lease that does not exist. Nothing was changed.
     #[error("lease {0} does not exist")]
@@ -104,6 +104,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the error for a transaction that is malformed or exceeds a limit.
+    pub(super) fn invalid_txn(reason: String) -> Self {
+        Self::Invalid(format!("invalid transaction: {reason}"))
+    }
+
     /// Returns the error for a type tag that this release does not know, in data with a valid checksum.
     pub(super) fn unknown_tag(what: &str, tag: u8) -> Self {
         Self::UnsupportedVersion(format!("{what} {tag}"))
@@ -147,6 +152,14 @@ mod tests {
     #[derive(Debug, thiserror::Error)]
     #[error("write failed")]
     struct WriteError(#[source] std::io::Error);
+
+    #[test]
+    fn only_a_transaction_is_called_an_invalid_transaction() {
+        let error = Error::invalid_txn("empty key".to_owned());
+        assert_eq!(error.to_string(), "invalid transaction: empty key");
+        let error = crate::store::last_log_position(Path::new("/nonexistent")).unwrap_err();
+        assert_eq!(error.to_string(), "/nonexistent holds no store");
+    }
 
     #[test]
     fn disk_error_includes_operation_path_and_all_causes() {

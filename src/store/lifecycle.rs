@@ -281,7 +281,8 @@ impl Drop for CloseGuard {
     }
 }
 
-pub(super) fn lock_data_dir(dir: &Path) -> Result<File, Error> {
+/// Locks a store's directory against other processes until the returned file is closed.
+pub(crate) fn lock_data_dir(dir: &Path) -> Result<File, Error> {
     if let Some(what) =
         format::describe_unsupported_format(dir).io_context("read the format marker in", dir)?
     {

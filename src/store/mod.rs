@@ -80,6 +80,7 @@ use crate::stdx::tasks::Tasks;
 pub use config::Config;
 pub use encryption::keyring::{Encryption, encryption_of};
 pub use error::Error;
+pub(crate) use lifecycle::lock_data_dir;
 pub use members::{Consistency, Members, Progress};
 pub use recovery::corruption::quarantine;
 pub use recovery::export::{Export, Import};
@@ -113,6 +114,8 @@ use state::{expiry, lease};
 
 /// The number of bytes that one permit represents in the semaphore that limits in-flight proposals.
 const PERMIT_BYTES: usize = 1024;
+/// Timeout for replaying the log at startup.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle to the store. Clones are cheap and refer to the same store.
 #[derive(Clone)]
@@ -162,7 +165,7 @@ impl Store {
     /// durable and visible on this member. After [`Error::Unknown`] or [`Error::Timeout`] it may have
     /// been applied; after any other error it was not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnReply, Error> {
-        txn.validate_limits().map_err(Error::Invalid)?;
+        txn.validate_limits().map_err(Error::invalid_txn)?;
         self.require_version(version::version_required_by_txn(
             &txn.compares,
             &txn.success,
@@ -170,7 +173,7 @@ impl Store {
         ))?;
         let bytes = command::encode_txn(&txn);
         if bytes.len() > TXN_BYTES_MAX {
-            return Err(Error::Invalid(format!(
+            return Err(Error::invalid_txn(format!(
                 "its size of {} bytes exceeds the limit",
                 bytes.len()
             )));
@@ -251,6 +254,19 @@ impl Store {
             Ok(self.view(keyspace))
         };
         tokio::time::timeout(self.read_timeout, read).await.unwrap_or(Err(Error::Timeout))
+    }
+
+    /// Waits until this member has applied the entries that it knew to be committed at startup. Returns
+    /// false if it has no state and needs a snapshot from the leader.
+    pub(crate) async fn wait_for_log_replay(&self) -> Result<bool, Error> {
+        let mut applied = self.shared.applied.subscribe();
+        if *applied.borrow() == 0 {
+            return Ok(false);
+        }
+        let end = self.shared.replay_end.load(Ordering::Relaxed);
+        let replayed = applied.wait_for(|applied| *applied >= end);
+        let replayed = tokio::time::timeout(REPLAY_TIMEOUT, replayed).await;
+        replayed.map_err(|_| Error::Timeout)?.map(|_| true).map_err(|_| Error::Closed)
     }
 
     /// Returns the keyspace as of `revision`. Fails if the revision is compacted or in the future.

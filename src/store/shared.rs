@@ -148,6 +148,8 @@ pub(super) struct SharedStoreState {
     /// Identifies the cluster in peer messages.
     pub(super) cluster_tag: [u8; 8],
     pub(super) state: ArcSwap<State>,
+    /// The commit index at startup.
+    pub(super) replay_end: AtomicU64,
     pub(super) applied: watch::Sender<u64>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) members: watch::Sender<Members>,
@@ -205,6 +207,7 @@ impl SharedStoreState {
             members: watch::Sender::new(members),
             progress: Mutex::new(Vec::new()),
             consistency: watch::Sender::default(),
+            replay_end: AtomicU64::new(0),
             applied: watch::Sender::new(state.index),
             state: ArcSwap::from_pointee(state),
             leadership: watch::Sender::new(Leadership::default()),

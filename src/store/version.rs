@@ -84,7 +84,7 @@ impl Store {
             return Ok(());
         }
         Err(Error::Invalid(format!(
-            "it needs cluster version {version}: upgrade all masters, then run `clusterd member \
+            "this write needs cluster version {version}: upgrade all masters, then run `clusterd member \
              version --raise`"
         )))
     }
@@ -150,11 +150,22 @@ impl Store {
         Ok(reports())
     }
 
+    /// Returns the newest cluster version that all members have reported.
+    pub(crate) fn common_version(&self, reports: &Reports) -> u32 {
+        let supported = |id| reports.get(&id).copied().flatten().unwrap_or(INITIAL);
+        self.members().ids().map(supported).min().unwrap_or(INITIAL)
+    }
+
+    /// Makes this member act as a release that supports `version`.
+    #[cfg(test)]
+    pub(crate) fn set_supported_version(&self, version: u32) {
+        self.shared.supported_version.store(version, Ordering::Relaxed);
+    }
+
     /// Raises the cluster version to the newest one that all members have reported.
     pub(crate) async fn raise_cluster_version(&self, reports: &Reports) -> Result<(), Error> {
         let current = self.linearizable_view(SPACE).await?.get(CLUSTER_KEY.as_bytes());
-        let supported = |id| reports.get(&id).copied().flatten().unwrap_or(INITIAL);
-        let target = self.members().ids().map(supported).min().unwrap_or(INITIAL);
+        let target = self.common_version(reports);
         if target > self.cluster_version() {
             let equals = current.map_or(0, |entry| entry.mod_revision);
             let unchanged = Compare::ModRevision { key: CLUSTER_KEY.into(), equals };

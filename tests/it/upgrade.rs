@@ -69,6 +69,37 @@ fn data_of_the_previous_release_opens_whole_and_gets_the_new_features() {
 }
 
 #[test]
+fn the_first_start_of_a_new_release_saves_a_snapshot_to_roll_back_to() {
+    let mut host = host_with_old_data();
+    let saved = |host: &Host, data: &str| {
+        let listed = host.json(&format!("snapshot ls --dir {data}/upgrade-snapshots -o json"));
+        listed["snapshots"].as_array().unwrap().clone()
+    };
+    host.start("data", "kubeconfig", "");
+    host.must("ctl create configmap later");
+    host.stop();
+    host.start("data", "kubeconfig", "");
+    host.stop();
+    let [snapshot] = &saved(&host, "data")[..] else { panic!("expected exactly one snapshot") };
+    let file = format!("data/upgrade-snapshots/{}", snapshot["name"].as_str().unwrap());
+    let report = host.json(&format!("snapshot inspect {file} -o json"));
+    assert_eq!(report["encrypted"], true);
+
+    fs::rename(host.path("data/store"), host.path("store.newer")).unwrap();
+    let passphrase = "--passphrase-file data/pki/snapshot-passphrase";
+    host.must(&format!("snapshot restore {file} --data-dir data {passphrase}"));
+    host.start("data", "kubeconfig", "");
+    assert_eq!(host.json("ctl get configmap unflushed -o json")["data"]["a"], "b");
+    assert!(text(&host.run("ctl get configmap later")).contains("not found"));
+    host.stop();
+    assert_eq!(saved(&host, "data").len(), 1);
+
+    host.start("new", "kubeconfig", "");
+    host.stop();
+    assert!(saved(&host, "new").is_empty(), "a new cluster needs no snapshot");
+}
+
+#[test]
 fn data_of_a_newer_release_is_refused_and_left_unchanged() {
     let port = crate::snapshot::free_port();
     let server = format!("server --disable-agent --bind-address 127.0.0.1 --https-port {port}");

@@ -47,8 +47,8 @@ enum MemberSubcommand {
     },
     /// Show the cluster version and the newest version that each master supports
     Version {
-        /// Raise the cluster version to the newest that all masters support. This enables new data
-        /// formats and cannot be undone: older releases can no longer run a master
+        /// Raise the cluster version to the newest that all masters support, after saving a snapshot.
+        /// This enables new data formats: older releases can no longer run a master
         #[arg(long)]
         raise: bool,
     },
@@ -223,7 +223,11 @@ fn version_json(response: &Value) -> Value {
     let member = |member: &Value| json!({"name": member["name"], "id": member["id"], "supportedVersion": member["supports"]});
     let members: Vec<Value> =
         response["members"].as_array().into_iter().flatten().map(member).collect();
-    json!({"clusterVersion": response["clusterVersion"], "members": members})
+    let mut json = json!({"clusterVersion": response["clusterVersion"], "members": members});
+    if response["snapshot"].is_object() {
+        json["snapshot"] = response["snapshot"].clone();
+    }
+    json
 }
 
 /// Formats the member list.
@@ -259,6 +263,10 @@ fn version_table(response: &Value) -> anyhow::Result<String> {
         let (name, id) = (meta::text(member, &["name"]), meta::text(member, &["id"]));
         let supports = member["supports"].as_u64().map(|version| version.to_string());
         writeln!(table, "{name}\t{id}\t{}", supports.as_deref().unwrap_or("unknown"))?;
+    }
+    if response["snapshot"].is_object() {
+        let [master, path] = ["master", "path"].map(|key| meta::text(response, &["snapshot", key]));
+        writeln!(table, "The state before the version was raised is in {path} on {master}.")?;
     }
     Ok(String::from_utf8(table.into_inner()?)?)
 }

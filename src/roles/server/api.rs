@@ -39,7 +39,7 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
     });
     let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));
     let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
-        (version::PATH, Arc::new(version::VersionEndpoint(store.clone()))),
+        (version::PATH, Arc::new(super::open::version_endpoint(master))),
         (join::JOIN, join),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
         (backup::PATH, Arc::new(backup_source(master))),

@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::{Master, TaskGroups, advertised_url};
-use crate::api::masters::files::STORE;
+use super::{Master, TaskGroups, advertised_url, backup_source};
+use crate::api::masters::files::{STORE, has_store};
 use crate::api::masters::records::MemberRecord;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::pki;
 use crate::backup;
+use crate::backup::upgrade::{self, UpgradeSnapshots};
 use crate::config::Server;
 use crate::membership::addresses::AddressBook;
+use crate::membership::endpoints::version::VersionEndpoint;
 use crate::membership::member_state::{self, MemberState};
 use crate::membership::peers::{LocalMember, Peers};
 use crate::membership::tunnel::registry::NodeRegistry;
@@ -31,6 +33,7 @@ pub(super) async fn open_data_dir(
     crate::stdx::format::check_format_version(&options.data_dir.join(STORE))?;
     backup::finish_pending_restore(&options.data_dir)?;
     options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
+    let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
     let record = MemberRecord {
         name: options.node_name()?,
@@ -55,10 +58,37 @@ pub(super) async fn open_data_dir(
     // Open the PKI only while holding the store's lock, so that a second process cannot renew the
     // certificates of a running one.
     let pki = Arc::new(open_pki(&options, state.member, &clock)?);
-    peers.start(&store, &pki);
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let nodes = Arc::new(NodeRegistry::with_startup_grace());
-    Ok((Master { options, clock, store, objects, pki, nodes, peers }, state))
+    let master = Master { options, clock, store, objects, pki, nodes, peers };
+    if is_new {
+        upgrade::record_executable(&master.options.data_dir)?;
+    } else if let Err(error) = upgrade_snapshots(&master).save_if_executable_changed().await {
+        // A start changes no data format, and a master with a full disk has to run to free space.
+        tracing::warn!("failed to save an upgrade snapshot, starting without it: {error:#}");
+    }
+    master.peers.start(&master.store, &master.pki);
+    Ok((master, state))
+}
+
+fn upgrade_snapshots(master: &Master) -> UpgradeSnapshots {
+    UpgradeSnapshots {
+        source: backup_source(master),
+        data_dir: master.options.data_dir.clone(),
+        passphrase_file: master.options.snapshot_passphrase_file.clone(),
+    }
+}
+
+/// Returns the endpoint of `clusterd member version`.
+pub(super) fn version_endpoint(master: &Master) -> VersionEndpoint {
+    let snapshots = upgrade_snapshots(master);
+    VersionEndpoint {
+        store: master.store.clone(),
+        save_snapshot: Box::new(move || {
+            let snapshots = snapshots.clone();
+            Box::pin(async move { snapshots.save_latest_state().await })
+        }),
+    }
 }
 
 async fn open_store(

@@ -279,6 +279,7 @@ impl LogStore {
         // The commit index is only persisted with the next batch, so the flushed state may be ahead of
         // it. Everything that was applied was committed.
         hard_state.commit = hard_state.commit.max(applied.0);
+        shared.replay_end.store(hard_state.commit, std::sync::atomic::Ordering::Relaxed);
         let mut log = Self {
             disk,
             replay_end: hard_state.commit,

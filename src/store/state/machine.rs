@@ -358,7 +358,7 @@ fn apply_txn(
         });
     }
     // The proposing member has validated the transaction too, but may run a release with other limits.
-    txn.validate_limits().map_err(Error::Invalid)?;
+    txn.validate_limits().map_err(Error::invalid_txn)?;
     let (index, leases) = (state.index, &mut state.leases);
     let space = &mut state.spaces[txn.keyspace.index()];
     let mut conflicts = Vec::new();

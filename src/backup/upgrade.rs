@@ -1,0 +1,93 @@
+//! Snapshots that a master takes by itself, so that an upgrade can be undone: at the first start of a new
+//! executable, and before the cluster version is raised.
+//!
+//! They are always local, so that an upgrade does not depend on a bucket. They are always encrypted,
+//! because nobody asked for a copy of the Secrets on this disk.
+
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use super::format::{Passphrase, read_passphrase_file};
+use super::source::Source;
+use super::storage::Storage;
+use crate::api::pki::{read_secret, write_secret};
+use crate::stdx::{aead, ids};
+
+/// The directory of these snapshots within the data directory.
+const DIR: &str = "upgrade-snapshots";
+/// The generated passphrase within the data directory, for masters that have no passphrase configured.
+const GENERATED_PASSPHRASE: &str = "pki/snapshot-passphrase";
+/// The file in the data directory that identifies the executable that last ran on it.
+const LAST_EXECUTABLE: &str = "last-executable";
+/// The number of snapshots to keep.
+const RETAINED: usize = 5;
+
+/// Identifies the running executable by its size and the time at which it was installed. The version
+/// number is not enough, because builds from source share it.
+fn executable_id() -> anyhow::Result<String> {
+    let file = std::fs::metadata("/proc/self/exe").context("cannot inspect /proc/self/exe")?;
+    Ok(format!("{} {} {}\n", env!("CARGO_PKG_VERSION"), file.len(), file.ctime()))
+}
+
+/// Records that the running executable wrote the data in the directory `data`.
+pub(crate) fn record_executable(data: &Path) -> anyhow::Result<()> {
+    Ok(write_secret(&data.join(LAST_EXECUTABLE), &executable_id()?)?)
+}
+
+/// Takes the upgrade snapshots of one master.
+#[derive(Clone)]
+pub(crate) struct UpgradeSnapshots {
+    pub(crate) source: Source,
+    pub(crate) data_dir: PathBuf,
+    /// The value of `--snapshot-passphrase-file`.
+    pub(crate) passphrase_file: Option<PathBuf>,
+}
+
+impl UpgradeSnapshots {
+    /// Saves this master's local state if another executable ran on it last. It needs no quorum. Call it
+    /// before anything writes to the store.
+    pub(crate) async fn save_if_executable_changed(&self) -> anyhow::Result<()> {
+        if read_secret(&self.data_dir.join(LAST_EXECUTABLE))? == Some(executable_id()?) {
+            return Ok(());
+        }
+        if self.source.store.wait_for_log_replay().await? {
+            self.save(true).await?;
+        }
+        record_executable(&self.data_dir)
+    }
+
+    /// Saves a snapshot that includes every acknowledged write, and returns its path.
+    pub(crate) async fn save_latest_state(&self) -> anyhow::Result<PathBuf> {
+        self.save(false).await
+    }
+
+    async fn save(&self, stale: bool) -> anyhow::Result<PathBuf> {
+        let (passphrase_file, passphrase) = self.passphrase()?;
+        let snapshot = self.source.take(stale).await?;
+        let (name, dir) = (snapshot.name.clone(), self.data_dir.join(DIR));
+        let path = dir.join(name.to_string());
+        let storage = Storage::Directory(dir);
+        let write = move |out: &mut dyn Write| snapshot.write(out, Some(&passphrase));
+        storage.save(&name, Box::new(write)).await?;
+        let passphrase_file = passphrase_file.display();
+        tracing::info!(path = %path.display(), %passphrase_file, "saved an upgrade snapshot");
+        if let Err(error) = storage.prune(RETAINED, Some(&name)).await {
+            tracing::warn!("failed to prune old upgrade snapshots: {error:#}");
+        }
+        Ok(path)
+    }
+
+    /// Returns the configured passphrase or else the generated one, with the path of its file.
+    fn passphrase(&self) -> anyhow::Result<(PathBuf, Passphrase)> {
+        let generated = self.data_dir.join(GENERATED_PASSPHRASE);
+        if self.passphrase_file.is_none() && !generated.exists() {
+            write_secret(&generated, &ids::hex(&aead::random::<32>()))?;
+        }
+        let file = self.passphrase_file.clone().unwrap_or(generated);
+        let passphrase = read_passphrase_file(Some(&file))?.context("no passphrase")?;
+        Ok((file, passphrase))
+    }
+}
