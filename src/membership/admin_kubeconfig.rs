@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use super::discovery::MasterUrls;
 use crate::api::pki::{self, Pki};
 use crate::client::kubeconfig;
+use crate::stdx::files;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often to check for a renewed administrator certificate. Renewal happens months before expiry.
@@ -48,7 +49,7 @@ impl AdminKubeconfig {
                     // Manual edits to the kubeconfig are preserved until the generated content changes.
                     let text = kubeconfig.to_yaml();
                     if !masters.is_empty() && text != written {
-                        this.write_file(&kubeconfig)?;
+                        files::keep_permissions(&this.path, || this.write_file(&kubeconfig))?;
                         written = text;
                     }
                     tokio::select! {

@@ -22,6 +22,7 @@ mod identity;
 mod kubelet_port;
 mod masters;
 mod restore;
+mod rotation;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 /// Timeout for any wait; generous, for a loaded machine.

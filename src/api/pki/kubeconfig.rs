@@ -1,11 +1,12 @@
 //! Writes kubeconfig files for kubectl and `clusterd ctl`.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Identity, Result, files};
+use super::{Error, Identity, Result, files};
 use crate::client::kubeconfig::MASTERS;
 
 /// A kubeconfig with one cluster and one user.
@@ -54,7 +55,9 @@ pub fn write(path: &Path, kubeconfig: &Kubeconfig) -> Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty())
         && !parent.exists()
     {
-        files::make_dir(parent)?;
+        // The file's own mode decides who may read it.
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(parent);
+        created.map_err(|source| Error::File { path: parent.to_owned(), source })?;
     }
     let text = kubeconfig.to_yaml();
     if files::read(path)?.as_deref() == Some(text.as_str()) {

@@ -94,6 +94,11 @@ impl Leaf {
         matches!(self, Self::FrontProxy)
     }
 
+    /// Returns the file name of the CA that signs this certificate, without the extension.
+    pub(super) const fn issuer_stem(self) -> &'static str {
+        if self.is_front_proxy() { "front-proxy-ca" } else { "ca" }
+    }
+
     fn usages(self) -> Vec<ExtendedKeyUsagePurpose> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         match self {
@@ -151,15 +156,38 @@ impl Leaf {
         options: &Options,
         now: Timestamp,
     ) -> Result<CertificateParams> {
+        let (common_name, organization) = self.subject(options);
+        self.params_for_names(&common_name, organization, self.names(options), now)
+    }
+
+    /// Returns the parameters for reissuing a certificate with the same names, or `None` if it is corrupt.
+    pub(super) fn params_from_certificate(
+        self,
+        pem: &str,
+        now: Timestamp,
+    ) -> Option<CertificateParams> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let (_, old) = x509_parser::parse_x509_certificate(&der).ok()?;
+        let organization = old.subject().iter_organization().find_map(|name| name.as_str().ok());
+        let (common_name, sans) = (super::common_name(old.subject())?, certificate_sans(&old));
+        self.params_for_names(common_name, organization.unwrap_or_default(), sans, now).ok()
+    }
+
+    fn params_for_names(
+        self,
+        common_name: &str,
+        organization: &str,
+        sans: Vec<String>,
+        now: Timestamp,
+    ) -> Result<CertificateParams> {
         let mut params = CertificateParams::default();
-        for name in self.names(options) {
+        for name in sans {
             params.subject_alt_names.push(match name.parse::<IpAddr>() {
                 Ok(address) => SanType::IpAddress(address),
                 Err(_) => SanType::DnsName(name.as_str().try_into()?),
             });
         }
         set_validity(&mut params, now, LEAF_LIFETIME);
-        let (common_name, organization) = self.subject(options);
         params.distinguished_name = DistinguishedName::new();
         if !organization.is_empty() {
             params.distinguished_name.push(DnType::OrganizationName, organization);

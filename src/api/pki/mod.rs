@@ -6,11 +6,13 @@
 //! its SANs no longer cover the configuration. The next TLS handshake uses the new certificate.
 
 pub mod ca_hash;
+pub(crate) mod expiry;
 mod files;
 mod kubeconfig;
 mod leaf;
 pub mod member;
 pub mod request;
+pub(crate) mod rotation;
 mod shared;
 mod tls;
 

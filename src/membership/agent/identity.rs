@@ -1,8 +1,8 @@
 //! An agent's identity: its private key, its client certificate and the cluster CA.
 //!
-//! The key is never rotated, because the cluster identifies the machine by it. A token alone cannot claim
+//! Renewal keeps the key, because the cluster identifies the machine by it. A token alone cannot claim
 //! the name of an existing node, but the holder of the key can, however long it was offline (see
-//! `controllers::certificates`).
+//! `controllers::certificates`). Only [`super::rotation`] replaces the key.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -132,6 +132,11 @@ impl CertificateInfo {
         Some(Self { user, start, end })
     }
 
+    /// Returns the name of the node that the certificate was issued to.
+    pub(super) fn node_name(&self) -> Option<&str> {
+        self.user.strip_prefix(&node_user_name(""))
+    }
+
     /// Returns the time until the certificate is due for renewal, or `None` if it is due now.
     pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
@@ -256,7 +261,7 @@ pub fn read_token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
             Ok(Some(crate::stdx::text::read_utf8_or_utf16(std::io::stdin())?))
         }
         Some(path) => {
-            let read = std::fs::File::open(path).and_then(crate::stdx::text::read_utf8_or_utf16);
+            let read = crate::stdx::text::read(path);
             Ok(Some(read.with_context(|| format!("cannot read --token-file {}", path.display()))?))
         }
         None => Ok(std::env::var("CLUSTERD_TOKEN").ok().filter(|text| !text.is_empty())),

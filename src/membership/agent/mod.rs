@@ -3,6 +3,7 @@
 pub mod identity;
 pub mod join;
 pub mod masters;
+pub(crate) mod rotation;
 pub mod serving_certificate;
 
 use std::path::Path;
@@ -38,6 +39,7 @@ pub async fn load_or_bootstrap(
     name: &str,
     clock: &SharedClock,
 ) -> anyhow::Result<Arc<Identity>> {
+    rotation::install_pending_key(directory)?;
     if let CertificateState::Unusable(reason) = files.check_certificate(name, clock.now())? {
         let token = identity::read_token(token_file)?.with_context(|| {
             format!(
