@@ -1,0 +1,308 @@
+"""The steps and checks of scripts/upgrade-test. Runs as root in the first host's network namespace."""
+
+import http.client
+import itertools
+import json
+import os
+import re
+import ssl
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+STATE, OLD, NEW = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
+HERE = Path(__file__).parent
+MASTERS, AGENTS = [1, 2, 3], [4, 5]
+HOSTS = MASTERS + AGENTS
+NODE_PORT = 30080
+NAMESPACE = "/api/v1/namespaces/default"
+WAIT_SECONDS = 180
+READY_LOG_LINE = re.compile(rb"(server|agent) is ready|ready after")
+
+
+class CheckFailed(Exception):
+    """A check or a command failed."""
+
+
+def step(text: str) -> None:
+    print(f"\033[1m==> {text}\033[0m")
+
+
+def require(condition: object, message: str) -> None:
+    if not condition:
+        raise CheckFailed(message)
+
+
+def address(host: int) -> str:
+    return f"10.97.0.{host}"
+
+
+def host_dir(host: int) -> Path:
+    return STATE / "hosts" / f"host{host}"
+
+
+def dev_cluster(*arguments: str, executable: str = OLD, stdin: str = "") -> str:
+    command = [str(HERE.parent / "dev-cluster"), "--name", STATE.name, *arguments]
+    environment = os.environ | {"CLUSTERD_BIN": executable, "DEV_CLUSTER_DIR": str(STATE.parent)}
+    done = subprocess.run(command, env=environment, input=stdin, capture_output=True, text=True, check=False)
+    require(done.returncode == 0, f"{' '.join(arguments)}: {done.stderr}")
+    return done.stdout
+
+
+def on_host(host: int, *command: str, stdin: str = "") -> str:
+    return dev_cluster("exec", str(host), *command, stdin=stdin)
+
+
+def ctl(line: str, stdin: str = "") -> str:
+    return on_host(1, NEW, "ctl", *line.split(), stdin=stdin)
+
+
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline, error = time.monotonic() + WAIT_SECONDS, ""
+    while time.monotonic() < deadline:
+        try:
+            if condition():
+                return
+        except (CheckFailed, OSError, http.client.HTTPException) as failure:
+            error = f": {failure}"
+        time.sleep(0.5)
+    raise CheckFailed(f"timed out waiting until {what}{error}")
+
+
+def admin_tls_context() -> ssl.SSLContext:
+    pki = host_dir(1) / "data/pki"
+    context = ssl.create_default_context(cafile=pki / "ca.crt")
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.load_cert_chain(pki / "admin.crt", pki / "admin.key")
+    return context
+
+
+TLS = admin_tls_context()
+
+
+def api(master: int, method: str, path: str, body: object = None) -> Any:
+    connection = http.client.HTTPSConnection(address(master), 6443, context=TLS, timeout=30)
+    try:
+        content = None if body is None else json.dumps(body)
+        connection.request(method, path, content, {"Content-Type": "application/json"})
+        response = connection.getresponse()
+        text = response.read()
+        require(response.status < 300, f"{method} {path}: {response.status} {text!r}")
+        return json.loads(text)
+    finally:
+        connection.close()
+
+
+class Load:
+    """Writes through every master and requests the Service through every node, until it is stopped."""
+
+    def __init__(self) -> None:
+        self.acknowledged: dict[int, list[str]] = {master: [] for master in MASTERS}
+        self.responses = 0
+        self.failed_requests: list[str] = []
+        self.stopping = threading.Event()
+        self.threads = [threading.Thread(target=self.write, args=[one], daemon=True) for one in MASTERS]
+        self.threads.append(threading.Thread(target=self.request_service, daemon=True))
+        for thread in self.threads:
+            thread.start()
+
+    def write(self, master: int) -> None:
+        for number in itertools.count():
+            if self.stopping.wait(0.1):
+                return
+            name = f"write-{master}-{number}"
+            body = {"metadata": {"name": name, "labels": {"load": "true"}}, "data": {"value": name}}
+            try:
+                api(master, "POST", f"{NAMESPACE}/configmaps", body)
+            except (CheckFailed, OSError, http.client.HTTPException):
+                continue  # The write may or may not have happened.
+            self.acknowledged[master].append(name)
+
+    def request_service(self) -> None:
+        for host in itertools.cycle(HOSTS):
+            if self.stopping.wait(0.02):
+                return
+            connection = http.client.HTTPConnection(address(host), NODE_PORT, timeout=10)
+            try:
+                connection.request("GET", "/")
+                connection.getresponse().read()
+                self.responses += 1
+            except (OSError, http.client.HTTPException) as error:
+                self.failed_requests.append(f"{time.strftime('%T', time.gmtime())} host{host}: {error}")
+            finally:
+                connection.close()
+
+    def names(self) -> set[str]:
+        return set().union(*self.acknowledged.values())
+
+    def wait_for_writes(self) -> None:
+        before = {master: len(names) for master, names in self.acknowledged.items()}
+        wait_until(
+            "every master accepts writes",
+            lambda: all(len(self.acknowledged[master]) >= before[master] + 10 for master in MASTERS),
+        )
+
+    def check(self) -> None:
+        names = self.names()
+        for master in MASTERS:
+            lost = names - stored_writes(master)
+            require(not lost, f"host{master} lost acknowledged writes: {sorted(lost)[:10]}")
+        require(not self.failed_requests, f"requests to the Service failed: {self.failed_requests[:10]}")
+        require(all(thread.is_alive() for thread in self.threads), "the load has ended")
+        print(f"{len(names)} acknowledged writes are on every master; {self.responses} requests, none failed")
+
+    def stop(self) -> None:
+        self.stopping.set()
+        for thread in self.threads:
+            thread.join()
+
+
+def stored_writes(master: int) -> set[str]:
+    items = api(master, "GET", f"{NAMESPACE}/configmaps?labelSelector=load")["items"]
+    return {item["data"]["value"] for item in items}
+
+
+def pods() -> Any:
+    return api(1, "GET", f"{NAMESPACE}/pods")["items"]
+
+
+def running_containers() -> set[str]:
+    """Identifies every running container by its host, ID and start time, and every pod by its UID."""
+    found = set()
+    inspect = "docker ps -q | xargs -r docker inspect --format '{{.Name}} {{.Id}} {{.State.StartedAt}}'"
+    for host in HOSTS:
+        found |= {f"host{host} {line}" for line in on_host(host, "sh", "-c", inspect).splitlines()}
+    for pod in pods():
+        restarts = sum(status["restartCount"] for status in pod["status"].get("containerStatuses", []))
+        found.add(f"pod {pod['metadata']['uid']} {pod['status'].get('podIP')} restarts={restarts}")
+    return found
+
+
+def require_same_containers(expected: set[str]) -> None:
+    found = running_containers()
+    require(found == expected, f"gone: {sorted(expected - found)}; new: {sorted(found - expected)}")
+
+
+def container_roots() -> list[Path]:
+    """Returns the root directory of each pod's container, as seen through /proc."""
+    roots = []
+    for pod in pods():
+        host = int(pod["spec"]["nodeName"].removeprefix("host"))
+        container = pod["status"]["containerStatuses"][0]["containerID"].split("//")[1]
+        pid = on_host(host, "docker", "inspect", "--format", "{{.State.Pid}}", container).strip()
+        roots.append(Path(f"/proc/{(host_dir(host) / 'pid').read_text().strip()}/root/proc/{pid}/root"))
+    return roots
+
+
+def set_volume_sources(value: str) -> None:
+    items = [
+        {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, field: {"value": value}}
+        for kind, field in [("Secret", "stringData"), ("ConfigMap", "data")]
+    ]
+    ctl("apply -f -", "\n---\n".join(json.dumps(item) for item in items))
+
+
+def create_pods(name: str) -> None:
+    ctl("apply -f -", (HERE / "workload.yaml").read_text().replace("NAME", name))
+    ctl(f"rollout status daemonset/{name} --timeout={WAIT_SECONDS}s")
+    require(sum(pod["metadata"]["labels"]["set"] == name for pod in pods()) == len(HOSTS), "pods are missing")
+    for root in container_roots():
+        for volume in ["disk", "memory"]:
+            (root / volume / "file").write_text("kept")
+
+
+def check_pods_work(phase: str) -> None:
+    """Checks the volumes, logs, exec, DNS and readiness of pods that another release may have started."""
+    set_volume_sources(phase)
+    roots = container_roots()
+    files = [root / volume / "value" for root in roots for volume in ["secret", "config"]]
+    wait_until("pods see the new Secret and ConfigMap", lambda: all(f.read_text() == phase for f in files))
+    for root in roots:
+        for volume in ["disk", "memory"]:
+            require((root / volume / "file").read_text() == "kept", f"{root / volume} has changed")
+        require((root / "var/run/secrets/kubernetes.io/serviceaccount/token").read_text(), "no token")
+    for pod in pods():
+        name = pod["metadata"]["name"]
+        require("listening" in ctl(f"logs {name}"), f"{name} has lost its log")
+        require(" v1" in ctl(f"exec {name} -- /sample get http://web.default"), f"{name} got no response")
+    ctl(f"wait pods --all --for=condition=Ready --timeout={WAIT_SECONDS}s")
+
+
+def start(host: int, executable: str) -> None:
+    log = host_dir(host) / "clusterd.log"
+    offset = log.stat().st_size
+    dev_cluster("start", str(host), executable=executable)
+    wait_until(f"host{host} is ready", lambda: READY_LOG_LINE.search(log.read_bytes()[offset:]))
+
+
+def replace_executable(hosts: list[int], executable: str, load: Load) -> None:
+    before = running_containers()
+    for host in hosts:
+        print(f"host{host}")
+        dev_cluster("stop", str(host))
+        start(host, executable)
+        load.wait_for_writes()
+        require_same_containers(before)
+
+
+def restore_upgrade_snapshot() -> None:
+    """Follows docs/upgrades.md, with the snapshot of the master that was upgraded first."""
+    data = host_dir(1) / "data"
+    snapshots = list((data / "upgrade-snapshots").iterdir())
+    require(len(snapshots) == 1, f"expected one upgrade snapshot: {snapshots}")
+    for master in MASTERS:
+        dev_cluster("stop", str(master))
+        (host_dir(master) / "data/store").rename(host_dir(master) / "old-store")
+    passphrase = str(data / "pki/snapshot-passphrase")
+    on_host(1, OLD, "snapshot", "restore", str(snapshots[0]), "--passphrase-file", passphrase)
+    for master in MASTERS:
+        # Without a token file, dev-cluster creates a new token.
+        (host_dir(master) / "token").unlink(missing_ok=True)
+        start(master, OLD)
+
+
+def main() -> None:
+    step("Starting pods and load on the old release")
+    set_volume_sources("initial")
+    create_pods("old")
+    old_containers = running_containers()
+    load = Load()
+    load.wait_for_writes()
+    before_upgrade = set(load.acknowledged[1])
+
+    step("Upgrading")
+    replace_executable(MASTERS + AGENTS, NEW, load)
+    check_pods_work("upgraded")
+    require_same_containers(old_containers)
+    load.check()
+    after_upgrade = load.acknowledged[1][-1]
+    create_pods("new")
+    all_containers = running_containers()
+
+    step("Rolling back")
+    replace_executable(AGENTS + MASTERS, OLD, load)
+    check_pods_work("rolled-back")
+    require_same_containers(all_containers)
+    load.check()
+    load.stop()
+
+    step("Restoring the upgrade snapshot on the old release")
+    restore_upgrade_snapshot()
+    for master in MASTERS:
+        stored = stored_writes(master)
+        require(before_upgrade <= stored, f"host{master} lacks writes from before the upgrade")
+        require(after_upgrade not in stored, f"host{master} has writes from after the upgrade")
+    wait_until("only the pods from before the upgrade run", lambda: running_containers() == old_containers)
+    check_pods_work("restored")
+    step("Passed")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except CheckFailed as problem:
+        sys.exit(f"error: {problem}\nUPGRADE_TEST_KEEP=1 keeps the logs in {STATE}/hosts/*/clusterd.log")
