@@ -1,67 +1,51 @@
-//! Runs the authorizers for a request, and builds the 403 response.
+//! Runs the authorizers for a request.
 //!
 //! Requests from the network and from in-process clients both use this module.
 
+use super::audit;
 use super::authz::Decision;
+pub use super::authz::forbidden;
 use super::context::Attributes;
 use super::state::Api;
-use crate::object::Gvr;
-use crate::object::status::{Result, Status};
+use crate::object::status::Result;
 
 /// Calls each authorizer in order. The first that allows or denies decides.
 pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
+    match decide(api, attrs).await {
+        Ok(_) => Ok(()),
+        Err(reason) => Err(forbidden(attrs, &reason)),
+    }
+}
+
+/// Like [`authorize`], for the request's own attributes. The decision goes to the audit log.
+pub(crate) async fn authorize_and_audit(api: &Api, attrs: &Attributes) -> Result<()> {
+    let decision = decide(api, attrs).await;
+    if let Some(record) = audit::current_record() {
+        let (Ok(reason) | Err(reason)) = &decision;
+        record.record_authorization(decision.is_ok(), reason);
+    }
+    decision.map(drop).map_err(|reason| forbidden(attrs, &reason))
+}
+
+/// Returns the reason why a request is allowed, or as an error the reason why it is not.
+async fn decide(api: &Api, attrs: &Attributes) -> std::result::Result<String, String> {
     let mut reasons: Vec<String> = Vec::new();
     for authorizer in &api.authorizers {
         match authorizer.authorize(attrs).await {
-            Decision::Allow(_) => return Ok(()),
-            Decision::Deny(reason) => return Err(forbidden(attrs, &reason)),
+            Decision::Allow(reason) => return Ok(reason),
+            Decision::Deny(reason) => return Err(reason),
             Decision::NoOpinion(reason) if reason.is_empty() => {}
             Decision::NoOpinion(reason) => reasons.push(reason),
         }
     }
-    Err(forbidden(attrs, &reasons.join("\n")))
-}
-
-/// Builds a 403 with upstream's message.
-pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
-    let (user, verb) = (&attrs.user.name, &attrs.verb);
-    let (gvr, mut text) = match &attrs.gvr {
-        None => {
-            let text = format!("User {user:?} cannot {verb} path {:?}", attrs.path);
-            (Gvr::new("", "", ""), text)
-        }
-        Some(gvr) => {
-            let mut resource = gvr.resource.clone();
-            if !attrs.subresource.is_empty() {
-                resource.push('/');
-                resource.push_str(&attrs.subresource);
-            }
-            let scope = match attrs.namespace.as_str() {
-                "" => "at the cluster scope".to_owned(),
-                namespace => format!("in the namespace {namespace:?}"),
-            };
-            let text = format!(
-                "User {user:?} cannot {verb} resource {resource:?} in API group {:?} {scope}",
-                gvr.group
-            );
-            (gvr.clone(), text)
-        }
-    };
-    text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    if !reason.is_empty() {
-        text.push_str(": ");
-        text.push_str(reason);
-    }
-    if gvr.resource.is_empty() {
-        return Status::failure(403, "Forbidden", format!("forbidden: {text}"));
-    }
-    Status::forbidden(&gvr, &attrs.name, &text)
+    Err(reasons.join("\n"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::User;
+    use crate::object::Gvr;
     use std::sync::Arc;
 
     #[test]
@@ -90,5 +74,7 @@ mod tests {
             forbidden(&attrs, "").message,
             "forbidden: User \"x\" cannot get path \"/metrics\""
         );
+        attrs.path = "/<b>&".to_owned();
+        assert!(forbidden(&attrs, "").message.ends_with("\"/&lt;b&gt;&amp;\""));
     }
 }

@@ -128,6 +128,11 @@ pub fn failure(status: &Status) -> Reply {
 #[derive(Clone)]
 struct FailureStatusExtension(Status);
 
+/// Returns the Status of an error response built by [`failure`].
+pub(crate) fn failure_status(reply: &Reply) -> Option<&Status> {
+    reply.extensions().get::<FailureStatusExtension>().map(|extension| &extension.0)
+}
+
 /// Re-encodes an error response built by [`failure`] as protobuf. Other responses are unchanged.
 pub(crate) fn failure_to_protobuf(reply: &mut Reply) {
     if let Some(FailureStatusExtension(status)) =

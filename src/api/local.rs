@@ -3,19 +3,23 @@
 //! Its requests pass authorization and admission as a given user, so a controller has the same
 //! permissions inside and outside the process.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures::StreamExt;
 use tracing::{Instrument, Span};
 
-use super::authorize::authorize;
+use super::audit::{self, AuditRecord, AuditedRequest};
+use super::authorize::authorize_and_audit as authorize;
 use super::context::{Attributes, RequestContext, request_span};
 use super::handlers::{create, delete, deletecollection, get, list, patch, scale, update, watch};
 use super::kind::Subresource;
 use super::object_store;
+use super::router::Route;
 use super::state::{Api, Call};
 use super::{authn, body, custom, metrics, subresources, virtual_resources};
+use crate::client::http::{delete_body, list_path, path_with_write_options};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
 };
@@ -36,6 +40,50 @@ pub struct LocalClient {
 struct PendingLocalRequest {
     attributes: Attributes,
     context: RequestContext,
+}
+
+/// The tracing span and the audit record of a request.
+struct RequestScope {
+    span: Span,
+    record: Option<Arc<AuditRecord>>,
+}
+
+/// The options of a request, from which the audit log gets the query string.
+#[derive(Clone, Copy)]
+enum RequestQuery<'a> {
+    Empty,
+    List(&'a ListOptions),
+    Write(&'a WriteOptions),
+}
+
+impl RequestScope {
+    /// Runs a request's handler, and records its status for the audit log.
+    async fn run<T>(
+        &self,
+        success_code: u16,
+        handler: Pin<&mut (dyn Future<Output = Result<T>> + Send + '_)>,
+    ) -> Result<T> {
+        let record = self.record.as_ref();
+        let result = audit::with_record(record, handler).instrument(self.span.clone()).await;
+        if let Some(record) = record {
+            let success = || Status { code: success_code, ..Status::default() };
+            record.record_status(result.as_ref().err().cloned().unwrap_or_else(success));
+        }
+        result
+    }
+
+    /// Like [`Self::run`], and records the returned object too.
+    async fn run_for_object(
+        &self,
+        success_code: u16,
+        handler: Pin<&mut (dyn Future<Output = Result<Value>> + Send + '_)>,
+    ) -> Result<Value> {
+        let object = self.run(success_code, handler).await?;
+        if let Some(record) = &self.record {
+            record.record_response_object(&object);
+        }
+        Ok(object)
+    }
 }
 
 impl LocalClient {
@@ -68,8 +116,13 @@ impl LocalClient {
         }
     }
 
-    /// Creates an in-process request and the tracing span that it must run in.
-    fn begin_request(&self, target: &Target, verb: &str) -> (PendingLocalRequest, Span) {
+    /// Creates an in-process request and the scope that it must run in.
+    fn begin_request(
+        &self,
+        target: &Target,
+        verb: &str,
+        query: RequestQuery<'_>,
+    ) -> (PendingLocalRequest, RequestScope) {
         let attributes = self.request_attributes(target, verb);
         let context = RequestContext {
             id: ids::uid(),
@@ -80,7 +133,27 @@ impl LocalClient {
         let Attributes { gvr, subresource, namespace, name, .. } = &attributes;
         let span = request_span(&context.id, verb, gvr.as_ref(), subresource, namespace, name, "");
         span.record("user", self.user.name.as_str());
-        (PendingLocalRequest { attributes, context }, span)
+        let record = self.api.audit_log.get().map(|log| {
+            let request = AuditedRequest {
+                audit_id: context.id.clone(),
+                uri: request_uri(target, verb, query),
+                route: Route {
+                    verb: verb.to_owned(),
+                    gvr: gvr.clone(),
+                    namespace: namespace.clone(),
+                    name: name.clone(),
+                    subresource: subresource.clone(),
+                    rest: String::new(),
+                },
+                source_ips: Vec::new(),
+                user_agent: self.agent.clone(),
+                long_running: verb == "watch",
+            };
+            let record = AuditRecord::new(log, request);
+            record.record_authentication(Some(&*self.user));
+            record
+        });
+        (PendingLocalRequest { attributes, context }, RequestScope { span, record })
     }
 
     /// Authorizes an in-process request for a persisted resource.
@@ -111,6 +184,16 @@ impl LocalClient {
     }
 }
 
+/// Returns the path and query that the request would have over HTTP.
+fn request_uri(target: &Target, verb: &str, query: RequestQuery<'_>) -> String {
+    let path = || list_path(target, &ListOptions::default(), false);
+    match query {
+        RequestQuery::Empty => path(),
+        RequestQuery::List(options) => list_path(target, options, verb == "watch"),
+        RequestQuery::Write(options) => path_with_write_options(path(), options),
+    }
+}
+
 /// Checks an object against its schema, as for a request from the network.
 fn check_against_schema(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value> {
     if body.is_null() || body.is_object() {
@@ -124,7 +207,7 @@ fn check_against_schema(call: &Call, mut body: Value, options: &WriteOptions) ->
 #[async_trait]
 impl Client for LocalClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        let (request, span) = self.begin_request(target, "get");
+        let (request, scope) = self.begin_request(target, "get", RequestQuery::Empty);
         let handler = pin!(async move {
             if target.gvr.group == metrics::GROUP {
                 let PendingLocalRequest { attributes, context } = request;
@@ -135,11 +218,11 @@ impl Client for LocalClient {
             let object = object_store::decode(&get::get(&call, "").await?)?;
             if Self::is_scale(&call) { scale::of(&call, &object) } else { Ok(object) }
         });
-        handler.instrument(span).await
+        scope.run_for_object(200, handler).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let (request, span) = self.begin_request(target, "list");
+        let (request, scope) = self.begin_request(target, "list", RequestQuery::List(options));
         let handler = pin!(async move {
             if target.gvr.group == metrics::GROUP {
                 let PendingLocalRequest { attributes, context } = request;
@@ -156,21 +239,35 @@ impl Client for LocalClient {
                 items: page.items,
             })
         });
-        handler.instrument(span).await
+        let list = scope.run(200, handler).await?;
+        if let Some(record) = &scope.record {
+            record.record_response_list(&list);
+        }
+        Ok(list)
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let (request, span) = self.begin_request(target, "watch");
+        let (request, scope) = self.begin_request(target, "watch", RequestQuery::List(options));
         let handler = pin!(async move {
             let call = self.authorize_call(target, request, Some(options)).await?;
             watch::watch(&call, options).await
         });
-        handler.instrument(span).await
+        let events = scope.run(200, handler).await?;
+        Ok(match scope.record {
+            // The request is complete when the stream is dropped.
+            Some(record) => events
+                .inspect(move |_| {
+                    let _record = &record;
+                })
+                .boxed(),
+            None => events,
+        })
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let (request, span) = self.begin_request(target, "create");
+        let (request, scope) = self.begin_request(target, "create", RequestQuery::Write(options));
         let handler = pin!(async move {
+            audit::record_request_object(&body);
             if custom::find_stored_kind(&self.api, &target.gvr).await.is_none() {
                 let PendingLocalRequest { attributes, context } = request;
                 authorize(&self.api, &attributes).await?;
@@ -190,12 +287,13 @@ impl Client for LocalClient {
             let body = check_against_schema(&call, body, options)?;
             Ok(create::create(&call, body, options).await?.value)
         });
-        handler.instrument(span).await
+        scope.run_for_object(201, handler).await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let (request, span) = self.begin_request(target, "update");
+        let (request, scope) = self.begin_request(target, "update", RequestQuery::Write(options));
         let handler = pin!(async move {
+            audit::record_request_object(&body);
             let call = self.authorize_call(target, request, None).await?;
             if Self::is_scale(&call) {
                 return scale::write(&call, options, &|_| Ok(body.clone())).await;
@@ -203,7 +301,7 @@ impl Client for LocalClient {
             let body = check_against_schema(&call, body, options)?;
             Ok(update::update(&call, body, options).await?.value)
         });
-        handler.instrument(span).await
+        scope.run_for_object(200, handler).await
     }
 
     async fn patch(
@@ -213,20 +311,22 @@ impl Client for LocalClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        let (request, span) = self.begin_request(target, "patch");
+        let (request, scope) = self.begin_request(target, "patch", RequestQuery::Write(options));
         let handler = pin!(async move {
+            audit::record_request_object(&body);
             let call = self.authorize_call(target, request, None).await?;
             if Self::is_scale(&call) {
                 return scale::patch_scale(&call, kind, &body, options).await;
             }
             Ok(patch::patch(&call, kind, &body, options).await?.value)
         });
-        handler.instrument(span).await
+        scope.run_for_object(200, handler).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        let (request, span) = self.begin_request(target, "delete");
+        let (request, scope) = self.begin_request(target, "delete", RequestQuery::Empty);
         let handler = pin!(async move {
+            audit::record_request_options(|| delete_body(options));
             let call = self.authorize_call(target, request, None).await?;
             Ok(match delete::delete(&call, options).await? {
                 delete::Deleted::Ending(written) => written.value,
@@ -237,7 +337,7 @@ impl Client for LocalClient {
                 }
             })
         });
-        handler.instrument(span).await
+        scope.run_for_object(200, handler).await
     }
 
     async fn delete_collection(
@@ -246,11 +346,13 @@ impl Client for LocalClient {
         options: &DeleteOptions,
         which: &ListOptions,
     ) -> Result<()> {
-        let (request, span) = self.begin_request(target, "deletecollection");
+        let (request, scope) =
+            self.begin_request(target, "deletecollection", RequestQuery::List(which));
         let handler = pin!(async move {
+            audit::record_request_options(|| delete_body(options));
             let call = self.authorize_call(target, request, Some(which)).await?;
             deletecollection::delete(&call, options, which).await.map(drop)
         });
-        handler.instrument(span).await
+        scope.run(200, handler).await
     }
 }

@@ -40,8 +40,8 @@ const SUMMARY_PATH: &str = "/stats/summary?only_cpu_and_memory=true";
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml];
 
 /// Returns the requested resource: NodeMetrics or PodMetrics.
-fn requested_resource(attributes: &Attributes) -> Result<Virtual> {
-    let gvr = attributes.gvr.as_ref().filter(|gvr| gvr.version == "v1beta1");
+fn requested_resource(api: &Api, attributes: &Attributes) -> Result<Virtual> {
+    let gvr = attributes.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let found = match gvr.map(|gvr| gvr.resource.as_str()) {
         Some("nodes") if attributes.namespace.is_empty() => NODES,
         Some("pods") => PODS,
@@ -56,7 +56,7 @@ fn requested_resource(attributes: &Attributes) -> Result<Virtual> {
 /// Serves an authorized request to the metrics API.
 pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let Incoming { parts, query, attributes, context, .. } = incoming;
-    let one = requested_resource(&attributes)?;
+    let one = requested_resource(api, &attributes)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
     let negotiated = negotiate::accepted(&parts.headers, query.flag("pretty"), FORMATS)?;
     match attributes.verb.as_str() {
@@ -146,7 +146,7 @@ pub async fn read(
     attributes: &Attributes,
     context: &RequestContext,
 ) -> Result<Value> {
-    let one = requested_resource(attributes)?;
+    let one = requested_resource(api, attributes)?;
     let missing = || {
         let (resource, name) = match one.namespaced {
             true => ("podmetrics", format!("{}/{}", attributes.namespace, attributes.name)),
@@ -169,7 +169,7 @@ pub async fn find(
     context: &RequestContext,
     options: &ListOptions,
 ) -> Result<Vec<Value>> {
-    let one = requested_resource(attributes)?;
+    let one = requested_resource(api, attributes)?;
     let selectors = ListOptions {
         label_selector: options.label_selector.clone(),
         field_selector: options.field_selector.clone(),

@@ -22,6 +22,7 @@
 //! | [`handlers`], [`table`] | one file per verb; `write` is the write path |
 //! | `state`, [`authz`], [`admission`], `backend` | shared state, authorizers, plugins, webhook calls |
 //! | [`registry`], [`resources`], [`kind`], `custom` | the built-in and custom kinds |
+//! | `audit` | the audit log: policy, events, redaction and the log file |
 //! | [`authn`], [`pki`], [`allocate`], [`quota`] | credentials, certificates, IPs, ports and quota |
 //! | [`object_store`], [`objects`], [`storage`] | commits, read-only access and the key layout |
 //! | [`router`], [`query`], [`negotiate`], [`body`] | parsing of paths, queries and media types |
@@ -29,6 +30,7 @@
 pub mod admission;
 pub(crate) mod aggregation;
 pub mod allocate;
+pub(crate) mod audit;
 pub mod authn;
 mod authorize;
 pub mod authz;

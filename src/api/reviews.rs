@@ -10,7 +10,7 @@ use async_trait::async_trait;
 
 use super::admission::{Operation, Plugin, Request};
 use super::authn::Authentication;
-use super::authn::review::{self_subject_review, token_review};
+use super::authn::review::{review_any_token, self_subject_review};
 use super::authn::service_account::ServiceAccounts;
 use super::authz::{Authorization, review};
 use super::hooks::{CreateOnly, HookRequest, PostOnly};
@@ -52,7 +52,7 @@ impl CreateOnly for AuthReviewHandler {
         match self.review {
             AuthReviewKind::Token => {
                 let accounts = self.authentication.service_accounts();
-                token_review(&self.authentication, accounts.issuer(), object)
+                review_any_token(&self.authentication, accounts.issuer(), object).await
             }
             AuthReviewKind::SelfSubject => Ok(self_subject_review(user, hook_request.now)),
             AuthReviewKind::SubjectAccess => {

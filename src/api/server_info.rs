@@ -119,6 +119,9 @@ fn list_root_paths(api: &Api) -> Value {
 fn serve_metrics(api: Arc<Api>) -> Text {
     let mut out = String::new();
     Metrics::write(&api.request_metrics, &mut out);
+    if let Some(log) = api.audit_log.get() {
+        log.write_metrics(&mut out);
+    }
     for part in &api.metrics {
         part.write(&mut out);
     }

@@ -54,6 +54,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let format = negotiate::content(&parts.headers)?;
             let validation = options.field_validation.as_str();
             let (object, mut warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
+            super::audit::record_request_object(&object);
             let dry_run = options.dry_run;
             let object =
                 admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;

@@ -17,6 +17,8 @@ mod job;
 mod job_ttl;
 mod kubernetes_service;
 mod load_balancer;
+mod load_balancer_cleanup;
+pub(crate) mod manifests;
 mod namespace;
 mod node_ipam;
 mod node_lifecycle;
@@ -135,14 +137,24 @@ const API_SERVER: &str = "system:apiserver";
 const COLLECTOR: &str = "generic-garbage-collector";
 const MIRRORING: &str = "endpointslicemirroring-controller";
 
+/// Which of the controllers that `--disable` can turn off are enabled.
+#[derive(Clone, Copy)]
+pub(crate) struct OptionalControllers {
+    pub(crate) local_storage: bool,
+    pub(crate) load_balancer: bool,
+}
+
+const ALL_ENABLED: OptionalControllers =
+    OptionalControllers { local_storage: true, load_balancer: true };
+
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
-    controller_entries(context, true, tasks)
+    controller_entries(context, ALL_ENABLED, tasks)
 }
 
 fn controller_entries(
     context: &ControllerContext,
-    local_storage: bool,
+    optional: OptionalControllers,
     tasks: &Tasks,
 ) -> Vec<Entry> {
     let (informers, clock) = (&context.informers, || context.clock.clone());
@@ -181,11 +193,6 @@ fn controller_entries(
     all.extend(workload_controllers(context));
     all.extend([
         entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
-        entry(
-            "service-controller",
-            "",
-            LoadBalancerController::new(informers, context.servers.port),
-        ),
         entry("node-controller", "", NodeTaintController::new(informers, clock())),
         entry("node-controller", "", NodeLifecycle::new(informers, clock())),
         entry(
@@ -199,7 +206,11 @@ fn controller_entries(
         entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
     ]);
-    all.extend(volumes::all_volume_controllers(context, local_storage));
+    if optional.load_balancer {
+        let controller = LoadBalancerController::new(informers, context.servers.port);
+        all.push(entry(load_balancer_cleanup::ACCOUNT, "", controller));
+    }
+    all.extend(volumes::all_volume_controllers(context, optional.local_storage));
     all
 }
 
@@ -237,16 +248,20 @@ fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
 
 /// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    run_with_storage_option(context, true, tasks);
+    run_enabled(context, ALL_ENABLED, tasks);
 }
 
-/// Like [`run`], but the built-in volume provisioner can be disabled.
-pub(crate) fn run_with_storage_option(
+/// Like [`run`], but without the controllers that are disabled.
+pub(crate) fn run_enabled(
     context: &ControllerContext,
-    local_storage: bool,
+    optional: OptionalControllers,
     tasks: &Tasks,
 ) {
-    for Entry { user, component, controller } in controller_entries(context, local_storage, tasks) {
+    if !optional.load_balancer {
+        let user = format!("{ACCOUNTS}{}", load_balancer_cleanup::ACCOUNT);
+        load_balancer_cleanup::start((context.client_for)(&user), tasks);
+    }
+    for Entry { user, component, controller } in controller_entries(context, optional, tasks) {
         let client = (context.client_for)(&user);
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         driver::start(

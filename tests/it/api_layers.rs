@@ -23,6 +23,7 @@ const LAYERS: &[&[&str]] = &[
     &["allocate"],
     &["quota"],
     &["authn"],
+    &["audit"],
     // The shared state and the types that it holds. These depend on each other: `Api` holds the
     // registry and the admission plugins, and custom kinds and plugins call webhooks through `Api`.
     &[

@@ -46,6 +46,11 @@ impl Reinvocation {
         !self.second_pass || self.outdated.contains(id)
     }
 
+    /// Returns the number of this pass of mutating admission: 0 or 1.
+    pub(crate) fn round(&self) -> u8 {
+        u8::from(self.second_pass)
+    }
+
     /// Records that a policy or webhook was invoked, and whether it changed the object.
     pub(crate) fn record_invocation(&mut self, id: &str, if_needed: bool, changed: bool) {
         if changed {

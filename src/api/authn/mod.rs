@@ -1,12 +1,13 @@
 //! Authentication: maps credentials to a [`User`], or fails with 401.
 //!
-//! Client certificates are tried first, then bearer tokens (service account and bootstrap tokens). As
+//! Client certificates are tried first, then bearer tokens (service account, bootstrap and OIDC). As
 //! upstream, one failure does not end the search, so a valid token overrides an invalid certificate. The
 //! result is 401 only if credentials were presented and none was accepted. A request without credentials
 //! is anonymous, and may only read health and version.
 
 pub mod bootstrap_token;
 pub mod jwt;
+pub(crate) mod oidc;
 pub mod review;
 pub mod service_account;
 pub mod x509;
@@ -17,6 +18,7 @@ use async_trait::async_trait;
 use rustls::pki_types::CertificateDer;
 
 use self::bootstrap_token::BootstrapTokens;
+use self::oidc::OidcAuthenticator;
 use self::service_account::ServiceAccounts;
 use self::x509::Certificates;
 use super::objects::SharedObjects;
@@ -90,6 +92,7 @@ pub struct Authentication {
     certificates: Certificates,
     service_accounts: Arc<ServiceAccounts>,
     bootstrap_tokens: BootstrapTokens,
+    oidc: Option<OidcAuthenticator>,
 }
 
 impl Authentication {
@@ -105,7 +108,32 @@ impl Authentication {
             certificates: Certificates::new(pki.ca(), clock.clone())?,
             service_accounts: Arc::new(service_accounts),
             bootstrap_tokens: BootstrapTokens::new(objects, clock),
+            oidc: None,
         })
+    }
+
+    /// Also accepts the ID tokens of an OpenID Connect issuer.
+    pub(crate) fn with_oidc(self, oidc: Option<OidcAuthenticator>) -> Self {
+        Self { oidc, ..self }
+    }
+
+    /// Like [`Self::token`], but also for ID tokens, which may have to wait for their issuer's keys.
+    pub(crate) async fn authenticate_bearer(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> std::result::Result<Accepted, AuthnError> {
+        let (token, result) = (token.trim(), self.token(token, audiences));
+        let oidc = self.oidc.as_ref().filter(|oidc| result.is_err() && oidc.is_issuer_of(token));
+        let Some(oidc) = oidc else { return result };
+        // An ID token is valid for the API server only.
+        if !audiences.is_empty() && !audiences.iter().any(|it| it == self.service_accounts.issuer())
+        {
+            return result;
+        }
+        let user =
+            Box::pin(oidc.authenticate(token)).await.map_err(|error| format!("oidc: {error}"))?;
+        Ok(Accepted { user: mark_authenticated(user), audiences: Vec::new() })
     }
 
     /// Returns the issuer of service account tokens.
@@ -113,7 +141,7 @@ impl Authentication {
         self.service_accounts.clone()
     }
 
-    /// Authenticates a bearer token of any type, and adds the group `system:authenticated`.
+    /// Authenticates a service account or bootstrap token, and adds the group `system:authenticated`.
     pub fn token(
         &self,
         token: &str,
@@ -148,7 +176,7 @@ impl Authenticator for Authentication {
         }
         if let Some(token) = credentials.bearer.as_deref().filter(|token| !token.trim().is_empty())
         {
-            match self.token(token, &[]) {
+            match self.authenticate_bearer(token, &[]).await {
                 Ok(accepted) => return Ok(Some(accepted.user)),
                 Err(refusal) => failure = Some(refusal.0),
             }

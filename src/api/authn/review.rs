@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::Authentication;
+use super::{Accepted, Authentication, AuthnError};
 use crate::client::User;
 use crate::object::status::Result;
 use crate::object::{Map, Status, Value, meta, time};
@@ -23,18 +23,43 @@ pub fn user_info(user: &User) -> Value {
     Value::Object(info)
 }
 
-/// Handles the creation of a TokenReview.
+/// Handles the creation of a TokenReview of a service account or bootstrap token.
 pub fn token_review(authentication: &Authentication, issuer: &str, body: Value) -> Result<Value> {
-    let token = meta::text(&body, &["spec", "token"]);
+    let (token, wanted) = token_and_audiences(&body, issuer)?;
+    let result = authentication.token(token, &wanted);
+    with_review_status(body, result, &wanted, issuer)
+}
+
+/// Handles the creation of a TokenReview of any type of token.
+pub(crate) async fn review_any_token(
+    authentication: &Authentication,
+    issuer: &str,
+    body: Value,
+) -> Result<Value> {
+    let (token, wanted) = token_and_audiences(&body, issuer)?;
+    let result = authentication.authenticate_bearer(token, &wanted).await;
+    with_review_status(body, result, &wanted, issuer)
+}
+
+fn token_and_audiences<'a>(body: &'a Value, issuer: &str) -> Result<(&'a str, Vec<String>)> {
+    let token = meta::text(body, &["spec", "token"]);
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
-    let requested: Vec<String> = meta::at(&body, &["spec", "audiences"])
+    let requested: Vec<String> = meta::at(body, &["spec", "audiences"])
         .and_then(Value::as_array)
         .map(|list| list.iter().filter_map(Value::as_str).map(str::to_owned).collect())
         .unwrap_or_default();
-    let wanted = if requested.is_empty() { vec![issuer.to_owned()] } else { requested };
-    let status = match authentication.token(token, &wanted) {
+    Ok((token, if requested.is_empty() { vec![issuer.to_owned()] } else { requested }))
+}
+
+fn with_review_status(
+    body: Value,
+    result: std::result::Result<Accepted, AuthnError>,
+    wanted: &[String],
+    issuer: &str,
+) -> Result<Value> {
+    let status = match result {
         Err(refusal) => json!({"user": {}, "error": refusal.0}),
         Ok(accepted) => {
             // A token without audiences is valid for the API server only.

@@ -118,18 +118,14 @@ pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
             )
         }
     };
+    text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     if !reason.is_empty() {
         text.push_str(": ");
         text.push_str(reason);
     }
     match &attrs.gvr {
         Some(gvr) => Status::forbidden(gvr, &attrs.name, &text),
-        None => {
-            // Upstream names no resource for a non-resource URL: `User … cannot get path …`.
-            let mut status = Status::forbidden(&Gvr::new("", "", ""), "", &text);
-            status.message = format!("forbidden: {text}");
-            status
-        }
+        None => Status::failure(403, "Forbidden", format!("forbidden: {text}")),
     }
 }
 

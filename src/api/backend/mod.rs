@@ -3,6 +3,7 @@
 //! A Service is reached at one of its ready endpoints, through the tunnel to that endpoint's node, so a
 //! master needs neither the pod network nor Service proxy rules.
 
+mod fetch;
 mod pool;
 mod resolve;
 mod tls;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, Request, Uri, header};
 
+pub(crate) use self::fetch::JsonFetcher;
 pub(crate) use self::pool::Pool;
 use self::resolve::Destination;
 pub(crate) use self::resolve::{ResolveError, ServicePortRef};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
 
-use super::authorize::authorize;
 use super::identity::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED, add_group};
+use crate::api::authorize::authorize;
 use crate::api::context::Attributes;
 use crate::api::router::percent_decode;
 use crate::api::state::Api;

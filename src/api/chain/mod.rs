@@ -3,7 +3,8 @@
 //! 1. request ID, which is also the audit ID, and the `request` tracing span;
 //! 2. parsing of method, path and query ([`super::router`]);
 //! 3. panic recovery, which logs and returns a 500, and request metrics;
-//! 4. authentication ([`identity`]): certificate or token (401 if invalid), else anonymous;
+//! 4. authentication ([`identity`]): certificate or token (401 if invalid), else anonymous. The audit
+//!    policy applies to this user;
 //! 5. impersonation ([`impersonate`]), which is itself authorized;
 //! 6. the max-in-flight limit, unless the request is long-running;
 //! 7. authorization;
@@ -12,6 +13,7 @@
 //!
 //! The server's security depends on this order, so the steps are called in sequence in this file.
 
+mod audit;
 pub mod identity;
 pub mod impersonate;
 
@@ -25,7 +27,8 @@ use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 use tracing::{Instrument, Span};
 
-use super::authorize::authorize;
+use super::audit::{AuditRecord, with_record};
+use super::authorize::authorize_and_audit;
 use super::body::{self, Body, Reply};
 pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext, request_span};
@@ -36,7 +39,6 @@ use super::state::Api;
 use super::state::request_metrics;
 use crate::client::REVISION;
 use crate::object::status::{Result, Status};
-use crate::stdx::ids;
 use crate::stdx::limits::REQUEST_TIMEOUT;
 
 /// The client side of a connection.
@@ -50,29 +52,40 @@ pub struct Peer {
 
 /// Serves one request.
 pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> Reply {
-    let id = ids::uid();
+    let id = audit::audit_id(request.headers());
     let uri = request.uri().clone();
     let query = Query::parse(uri.query().unwrap_or(""));
     let named = query.selected_name();
     let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
     let long_running = is_long_running(&route, &query);
-    let info = RequestInfo { query, route: route.clone(), long_running };
+    let record = audit::begin(&api, &peer, &request, &id, &route, long_running);
+    let info = RequestInfo { query, route: route.clone(), long_running, record: record.as_deref() };
     let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
     let Route { verb, gvr, subresource, namespace, name, .. } = &route;
     let span = request_span(&id, verb, gvr.as_ref(), subresource, namespace, name, path);
-    let filters = std::pin::pin!(run_filters(&api, &peer, request, info, &id, &span));
-    let result = AssertUnwindSafe(filters).catch_unwind().instrument(span.clone()).await;
+    let result = {
+        let filters = std::pin::pin!(run_filters(&api, &peer, request, info, &id, &span));
+        let filters = with_record(record.as_ref(), filters);
+        AssertUnwindSafe(filters).catch_unwind().instrument(span.clone()).await
+    };
     let mut reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(status)) => body::failure(&status),
         Err(_) => {
             tracing::error!(parent: &span, audit_id = id, verb, path, "request handler panicked");
+            if let Some(record) = &record {
+                record.record_panic();
+            }
             let text = "This request caused apiserver to panic. Look in the logs for details.\n";
             body::reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", text)
         }
     };
+    if let Some(record) = record {
+        record
+            .record_reply(&mut reply, audit::responds_with_api_object(&api, &route, long_running));
+    }
     if needs_protobuf {
         body::failure_to_protobuf(&mut reply);
     }
@@ -83,7 +96,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     tracing::trace!(parent: &span, code = reply.status().as_u16(), ?latency, "sending response");
     let headers = reply.headers_mut();
     if let Ok(id) = HeaderValue::from_str(&id) {
-        headers.insert("audit-id", id);
+        headers.insert(audit::AUDIT_ID, id);
     }
     headers.insert(REVISION, HeaderValue::from(api.data.cached().revision()));
     let cache = HeaderValue::from_static("no-cache, private");
@@ -91,22 +104,23 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     reply
 }
 
-/// The parsed method, path and query.
-struct RequestInfo {
+/// The parsed method, path and query, and the audit record.
+struct RequestInfo<'a> {
     query: Query,
     route: Route,
     long_running: bool,
+    record: Option<&'a AuditRecord>,
 }
 
 async fn run_filters(
     api: &Arc<Api>,
     peer: &Peer,
     request: Request<Body>,
-    info: RequestInfo,
+    info: RequestInfo<'_>,
     id: &str,
     span: &Span,
 ) -> Result<Reply> {
-    let RequestInfo { query, route, long_running } = info;
+    let RequestInfo { query, route, long_running, record } = info;
     let (mut parts, body) = request.into_parts();
     let path = parts.uri.path();
     if api.is_holding_requests() && !identity::is_open(path) && !api.is_released_soon().await {
@@ -114,8 +128,14 @@ async fn run_filters(
             "this master is still starting; retry, or use another master",
         ));
     }
-    let user = identity::identify(api, peer, &parts.headers, path).await?;
-    let user = impersonate::impersonate(api, user, &parts.headers).await?;
+    let user = identity::identify(api, peer, &parts.headers, path).await;
+    if let Some(record) = record {
+        record.record_authentication(user.as_ref().ok());
+    }
+    let user = impersonate::impersonate(api, user?, &parts.headers).await?;
+    if let Some(record) = record {
+        record.record_effective_user(&user);
+    }
     span.record("user", user.name.as_str());
     identity::strip_credentials(&mut parts.headers);
 
@@ -135,7 +155,7 @@ async fn run_filters(
         field_selector: selector("fieldSelector").to_owned(),
         label_selector: selector("labelSelector").to_owned(),
     };
-    authorize(api, &attributes).await?;
+    authorize_and_audit(api, &attributes).await?;
 
     let agent = parts.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
     let context = RequestContext {

@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 
+use crate::api::body;
 use crate::api::state::Call;
 use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::status::{Result, Status};
@@ -36,9 +37,13 @@ pub(super) fn decode_apply_configuration(
     // YAML 1.1 scalars such as `yes` and `0644` are resolved by the type of their field.
     let typed = decode::json(bytes, root, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, root, Validation::Warn));
-    let has_no_unknown_fields =
-        |typed: &Decoded| typed.warnings.iter().all(|it| it.starts_with("duplicate"));
-    Ok(typed.ok().filter(has_no_unknown_fields).map_or(value, |typed| typed.value))
+    // `value` has no duplicate fields, so only an unknown field can fail its strict decoding.
+    let has_no_unknown_fields = |typed: &Decoded| {
+        typed.warnings.is_empty()
+            || decode::yaml(&body::to_bytes(&value), root, Validation::Strict).is_ok()
+    };
+    let typed = typed.ok().filter(has_no_unknown_fields);
+    Ok(typed.map_or(value, |typed| typed.value))
 }
 
 /// Adds line numbers to the YAML parser's duplicate key warnings. Returns the warnings unchanged unless a

@@ -25,6 +25,7 @@ pub mod write;
 
 use http::{HeaderValue, StatusCode};
 
+use super::audit;
 use super::body::{self, Body, Reply};
 use super::kind::Kind;
 use super::negotiate::{self, Format, NegotiatedFormat, Shape};
@@ -187,6 +188,7 @@ impl Request {
         for text in warnings {
             call.warn(text);
         }
+        audit::record_request_object(&value);
         Ok(value)
     }
 
@@ -206,8 +208,9 @@ impl Request {
                 decode_ignoring_kind(root, |root| decode::yaml(&bytes, root, Validation::Ignore))
             }
             Format::Protobuf => decode::protobuf(&bytes, &|_| root).map(|(_, value)| value),
-        };
-        value.map(Some)
+        }?;
+        audit::record_request_options(|| value.clone());
+        Ok(Some(value))
     }
 }
 

@@ -5,6 +5,7 @@
 
 use super::write::{self, Rules, Written};
 use super::{apply_body, check_and_prune, fields, validation_of};
+use crate::api::audit;
 use crate::api::state::Call;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::schema::decode::{self, Validation};
@@ -14,6 +15,15 @@ use crate::object::{Gvk, Value, patch};
 
 /// Decodes the request body of a PATCH.
 pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) -> Result<Value> {
+    decode_patch(call, kind, bytes, options).inspect(audit::record_request_object)
+}
+
+fn decode_patch(
+    call: &Call,
+    kind: PatchKind,
+    bytes: &[u8],
+    options: &WriteOptions,
+) -> Result<Value> {
     if kind == PatchKind::Apply {
         if options.field_manager.is_empty() {
             let reason = "is required for apply patch";

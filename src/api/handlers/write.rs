@@ -325,6 +325,8 @@ async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Res
         return Err(Status::conflict(&call.kind.gvr(), &call.attributes.name, &reason));
     }
     prepare::wipe_system_fields(&mut body);
+    // As upstream, `resourceVersion` is a precondition only if the object exists.
+    meta::remove(&mut body, &["metadata", "resourceVersion"]);
     prepare::check_name_and_namespace(call, &mut body)?;
     let written = Box::pin(self::create(&create, &body, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {

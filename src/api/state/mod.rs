@@ -9,8 +9,8 @@ pub(crate) mod max_in_flight;
 pub(crate) mod request_metrics;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
@@ -22,6 +22,7 @@ use self::max_in_flight::InFlightLimiter;
 use self::request_metrics::RequestMetrics;
 use super::admission::Plugin;
 use super::admission::webhook::Webhooks;
+use super::audit::AuditLog;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
 use super::hooks::{CreateOnly, PostOnly};
@@ -124,6 +125,7 @@ pub struct Api {
     pub(super) policies: super::admission::policy::Policies,
     pub(super) in_flight: InFlightLimiter,
     pub(super) request_metrics: RequestMetrics,
+    pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     extensions: parking_lot::Mutex<http::Extensions>,
     draining: AtomicBool,
     held: watch::Sender<bool>,
@@ -152,6 +154,7 @@ impl Api {
             policies: Default::default(),
             in_flight: InFlightLimiter::default(),
             request_metrics: RequestMetrics::default(),
+            audit_log: OnceLock::new(),
             extensions: parking_lot::Mutex::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
@@ -162,6 +165,11 @@ impl Api {
     /// caches and connection pools here, so that this module need not depend on their types.
     pub(super) fn get_or_init_extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
+    }
+
+    /// Writes all later requests to `log`, as its policy selects.
+    pub(crate) fn enable_audit_log(&self, log: Arc<AuditLog>) {
+        self.audit_log.get_or_init(|| log);
     }
 
     /// Restricts network clients to the health and version endpoints until [`Api::release`]. A master

@@ -1,32 +1,48 @@
 //! Assembles the API server and the in-process clients of it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 
+use super::disable::{self, DisableOptions};
 use super::{Master, advertised_url, backup_source, components};
-use crate::api::authn::Authentication;
+use crate::api::authn::oidc::{FetchJson, OidcAuthenticator, OidcConfig};
+use crate::api::authn::{Authentication, MASTERS};
 use crate::api::authz::{Authorization, Authorizer};
+use crate::api::backend::JsonFetcher;
 use crate::api::local::LocalClient;
 use crate::api::object_store::ObjectStore;
 use crate::api::server::Endpoint;
 use crate::api::server::{Api, Check, Parts};
-use crate::api::{admission, aggregation, bootstrap, resources, reviews};
+use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews};
 use crate::backup;
 use crate::client::{SharedClient, User};
-use crate::controllers::{Kinds, ServedKind};
+use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::membership::endpoints::{join, members, version};
 use crate::membership::{alarms, encryption, endpoints};
 use crate::roles::settings;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
-pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Api>> {
+pub(super) fn build_api(
+    master: &Master,
+    disabled: &DisableOptions,
+    oidc: Option<(OidcConfig, JsonFetcher)>,
+    tasks: &Tasks,
+) -> anyhow::Result<Arc<Api>> {
     let Master { options, clock, store, objects, pki, .. } = master;
     let node_rules = bootstrap::rules_of_default("system:node").map_err(anyhow::Error::msg)?;
     let authentication =
         Authentication::new(pki, &options.cluster_domain, objects.clone(), clock.clone());
-    let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?);
+    let built_api = Arc::new(OnceLock::new());
+    let oidc = oidc.map(|(config, fetcher)| {
+        OidcAuthenticator::new(config, fetch_through(&built_api, fetcher), clock.clone(), tasks)
+    });
+    let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?.with_oidc(oidc));
+    let mut virtuals = resources::VIRTUAL.to_vec();
+    if disabled.contains(disable::METRICS_SERVER) {
+        virtuals.retain(|resource| resource.gvk.0 != metrics::GROUP);
+    }
     let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
     let authorizer: Arc<dyn Authorizer> = authorization.clone();
     let plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
@@ -45,10 +61,10 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         (backup::PATH, Arc::new(backup_source(master))),
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
-    Ok(Api::new(Parts {
+    let api = Api::new(Parts {
         data: ObjectStore::new(store.clone()),
         kinds: resources::all(),
-        virtuals: resources::VIRTUAL.to_vec(),
+        virtuals,
         create_only: reviews::create_only(&authentication, &authorization),
         post_only: reviews::post_only(&authentication, plugins.clone()),
         authenticator: authentication.clone(),
@@ -61,7 +77,22 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         metrics: vec![Arc::new(alarms::AlarmMetrics(store.clone()))],
         clock: clock.clone(),
         tasks: tasks.clone(),
-    }))
+    });
+    built_api.get_or_init(|| Arc::downgrade(&api));
+    Ok(api)
+}
+
+/// Returns a function that fetches through the API server's backend connections. The server is built
+/// after its authenticators, so it is looked up at each call.
+fn fetch_through(api: &Arc<OnceLock<Weak<Api>>>, fetcher: JsonFetcher) -> FetchJson {
+    let (api, fetcher) = (api.clone(), Arc::new(fetcher));
+    Arc::new(move |url: String| {
+        let (api, fetcher) = (api.get().and_then(Weak::upgrade), fetcher.clone());
+        Box::pin(async move {
+            let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
+            fetcher.get(&api, &url).await
+        })
+    })
 }
 
 /// Readiness check that passes while the store can serve linearizable reads, which needs a leader.
@@ -91,6 +122,8 @@ pub(super) fn component_client_factory(api: &Arc<Api>) -> components::Clients {
             user = crate::api::authn::service_account::user(namespace, account, "");
         } else if name.starts_with("system:node:") {
             user.groups.push("system:nodes".to_owned());
+        } else if name == manifests::USER {
+            user.groups.push(MASTERS.to_owned());
         }
         let agent = name.rsplit(':').next().unwrap_or(name).to_owned();
         let client = LocalClient::new(api.clone(), user, agent);

@@ -10,13 +10,14 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::disable;
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::masters::records;
 use crate::api::objects::SharedObjects;
 use crate::client::SharedClient;
 use crate::config::Server;
-use crate::controllers::{self, ClientFor, ControllerContext};
+use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers, manifests};
 use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, token, tunnel};
@@ -30,13 +31,6 @@ use crate::{backup, runtime, scheduler};
 /// Creates an API client for the named user. If a Raft term is given, the client's writes are fenced:
 /// they fail once that term has ended.
 pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
-
-/// A built-in feature that `--disable` turns off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Feature {
-    /// The StorageClass local-path and its provisioner
-    LocalStorage,
-}
 
 /// The clients, stores and configuration that a master's components need.
 #[derive(Clone)]
@@ -90,7 +84,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 9] = [
+const ALL: [(&str, Placement, Start); 10] = [
     ("default objects", Placement::Leader, |deps, _| Box::pin(create_default_objects(deps))),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
@@ -108,6 +102,7 @@ const ALL: [(&str, Placement, Start); 9] = [
         ))
     }),
     ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
+    ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
     ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
 ];
 
@@ -168,11 +163,11 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         cluster_cidr: deps.options.cluster_cidr,
         sign: deps.sign.clone(),
     };
-    controllers::run_with_storage_option(
-        &context,
-        !deps.additional.disable.contains(&Feature::LocalStorage),
-        tasks,
-    );
+    let optional = OptionalControllers {
+        local_storage: !deps.additional.disable.contains(disable::LOCAL_STORAGE),
+        load_balancer: !deps.additional.disable.contains(disable::SERVICE_LB),
+    };
+    controllers::run_enabled(&context, optional, tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
 }
@@ -221,6 +216,27 @@ async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Re
         recorder,
         tasks,
     );
+    Ok(())
+}
+
+/// Starts applying this master's manifest directory.
+async fn start_manifests(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let (store, name) = (deps.store.clone(), deps.options.node_name()?);
+    let client = deps.client(manifests::USER);
+    deps.additional.disable.log_unused_names(&deps.options.data_dir).await;
+    let context = manifests::ManifestsContext {
+        data_dir: deps.options.data_dir.clone(),
+        disabled: deps.additional.disable.manifest_names(),
+        current_masters: Arc::new(move || {
+            let masters = records::list(&store).into_values();
+            masters.filter(|master| !master.removed).map(|master| master.name).collect()
+        }),
+        recorder: Recorder::new(client.clone(), deps.clock.clone(), tasks, "manifests", &name),
+        master: name,
+        client,
+        kinds: deps.kinds.clone(),
+    };
+    manifests::start(context, tasks);
     Ok(())
 }
 

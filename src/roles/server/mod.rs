@@ -4,9 +4,12 @@
 //! component starts. `/readyz` succeeds only after the default objects exist.
 
 mod api;
+mod audit;
 pub(super) mod components;
+mod disable;
 mod etcd;
 mod listeners;
+mod oidc;
 mod open;
 pub mod options;
 
@@ -22,6 +25,7 @@ use self::api::{build_api, component_client_factory, served_kinds};
 use self::components::Placement;
 use self::listeners::{api_tls_config, kubelet_listener, listen};
 use self::open::open_data_dir;
+use crate::api::audit::AuditLog;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
@@ -138,6 +142,8 @@ async fn start(
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
     let plan = snapshot_schedule_config(&options)?;
+    let oidc = additional.oidc.load(&options.cluster_domain)?;
+    let audit = additional.audit.open()?;
     let socket = listen(&options, options.https_port, "--https-port").await?;
     let kubelet = match options.disable_agent || options.kubelet_port == 0 {
         true => None,
@@ -146,7 +152,11 @@ async fn start(
     let etcd = etcd::listen(options.etcd_listen).await?;
     let (master, state) = open_data_dir(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
-    let api = build_api(&master, tasks)?;
+    let api = build_api(&master, &additional.disable, oidc, tasks)?;
+    if let Some((policy, file)) = audit {
+        // The writer stops after the components, so that it still gets their last requests.
+        api.enable_audit_log(AuditLog::start(policy, file, master.clock.clone(), &groups.storage));
+    }
     pki.spawn_renewal(tasks);
     aggregation::start(&api, pki.clone());
     // Listen before startup has finished: reaching a quorum may require peer connections.

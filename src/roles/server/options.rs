@@ -2,17 +2,22 @@
 
 use clap::Args;
 
-use super::components::Feature;
+use super::audit::AuditOptions;
+use super::disable::DisableOptions;
+use super::oidc::OidcOptions;
 use crate::runtime::options::KubeletOptions;
 
 /// The server's flags that are not part of the public configuration type.
 #[derive(Args, Clone, Debug)]
 pub struct AdditionalOptions {
-    /// Built-in features to disable; use the same list on every master
-    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
-    pub disable: Vec<Feature>,
+    #[command(flatten)]
+    pub disable: DisableOptions,
     #[command(flatten)]
     pub machine: crate::config::MachineOptions,
     #[command(flatten)]
     pub kubelet: KubeletOptions,
+    #[command(flatten)]
+    pub audit: AuditOptions,
+    #[command(flatten)]
+    pub oidc: OidcOptions,
 }

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use self::checks::Pod;
 use self::policy::{Policy, VersionedLevel, evaluate, format_violations, is_stricter};
 use super::{Operation, Plugin, Request, list_at_path};
+use crate::api::audit;
 use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
@@ -150,7 +151,7 @@ impl Plugin for PodSecurity {
             return Ok(());
         }
         let Some((pod, is_pod)) = pod_or_template(request) else { return Ok(()) };
-        let Policy { enforce, warn: standard } =
+        let Policy { enforce, warn: standard, .. } =
             self.namespace_policy(&request.attributes.namespace);
         // Skip the warning if the pod is about to be rejected.
         let will_be_rejected = is_pod && !evaluate(enforce, &to_check_input(pod)).is_empty();
@@ -167,11 +168,17 @@ impl Plugin for PodSecurity {
         if request.is("", "namespaces") {
             return check_labels(request);
         }
-        let Some((pod, true)) = pod_or_template(request) else { return Ok(()) };
-        if request.old.as_deref().is_some_and(|old| !is_significant_update(pod, old)) {
+        let Some((pod, is_pod)) = pod_or_template(request) else { return Ok(()) };
+        if is_pod && request.old.as_deref().is_some_and(|old| !is_significant_update(pod, old)) {
             return Ok(());
         }
-        let standard = self.namespace_policy(&request.attributes.namespace).enforce;
+        let policy = self.namespace_policy(&request.attributes.namespace);
+        annotate_audit_violations(policy.audit, pod);
+        if !is_pod {
+            return Ok(());
+        }
+        let standard = policy.enforce;
+        audit::annotate("pod-security.kubernetes.io/enforce-policy", || standard.to_string());
         let violations = evaluate(standard, &to_check_input(pod));
         if violations.is_empty() {
             return Ok(());
@@ -180,6 +187,20 @@ impl Plugin for PodSecurity {
         let message =
             format!("violates PodSecurity {standard:?}: {}", format_violations(&violations));
         Err(request.forbidden(message))
+    }
+}
+
+/// Adds a pod's or template's violations of the namespace's audit level to the audit log.
+fn annotate_audit_violations(standard: VersionedLevel, pod: &Value) {
+    if !audit::is_recording() {
+        return;
+    }
+    let violations = evaluate(standard, &to_check_input(pod));
+    if !violations.is_empty() {
+        let (standard, details) = (standard.to_string(), format_violations(&violations));
+        audit::annotate("pod-security.kubernetes.io/audit-violations", || {
+            format!("would violate PodSecurity {standard:?}: {details}")
+        });
     }
 }
 

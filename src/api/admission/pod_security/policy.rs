@@ -46,6 +46,8 @@ impl fmt::Display for VersionedLevel {
 pub(super) struct Policy {
     /// The level whose violation gets a pod rejected.
     pub(super) enforce: VersionedLevel,
+    /// The level whose violation is noted in the audit log.
+    pub(super) audit: VersionedLevel,
     /// The level whose violation produces a warning.
     pub(super) warn: VersionedLevel,
 }
@@ -100,8 +102,7 @@ pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
     };
     // An invalid level means restricted for enforce, and privileged for audit and warn.
     let enforce = standard("enforce", Level::Restricted);
-    // Audit annotations are not recorded yet, but the label is still validated.
-    standard("audit", Level::Privileged);
+    let audit = standard("audit", Level::Privileged);
     let mut warn = standard("warn", Level::Privileged);
     let enforced = text("enforce").and_then(parse_level).is_some();
     if text("warn").is_none() && enforced && enforce.level > warn.level {
@@ -110,7 +111,7 @@ pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
             warn.minor = enforce.minor;
         }
     }
-    (Policy { enforce, warn }, errors)
+    (Policy { enforce, audit, warn }, errors)
 }
 
 /// Returns the pod's violations of a Pod Security level.

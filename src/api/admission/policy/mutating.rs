@@ -5,6 +5,7 @@ use super::evaluate::CelInput;
 use super::{Denial, Invocation, MUTATING, forbidden};
 use crate::api::admission::chain::{AdmissionContext, Reinvocation};
 use crate::api::admission::{Request, review};
+use crate::api::audit;
 use crate::object::cel::{COST_BUDGET, Evaluator};
 use crate::object::patch::{configuration, json};
 use crate::object::schema::{self, decode};
@@ -58,6 +59,10 @@ async fn invoke_policy(
     let scope = programs.compiler.cel_declarations();
     let namespace = programs.load_namespace_object(cx, request).await?;
     let fail = |request: &Request, cause| {
+        // An evaluation error can quote the parameter.
+        if param["kind"] == "Secret" {
+            audit::mark_as_handling_secrets();
+        }
         reject_if_denied(request, policy.apply_failure_policy(Some(binding), cause, "Invalid"))
     };
     let mut changed = false;

@@ -1,10 +1,15 @@
 //! Runs ValidatingAdmissionPolicies and applies the `validationActions` of their bindings.
 
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
 use super::compile::CompiledExpression;
 use super::evaluate::CelInput;
 use super::{Denial, GROUP, Invocation, Policy, VALIDATING, access, forbidden};
 use crate::api::admission::chain::AdmissionContext;
 use crate::api::admission::{Request, list_at_path, review};
+use crate::api::audit;
 use crate::object::cel::{COST_BUDGET, EvalError, Evaluator, Val};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -15,14 +20,35 @@ const AUDIT_VALUE_MAX: usize = 10 * 1024;
 /// The result of evaluating a policy with one binding and parameter object.
 #[derive(Default)]
 struct ValidationOutcome {
-    /// The message and Status reason of each failed validation. The binding's `validationActions` apply
-    /// to them.
-    violations: Vec<(String, String)>,
+    /// The message, Status reason and expression index of each failed validation. The binding's
+    /// `validationActions` apply to them.
+    violations: Vec<(String, String, usize)>,
     /// Audit annotations, as keys and values.
     annotations: Vec<(String, String)>,
     /// An error that denies the request regardless of `validationActions`, unless `failurePolicy` is
     /// `Ignore`.
     failure: Option<String>,
+}
+
+/// The audit annotations that all policies produce for one request.
+#[derive(Default)]
+struct AuditAnnotations {
+    /// The failed validations of bindings with the action Audit.
+    failures: Vec<Value>,
+    /// The distinct values of each `POLICY/KEY`.
+    values: BTreeMap<String, Vec<String>>,
+}
+
+impl AuditAnnotations {
+    fn publish(self) {
+        if !self.failures.is_empty() {
+            let key = "validation.policy.admission.k8s.io/validation_failure";
+            audit::annotate(key, || Value::from(self.failures).to_string());
+        }
+        for (key, values) in self.values {
+            audit::annotate(&key, || values.join(", "));
+        }
+    }
 }
 
 /// Runs the matching validating policies. All of them run, so that a denied request gets its warnings
@@ -33,11 +59,13 @@ pub(crate) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
     }
     let (invocations, mut denial) =
         cx.api.policies.validating.select_invocations(VALIDATING, cx, request).await;
+    let mut annotations = AuditAnnotations::default();
     for invocation in &invocations {
         let outcome = Box::pin(invoke_policy(cx, request, invocation)).await?;
-        denial = denial.or(apply_actions(request, invocation, outcome));
+        denial = denial.or(apply_actions(request, invocation, outcome, &mut annotations));
         tokio::task::coop::consume_budget().await;
     }
+    annotations.publish();
     let Some(denial) = denial else { return Ok(()) };
     let mut status = forbidden(request, denial.format_message("ValidatingAdmissionPolicy"));
     (status.code, status.reason) = match denial.reason.as_str() {
@@ -78,34 +106,37 @@ async fn invoke_policy(
     match programs.conditions.all_match(&input, scope).await {
         Ok(true) => outcome = input.evaluate(scope, COST_BUDGET, &**policy, run).await,
         Ok(false) => {}
-        Err(cause) => outcome.record_error(policy, cause),
+        Err(cause) => outcome.record_error(policy, cause, 0),
     }
     Ok(outcome)
 }
 
 impl ValidationOutcome {
-    fn record_error(&mut self, policy: &Policy, cause: String) {
-        self.violations
-            .extend(policy.apply_failure_policy(None, cause, "").map(|it| (it.message, it.reason)));
+    fn record_error(&mut self, policy: &Policy, cause: String, index: usize) {
+        self.violations.extend(
+            policy.apply_failure_policy(None, cause, "").map(|it| (it.message, it.reason, index)),
+        );
     }
 }
 
 fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutcome {
     let (programs, mut outcome) = (policy.compiled_expressions(), ValidationOutcome::default());
-    for ((test, text), spec) in
-        programs.validations.iter().zip(list_at_path(&policy.spec, &["validations"]))
+    for (index, ((test, text), spec)) in
+        programs.validations.iter().zip(list_at_path(&policy.spec, &["validations"])).enumerate()
     {
         match test.run(evaluator) {
             Ok(Val::Bool(true)) => {}
             Ok(_) => {
                 let reason = meta::text(spec, &["reason"]).to_owned();
-                outcome
-                    .violations
-                    .push((violation_message(spec, text.as_ref(), evaluator), reason));
+                outcome.violations.push((
+                    violation_message(spec, text.as_ref(), evaluator),
+                    reason,
+                    index,
+                ));
             }
-            Err(EvalError::Failed(cause)) => outcome.record_error(policy, cause),
+            Err(EvalError::Failed(cause)) => outcome.record_error(policy, cause, index),
             Err(error) => {
-                outcome.record_error(policy, error.to_string());
+                outcome.record_error(policy, error.to_string(), index);
                 return outcome;
             }
         }
@@ -122,7 +153,7 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutco
             Ok(_) => {}
             Err(EvalError::Failed(cause)) => outcome.failure = outcome.failure.or(Some(cause)),
             Err(error) => {
-                outcome.record_error(policy, error.to_string());
+                outcome.record_error(policy, error.to_string(), 0);
                 break;
             }
         }
@@ -153,15 +184,25 @@ fn apply_actions(
     request: &mut Request,
     invocation: &Invocation,
     outcome: ValidationOutcome,
+    annotations: &mut AuditAnnotations,
 ) -> Option<Denial> {
     let Invocation { policy, binding, .. } = invocation;
     let takes = |action: &str| {
         list_at_path(&binding.spec, &["validationActions"]).iter().any(|it| it == action)
     };
     let mut denial = None;
-    for (message, reason) in outcome.violations {
+    // A message or an evaluation error can quote the object and the parameter.
+    let sees_secret = request.is("", "secrets")
+        || request.gvk.group == "authentication.k8s.io"
+        || invocation.param["kind"] == "Secret";
+    let redact = |text: &str| if sees_secret { "REDACTED" } else { text }.to_owned();
+    for (message, reason, index) in outcome.violations {
         if takes("Audit") {
-            log_audit_annotation(request, invocation, "validation_failure", &message);
+            log_unless_audited(request, invocation, "validation_failure", &redact(&message));
+            annotations.failures.push(json!({
+                "message": redact(&message), "policy": policy.name, "binding": binding.name,
+                "expressionIndex": index, "validationActions": binding.spec["validationActions"],
+            }));
         }
         if takes("Warn") {
             request.warnings.push(format!(
@@ -176,15 +217,26 @@ fn apply_actions(
         }
     }
     for (key, value) in &outcome.annotations {
-        log_audit_annotation(request, invocation, key, value);
+        let value = redact(value);
+        log_unless_audited(request, invocation, key, &value);
+        let values = annotations.values.entry(format!("{}/{key}", policy.name)).or_default();
+        if !values.contains(&value) {
+            values.push(value);
+        }
     }
-    denial.or_else(|| policy.apply_failure_policy(Some(binding), outcome.failure?, ""))
+    let denial =
+        denial.or_else(|| policy.apply_failure_policy(Some(binding), outcome.failure?, ""));
+    if denial.is_some() && sees_secret {
+        audit::mark_as_handling_secrets();
+    }
+    denial
 }
 
-/// There is no audit log, so audit annotations go to the server's log.
-fn log_audit_annotation(request: &Request, invocation: &Invocation, key: &str, value: &str) {
-    // An evaluation error can quote the object, and the data of a Secret must not be logged.
-    let secret = request.is("", "secrets") || invocation.param["kind"] == "Secret";
+/// Writes an audit annotation to the server's log if the server has no audit log.
+fn log_unless_audited(request: &Request, invocation: &Invocation, key: &str, value: &str) {
+    if audit::current_record().is_some() {
+        return;
+    }
     tracing::info!(
         policy = invocation.policy.name,
         binding = invocation.binding.name,
@@ -195,18 +247,16 @@ fn log_audit_annotation(request: &Request, invocation: &Invocation, key: &str, v
         name = request.name,
         dry_run = request.dry_run,
         key,
-        value = if secret { "(omitted for a Secret)" } else { value },
+        value,
         "admission policy audit"
     );
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    fn evaluate_policy_spec(spec: Value) -> Vec<(String, String)> {
+    fn evaluate_policy_spec(spec: Value) -> Vec<(String, String, usize)> {
         let policy = Policy::new(&json!({"spec": spec}));
         let mut evaluator = Evaluator::new(Vec::new(), COST_BUDGET);
         evaluator.variables = policy.compiled_expressions().compiler.cel_declarations().variables;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::Serialize;
+use serde_json::json;
 
 use self::response::Response;
 use super::chain::{AdmissionContext, Reinvocation};
@@ -15,6 +16,7 @@ use super::matching::{MatchedResource, Matcher};
 use super::policy::conditions::MatchConditions;
 use super::review::{self, VersionedObjects};
 use super::{Request, list_at_path};
+use crate::api::audit;
 use crate::api::backend::{self, ClientConfig};
 use crate::api::compiled::CompileCache;
 use crate::object::status::{Result, Status};
@@ -35,6 +37,8 @@ pub(crate) struct Webhooks {
 
 struct Webhook {
     name: String,
+    /// The name of the webhook's configuration object.
+    configuration: String,
     /// The webhook's ID, which is unique among all webhooks and policies.
     id: String,
     mutating: bool,
@@ -95,17 +99,30 @@ pub(super) async fn mutate(
     state: &mut Reinvocation,
 ) -> Result<()> {
     let configurations = webhook_configurations(cx, request, true);
+    let mut index = 0;
     for configuration in configurations.iter() {
         for webhook in configuration.iter() {
+            let position = (state.round(), index);
+            index += 1;
             if state.should_call(&webhook.id)
                 && let Some(at) = webhook.matcher.matches(cx, request).await?
-                && let Some(changed) = Box::pin(webhook.mutate(cx, request, &at)).await?
+                && let Some(changed) = Box::pin(webhook.mutate(cx, request, &at, position)).await?
             {
+                audit::annotate(&annotation_key("mutation", position), || {
+                    let (configuration, name) = (&webhook.configuration, &webhook.name);
+                    json!({"configuration": configuration, "webhook": name, "mutated": changed})
+                        .to_string()
+                });
                 state.record_invocation(&webhook.id, webhook.reinvoke, changed);
             }
         }
     }
     Ok(())
+}
+
+/// Returns upstream's key of an audit annotation about the webhook call with this round and index.
+fn annotation_key(prefix: &str, (round, index): (u8, usize)) -> String {
+    format!("{prefix}.webhook.admission.k8s.io/round_{round}_index_{index}")
 }
 
 /// Calls the validating webhooks. Of several denials, the first in configuration order is returned.
@@ -128,6 +145,9 @@ pub(super) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
             running.push(webhook.call(cx, request, at, objects));
         }
         responses.extend(join_all(running).await);
+    }
+    for (index, ((webhook, ..), response)) in calls.iter().zip(&responses).enumerate() {
+        webhook.annotate_response(response, (0, index));
     }
     drop(calls);
     let mut denial = None;
@@ -152,6 +172,7 @@ impl Webhook {
         let timeout = webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
         Self {
             name: name.to_owned(),
+            configuration: configuration.to_owned(),
             id: format!("webhook:{configuration}/{name}"),
             mutating,
             matcher: Matcher::from_webhook(webhook),
@@ -190,9 +211,11 @@ impl Webhook {
         cx: &AdmissionContext<'_>,
         request: &mut Request,
         at: &MatchedResource,
+        position: (u8, usize),
     ) -> Result<Option<bool>> {
         let Some(objects) = self.objects_to_send(cx, request, at).await? else { return Ok(None) };
         let response = self.call(cx, request, at, &objects).await;
+        self.annotate_response(&response, position);
         let patched = response.patch.map(|patch| self.apply_patch(&objects.object, &patch));
         drop(objects);
         request.warnings.extend(response.warnings);
@@ -204,6 +227,28 @@ impl Webhook {
             status.message += &format!(" (after the patch of admission webhook {:?})", self.name);
             status
         })
+    }
+
+    /// Adds a webhook's annotations, patch and ignored failure to the audit log.
+    fn annotate_response(&self, response: &Response, position: (u8, usize)) {
+        if !audit::is_recording() {
+            return;
+        }
+        for (key, value) in &response.audit_annotations {
+            audit::annotate_unless_secret(&format!("{}/{key}", self.name), value);
+        }
+        if response.failed_open {
+            let prefix =
+                if self.mutating { "failed-open.mutation" } else { "failed-open.validating" };
+            audit::annotate(&annotation_key(prefix, position), || self.name.clone());
+        }
+        if let Some(patch) = &response.patch {
+            audit::annotate_with_request_data(&annotation_key("patch", position), || {
+                json!({"configuration": self.configuration, "webhook": self.name, "patch": patch,
+                    "patchType": "JSONPatch"})
+                .to_string()
+            });
+        }
     }
 
     fn apply_patch(&self, object: &Value, patch: &Value) -> Result<Value> {
@@ -254,7 +299,7 @@ impl Webhook {
                 tracing::warn!(ignored = self.ignore_failure, "{message}");
             }
             let denial = (!self.ignore_failure).then(|| Status::internal(message));
-            Response { denial, ..Response::default() }
+            Response { denial, failed_open: self.ignore_failure, ..Response::default() }
         })
     }
 }

@@ -1,5 +1,7 @@
 //! Checks and decodes the AdmissionReview that a webhook returns.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use serde::Deserialize;
 
@@ -20,6 +22,9 @@ pub(super) struct Response {
     /// The JSON patch of a mutating webhook, if it has at least one operation.
     pub(super) patch: Option<Value>,
     pub(super) warnings: Vec<String>,
+    pub(super) audit_annotations: BTreeMap<String, String>,
+    /// Whether the call failed and `failurePolicy: Ignore` allowed the request.
+    pub(super) failed_open: bool,
 }
 
 #[derive(Deserialize)]
@@ -33,6 +38,7 @@ struct AdmissionResponse {
     patch: Value,
     patch_type: Option<String>,
     warnings: Option<Vec<String>>,
+    audit_annotations: Option<BTreeMap<String, String>>,
 }
 
 impl Response {
@@ -48,7 +54,8 @@ impl Response {
             check_patch_type(webhook.mutating, !patch.is_empty(), response.patch_type.as_deref())?;
         }
         let warnings = truncate_warnings(response.warnings.unwrap_or_default());
-        let mut decision = Self { warnings, ..Self::default() };
+        let audit_annotations = response.audit_annotations.unwrap_or_default();
+        let mut decision = Self { warnings, audit_annotations, ..Self::default() };
         if response.allowed != Some(true) {
             decision.denial = Some(denial_status(&webhook.name, &response.status));
         } else if webhook.mutating && !patch.is_empty() {

@@ -1,0 +1,125 @@
+//! Discovers and caches an issuer's signing keys.
+//!
+//! Anyone can send a token with an unknown key, so refreshes are rate-limited and shared between requests.
+//! The last known keys stay in use while the issuer is unreachable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::keys::PublicKey;
+use crate::object::{Value, meta};
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+
+/// The minimum time from the end of one refresh to the start of the next.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// Older keys are refreshed in the background when they are used, so that a withdrawn key stops working.
+const KEYS_AGE_MAX: Duration = Duration::from_secs(10 * 60);
+/// The time limit for discovery and the key set together.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
+const KEYS_MAX: usize = 100;
+
+/// Fetches the JSON document at an HTTPS URL.
+pub(crate) type FetchJson =
+    Arc<dyn Fn(String) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
+
+/// The signing keys of one issuer.
+pub(super) struct KeyCache {
+    issuer: String,
+    fetch: FetchJson,
+    clock: SharedClock,
+    tasks: Tasks,
+    state: watch::Sender<State>,
+}
+
+#[derive(Default)]
+struct State {
+    keys: Arc<[PublicKey]>,
+    /// When the last refresh ended, in monotonic time.
+    attempted_at: Option<Duration>,
+    is_refreshing: bool,
+    /// Why the last refresh failed.
+    error: Option<String>,
+}
+
+impl KeyCache {
+    pub(super) fn new(
+        issuer: String,
+        fetch: FetchJson,
+        clock: SharedClock,
+        tasks: Tasks,
+    ) -> Arc<Self> {
+        Arc::new(Self { issuer, fetch, clock, tasks, state: watch::Sender::default() })
+    }
+
+    /// Returns the known keys without waiting.
+    pub(super) fn cached(self: &Arc<Self>) -> Arc<[PublicKey]> {
+        self.refresh_if_older_than(KEYS_AGE_MAX);
+        self.state.borrow().keys.clone()
+    }
+
+    /// Refreshes the keys if the rate limit allows it. Returns the result of the last refresh.
+    pub(super) async fn refreshed(self: &Arc<Self>) -> Result<Arc<[PublicKey]>, String> {
+        self.refresh_if_older_than(REFRESH_INTERVAL_MIN);
+        let mut changes = self.state.subscribe();
+        let state = changes.wait_for(|state| !state.is_refreshing).await;
+        let state = state.map_err(|error| error.to_string())?;
+        state.error.clone().map_or_else(|| Ok(state.keys.clone()), Err)
+    }
+
+    /// Refreshes in a task, so that a cancelled request does not cancel what others wait for.
+    fn refresh_if_older_than(self: &Arc<Self>, age: Duration) {
+        let now = self.clock.monotonic();
+        let begins = self.state.send_if_modified(|state| {
+            let is_due = state.attempted_at.is_none_or(|time| now.saturating_sub(time) >= age);
+            is_due && !std::mem::replace(&mut state.is_refreshing, true)
+        });
+        if begins {
+            let cache = self.clone();
+            self.tasks.spawn_once("OIDC key refresh", async move { cache.refresh().await });
+        }
+    }
+
+    async fn refresh(&self) {
+        let stop = self.tasks.stop_token();
+        let fetch = tokio::time::timeout(REFRESH_TIMEOUT, self.fetch_keys());
+        let result = match stop.run_until_cancelled(fetch).await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) => Err(format!("no response within {REFRESH_TIMEOUT:?}")),
+            None => Err("the server is shutting down".to_owned()),
+        };
+        let issuer = self.issuer.as_str();
+        self.state.send_modify(|state| {
+            let last_error = state.error.take();
+            match result {
+                Ok(keys) => state.keys = keys,
+                Err(cause) => {
+                    let error = format!("failed to fetch the OIDC issuer's keys: {cause}");
+                    if last_error.as_ref() != Some(&error) && !stop.is_cancelled() {
+                        tracing::warn!(issuer, "{error}");
+                    }
+                    state.error = Some(error);
+                }
+            }
+            state.attempted_at = Some(self.clock.monotonic());
+            state.is_refreshing = false;
+        });
+    }
+
+    async fn fetch_keys(&self) -> Result<Arc<[PublicKey]>, String> {
+        let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+        let discovery = (self.fetch)(url).await?;
+        let declared = meta::text(&discovery, &["issuer"]);
+        if declared != self.issuer {
+            return Err(format!(
+                "the issuer calls itself {declared:?}; --oidc-issuer-url must be exactly that"
+            ));
+        }
+        let key_set = (self.fetch)(meta::text(&discovery, &["jwks_uri"]).to_owned()).await?;
+        let keys = key_set["keys"].as_array().ok_or("the document at jwks_uri has no keys")?;
+        Ok(keys.iter().filter_map(PublicKey::parse).take(KEYS_MAX).collect())
+    }
+}

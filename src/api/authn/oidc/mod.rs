@@ -1,0 +1,179 @@
+//! Authenticates the ID tokens of an OpenID Connect issuer, as kube-apiserver's `--oidc-*` flags do.
+//!
+//! The issuer is first contacted when one of its tokens arrives, so it may be down when the server
+//! starts, or run in the cluster itself.
+
+mod key_cache;
+mod keys;
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use jiff::Timestamp;
+use serde::Deserialize;
+
+pub(crate) use self::key_cache::FetchJson;
+use self::key_cache::KeyCache;
+pub(crate) use self::keys::Algorithm;
+use super::CREDENTIAL_ID;
+use super::jwt::Signer;
+use crate::client::User;
+use crate::object::Value;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+
+/// How far the issuer's clock may be ahead, for the `nbf` claim.
+const NOT_BEFORE_LEEWAY_SECONDS: f64 = 60.0;
+
+/// Which ID tokens are accepted, and how their claims become a user.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OidcConfig {
+    pub(crate) issuer: String,
+    pub(crate) client_id: String,
+    pub(crate) username_claim: String,
+    pub(crate) username_prefix: String,
+    pub(crate) groups_claim: Option<String>,
+    pub(crate) groups_prefix: String,
+    pub(crate) required_claims: Vec<(String, String)>,
+    pub(crate) algorithms: Vec<Algorithm>,
+}
+
+/// Authenticates the ID tokens of one issuer.
+pub(crate) struct OidcAuthenticator {
+    config: OidcConfig,
+    keys: Arc<KeyCache>,
+    clock: SharedClock,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    #[serde(default)]
+    kid: String,
+    /// Extensions that a verifier must understand. None is supported.
+    #[serde(default)]
+    crit: Vec<String>,
+}
+
+impl OidcAuthenticator {
+    pub(crate) fn new(
+        config: OidcConfig,
+        fetch: FetchJson,
+        clock: SharedClock,
+        tasks: &Tasks,
+    ) -> Self {
+        let keys = KeyCache::new(config.issuer.clone(), fetch, clock.clone(), tasks.clone());
+        Self { config, keys, clock }
+    }
+
+    /// Returns whether `token` is a JWT that claims to be from this issuer.
+    pub(super) fn is_issuer_of(&self, token: &str) -> bool {
+        Signer::issuer_of(token).is_some_and(|issuer| issuer == self.config.issuer)
+    }
+
+    /// Verifies an ID token and returns its user. Errors never quote the token.
+    pub(super) async fn authenticate(&self, token: &str) -> Result<User, String> {
+        let claims = self.verify_signature(token).await;
+        let claims = claims.map_err(|error| format!("verify token: {error}"))?;
+        self.config.validate_claims(&claims, self.clock.now())?;
+        self.config.user_from_claims(&claims)
+    }
+
+    /// Verifies the token's signature and returns its claims.
+    async fn verify_signature(&self, token: &str) -> Result<Value, String> {
+        let malformed = || "malformed token".to_owned();
+        let decode = |text: &str| BASE64.decode(text).map_err(|_| malformed());
+        let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
+        let (header, payload) = signed.split_once('.').ok_or_else(malformed)?;
+        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| malformed())?;
+        if !header.crit.is_empty() {
+            return Err("the token has unsupported critical header fields".to_owned());
+        }
+        let allowed = self.config.algorithms.iter().find(|it| it.name() == header.alg);
+        let algorithm = *allowed.ok_or_else(|| {
+            format!(
+                "the algorithm {:.16} is not in --oidc-signing-algs",
+                header.alg.escape_debug().to_string()
+            )
+        })?;
+        let signature = decode(signature)?;
+        let verifies = |key: &keys::PublicKey| {
+            key.verifies(&header.kid, algorithm, signed.as_bytes(), &signature)
+        };
+        if !self.keys.cached().iter().any(verifies)
+            && !self.keys.refreshed().await?.iter().any(verifies)
+        {
+            return Err("failed to verify id token signature".to_owned());
+        }
+        serde_json::from_slice(&decode(payload)?).map_err(|_| malformed())
+    }
+}
+
+/// Reads a claim that is a string or a list of strings. An absent claim is an empty list.
+fn string_or_list(claim: &Value) -> Option<Vec<&str>> {
+    match claim {
+        Value::Null => Some(Vec::new()),
+        Value::String(one) => Some(vec![one.as_str()]),
+        Value::Array(items) => items.iter().map(Value::as_str).collect(),
+        _ => None,
+    }
+}
+
+impl OidcConfig {
+    fn validate_claims(&self, claims: &Value, now: Timestamp) -> Result<(), String> {
+        let audiences = string_or_list(&claims["aud"]).unwrap_or_default();
+        if !audiences.contains(&self.client_id.as_str()) {
+            return Err(format!("expected audience {:?} got {audiences:?}", self.client_id));
+        }
+        let now = now.as_second() as f64;
+        if claims["exp"].as_f64().is_none_or(|expiry| expiry < now) {
+            return Err("token is expired".to_owned());
+        }
+        let is_reached = |start: f64| start <= now + NOT_BEFORE_LEEWAY_SECONDS;
+        if !claims["nbf"].is_null() && !claims["nbf"].as_f64().is_some_and(is_reached) {
+            return Err("token is not valid yet".to_owned());
+        }
+        for (name, wanted) in &self.required_claims {
+            match claims.get(name) {
+                None => return Err(format!("required claim {name} not present in ID token")),
+                Some(value) if value.as_str() == Some(wanted.as_str()) => {}
+                Some(value) => {
+                    return Err(format!(
+                        "required claim {name} value does not match. Got = {value}, want = {wanted:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn user_from_claims(&self, claims: &Value) -> Result<User, String> {
+        let claim = &self.username_claim;
+        let name = claims[claim].as_str().filter(|name| !name.is_empty());
+        let name =
+            name.ok_or_else(|| format!("username claim {claim:?} is missing or not a string"))?;
+        if claim == "email" && claims.get("email_verified").is_some_and(|it| *it != true) {
+            return Err("email not verified".to_owned());
+        }
+        let mut user = User { name: format!("{}{name}", self.username_prefix), ..User::default() };
+        if let Some(claim) = &self.groups_claim {
+            if claims[claim].is_null() && !claims["_claim_names"][claim].is_null() {
+                return Err(format!(
+                    "groups claim {claim:?} is distributed, which is not supported"
+                ));
+            }
+            let groups = string_or_list(&claims[claim]).ok_or_else(|| {
+                format!("groups claim {claim:?} is not a string or a list of strings")
+            })?;
+            user.groups = groups.iter().map(|it| format!("{}{it}", self.groups_prefix)).collect();
+        }
+        if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
+            user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
+        }
+        Ok(user)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,136 @@
+//! Tests of ID token verification, against an issuer in memory.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use parking_lot::Mutex;
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
+use serde_json::json;
+
+use super::*;
+use crate::stdx::clock::TokioClock;
+
+const ISSUER: &str = "https://issuer.test/";
+
+struct SigningKey(EcdsaKeyPair, &'static str);
+
+impl SigningKey {
+    fn generate(id: &'static str) -> Self {
+        let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+        Self(EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap(), id)
+    }
+
+    fn key_set(&self) -> Value {
+        let (x, y) = self.0.public_key().as_ref()[1..].split_at(32);
+        json!({"keys": [{"kty": "OKP"}, {"kty": "EC", "crv": "P-256", "kid": self.1,
+            "x": BASE64.encode(x), "y": BASE64.encode(y)}]})
+    }
+
+    fn token(&self, algorithm: &str, overrides: Value) -> String {
+        let claims =
+            json!({"iss": ISSUER, "aud": "kubectl", "exp": 1e6, "email": "a@b", "hd": "b"});
+        let claims = crate::object::patch::merge::apply(&claims, &overrides);
+        let parts = [json!({"alg": algorithm, "kid": self.1}), claims];
+        let signed = parts.map(|part| BASE64.encode(part.to_string())).join(".");
+        let signature = self.0.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
+        format!("{signed}.{}", BASE64.encode(signature))
+    }
+}
+
+#[derive(Default)]
+struct Issuer {
+    /// The published keys, or `None` while the issuer is down.
+    key_set: Option<Value>,
+    refreshes: usize,
+}
+
+fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer>>) {
+    let issuer = Arc::new(Mutex::new(Issuer { key_set, refreshes: 0 }));
+    let served = issuer.clone();
+    let fetch: FetchJson = Arc::new(move |url: String| {
+        let mut issuer = served.lock();
+        let document = if url == "https://issuer.test/.well-known/openid-configuration" {
+            issuer.refreshes += 1;
+            Some(json!({"issuer": ISSUER, "jwks_uri": "https://issuer.test/keys"}))
+        } else {
+            issuer.key_set.clone()
+        };
+        std::future::ready(document.ok_or_else(|| "connection refused".to_owned())).boxed()
+    });
+    let config = OidcConfig {
+        issuer: ISSUER.to_owned(),
+        client_id: "kubectl".to_owned(),
+        username_claim: "email".to_owned(),
+        username_prefix: "u:".to_owned(),
+        groups_claim: Some("groups".to_owned()),
+        groups_prefix: "g:".to_owned(),
+        required_claims: vec![("hd".to_owned(), "b".to_owned())],
+        algorithms: vec![Algorithm::Es256, Algorithm::Rs256],
+    };
+    let clock = TokioClock::from(Timestamp::from_second(1000).unwrap());
+    (OidcAuthenticator::new(config, fetch, clock, &Tasks::new()), issuer)
+}
+
+#[tokio::test(start_paused = true)]
+async fn claims_become_a_user_or_an_error() {
+    let key = SigningKey::generate("1");
+    let (oidc, issuer) = authenticator(Some(key.key_set()));
+    let claims = json!({"aud": ["other", "kubectl"], "groups": ["x", "y"], "email_verified": true});
+    let user = oidc.authenticate(&key.token("ES256", claims)).await.unwrap();
+    assert_eq!((user.name.as_str(), user.groups.join(" ").as_str()), ("u:a@b", "g:x g:y"));
+    for (algorithm, claims, error) in [
+        ("none", json!({}), "not in --oidc-signing-algs"),
+        ("HS256", json!({}), "not in --oidc-signing-algs"),
+        ("RS256", json!({}), "signature"),
+        ("ES256", json!({"aud": "other"}), "expected audience"),
+        ("ES256", json!({"exp": 999}), "expired"),
+        ("ES256", json!({"exp": null}), "expired"),
+        ("ES256", json!({"nbf": 2000}), "not valid yet"),
+        ("ES256", json!({"email": null}), "username claim"),
+        ("ES256", json!({"email_verified": false}), "email not verified"),
+        ("ES256", json!({"email_verified": "true"}), "email not verified"),
+        ("ES256", json!({"groups": [1]}), "groups claim"),
+        ("ES256", json!({"_claim_names": {"groups": "src1"}}), "distributed"),
+        ("ES256", json!({"hd": null}), "not present"),
+        ("ES256", json!({"hd": "c"}), "does not match"),
+    ] {
+        let found = oidc.authenticate(&key.token(algorithm, claims)).await.unwrap_err();
+        assert!(found.contains(error), "{error}: {found}");
+    }
+    assert!(!oidc.is_issuer_of(&key.token("ES256", json!({"iss": "https://issuer.test"}))));
+    assert_eq!(issuer.lock().refreshes, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_follow_the_issuer_at_a_limited_rate() {
+    let (first, second) = (SigningKey::generate("1"), SigningKey::generate("2"));
+    let (old, new) = (first.token("ES256", json!({})), second.token("ES256", json!({})));
+    let (oidc, issuer) = authenticator(None);
+    let wait = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
+    for _ in 0..20 {
+        assert!(oidc.authenticate(&old).await.unwrap_err().contains("connection refused"));
+    }
+    assert_eq!(issuer.lock().refreshes, 1);
+
+    issuer.lock().key_set = Some(first.key_set());
+    wait(5).await;
+    assert!(oidc.authenticate(&old).await.is_ok());
+    issuer.lock().key_set = None;
+    wait(5).await;
+    assert!(oidc.authenticate(&new).await.is_err());
+    assert!(oidc.authenticate(&old).await.is_ok(), "known keys outlast an outage");
+
+    issuer.lock().key_set = Some(second.key_set());
+    wait(5).await;
+    assert!(oidc.authenticate(&new).await.is_ok());
+    assert!(oidc.authenticate(&old).await.is_err());
+
+    issuer.lock().key_set = Some(first.key_set());
+    wait(600).await;
+    assert!(oidc.authenticate(&new).await.is_ok());
+    wait(1).await;
+    assert!(oidc.authenticate(&new).await.is_err(), "a withdrawn key stops working");
+    assert_eq!(issuer.lock().refreshes, 5);
+}

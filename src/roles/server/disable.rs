@@ -1,0 +1,90 @@
+//! The `--disable` flag, which turns off built-in features and manifests by name.
+
+use std::path::Path;
+
+use clap::Args;
+
+use crate::controllers::manifests;
+
+/// The StorageClass `local-path` and its provisioner.
+pub(super) const LOCAL_STORAGE: &str = "local-storage";
+/// The built-in load balancer.
+pub(super) const SERVICE_LB: &str = "servicelb";
+/// The built-in `metrics.k8s.io` API. The name is that of the component that k3s ships for it.
+pub(super) const METRICS_SERVER: &str = "metrics-server";
+const FEATURES: [&str; 3] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER];
+/// Components that clusterd does not include, but that configurations from k3s and others turn off.
+const ABSENT_FEATURES: [&str; 8] = [
+    "traefik",
+    "runtimes",
+    "helm-controller",
+    "ingress",
+    "network-policy",
+    "monitoring",
+    "logging",
+    "dashboard",
+];
+
+/// The names of what is turned off.
+#[derive(Args, Clone, Debug)]
+pub struct DisableOptions {
+    /// What to turn off: local-storage, servicelb, metrics-server, or a file or directory in manifests/.
+    /// Use the same list on every master
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
+    disable: Vec<String>,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    let name = text.trim().trim_end_matches('/');
+    let letters = |name: &str| name.replace(['-', '_', ' '], "").to_lowercase();
+    let similar = FEATURES.into_iter().find(|it| *it != name && letters(it) == letters(name));
+    match (name, similar) {
+        ("", _) => Err(format!("name a manifest, or one of {}", FEATURES.join(", "))),
+        ("coredns", _) => Err("the built-in cluster DNS cannot be turned off".to_owned()),
+        (_, Some(feature)) => Err(format!("write it as {feature}")),
+        _ => Ok(name.to_owned()),
+    }
+}
+
+impl DisableOptions {
+    pub(super) fn contains(&self, feature: &str) -> bool {
+        self.disable.iter().any(|name| name == feature)
+    }
+
+    /// Returns the names that apply to manifests. A feature's name does not, so that a manifest such as
+    /// `metrics-server.yaml` can replace the feature.
+    pub(super) fn manifest_names(&self) -> Vec<String> {
+        self.disable.iter().filter(|name| !FEATURES.contains(&name.as_str())).cloned().collect()
+    }
+
+    /// Logs the names that turn nothing off. They are not errors: deleting a disabled manifest must not
+    /// keep the server from starting.
+    pub(super) async fn log_unused_names(&self, data_dir: &Path) {
+        for name in manifests::unmatched_names(data_dir, self.manifest_names()).await {
+            if ABSENT_FEATURES.contains(&name.as_str()) {
+                tracing::info!("--disable {name} has no effect: clusterd does not include {name}");
+                continue;
+            }
+            tracing::warn!(
+                "--disable {name} has no effect: it is neither a manifest in {} nor one of {}",
+                data_dir.join(manifests::DIRECTORY).display(),
+                FEATURES.join(", ")
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_features_or_manifests() {
+        let disable = [" servicelb", "traefik", "apps/"].map(|it| parse_name(it).unwrap()).into();
+        let options = DisableOptions { disable };
+        assert!(options.contains(SERVICE_LB) && !options.contains(LOCAL_STORAGE));
+        assert_eq!(options.manifest_names(), ["traefik", "apps"]);
+        assert_eq!(parse_name("Service-LB").unwrap_err(), "write it as servicelb");
+        assert!(parse_name("coredns").is_err() && parse_name(" ").is_err());
+    }
+}

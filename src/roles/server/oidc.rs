@@ -1,0 +1,119 @@
+//! The flags of OpenID Connect login.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::api::authn::oidc::{Algorithm, OidcConfig};
+use crate::api::backend::JsonFetcher;
+use crate::config;
+use crate::stdx::text;
+
+/// The flags of OpenID Connect login, with kube-apiserver's names and defaults.
+#[derive(Args, Clone, Debug)]
+pub struct OidcOptions {
+    /// URL of the OpenID Connect issuer whose ID tokens are accepted
+    #[arg(long, value_name = "URL", value_parser = parse_issuer_url)]
+    #[arg(requires = "oidc_client_id", help_heading = HEADING)]
+    oidc_issuer_url: Option<String>,
+    /// Client ID that an ID token's audience must include
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_client_id: Option<String>,
+    /// File with the CAs of the issuer's certificate [default: the host's CAs]
+    #[arg(long, value_name = "FILE", requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_ca_file: Option<PathBuf>,
+    /// Claim that holds the user name
+    #[arg(long, value_name = "CLAIM", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(default_value = "sub", requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_username_claim: String,
+    /// Prefix of user names, or - for none [default: the issuer URL and #, or none for the claim email]
+    #[arg(long, value_name = "PREFIX", requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_username_prefix: Option<String>,
+    /// Claim that holds the user's groups
+    #[arg(long, value_name = "CLAIM", requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_groups_claim: Option<String>,
+    /// Prefix of group names
+    #[arg(long, value_name = "PREFIX", requires = "oidc_groups_claim", help_heading = HEADING)]
+    oidc_groups_prefix: Option<String>,
+    /// Claim that an ID token must have (repeatable)
+    #[arg(long, value_name = "CLAIM=VALUE", value_parser = parse_required_claim)]
+    #[arg(requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_required_claim: Vec<(String, String)>,
+    /// Accepted signing algorithms: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384
+    #[arg(long, value_name = "ALGORITHM", value_delimiter = ',', value_parser = Algorithm::parse)]
+    #[arg(default_value = "RS256", requires = ISSUER_URL, help_heading = HEADING)]
+    oidc_signing_algs: Vec<Algorithm>,
+}
+
+const HEADING: &str = "OpenID Connect";
+const ISSUER_URL: &str = "oidc_issuer_url";
+
+fn parse_issuer_url(text: &str) -> Result<String, String> {
+    let is_valid = |url: url::Url| {
+        url.username().is_empty()
+            && url.password().is_none()
+            && url.query().is_none()
+            && url.fragment().is_none()
+    };
+    if !text.starts_with("https://") || text.trim() != text || !text.parse().is_ok_and(is_valid) {
+        return Err(
+            "must look like https://HOST[/PATH], without user, query or fragment".to_owned()
+        );
+    }
+    if text.contains("/.well-known/openid-configuration") {
+        return Err("leave out /.well-known/openid-configuration".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+fn parse_required_claim(text: &str) -> Result<(String, String), &'static str> {
+    let pair = text.split_once('=').filter(|(name, _)| !name.trim().is_empty());
+    let (name, value) = pair.ok_or("must look like CLAIM=VALUE")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
+fn read_ca_file(path: &Path) -> Result<String, config::Error> {
+    let invalid =
+        |what: String| config::Error::Value(format!("--oidc-ca-file {}: {what}", path.display()));
+    let pem = text::read(path).map_err(|error| invalid(error.to_string()))?;
+    let has_certificate =
+        matches!(CertificateDer::pem_slice_iter(pem.as_bytes()).next(), Some(Ok(_)));
+    if has_certificate { Ok(pem) } else { Err(invalid("holds no PEM certificate".to_owned())) }
+}
+
+impl OidcOptions {
+    /// Returns the token settings and the client for the issuer, if OIDC login is enabled.
+    pub(super) fn load(
+        &self,
+        cluster_domain: &str,
+    ) -> Result<Option<(OidcConfig, JsonFetcher)>, config::Error> {
+        let (Some(issuer), Some(client_id)) = (&self.oidc_issuer_url, &self.oidc_client_id) else {
+            return Ok(None);
+        };
+        if *issuer == format!("https://kubernetes.default.svc.{cluster_domain}") {
+            let text = "--oidc-issuer-url must not be the issuer of service account tokens";
+            return Err(config::Error::Value(text.to_owned()));
+        }
+        let username_prefix = match self.oidc_username_prefix.as_deref().unwrap_or("") {
+            "" if self.oidc_username_claim != "email" => format!("{issuer}#"),
+            "-" => String::new(),
+            prefix => prefix.to_owned(),
+        };
+        let config = OidcConfig {
+            issuer: issuer.clone(),
+            client_id: client_id.clone(),
+            username_claim: self.oidc_username_claim.clone(),
+            username_prefix,
+            groups_claim: self.oidc_groups_claim.clone().filter(|claim| !claim.is_empty()),
+            groups_prefix: self.oidc_groups_prefix.clone().unwrap_or_default(),
+            required_claims: self.oidc_required_claim.clone(),
+            algorithms: self.oidc_signing_algs.clone(),
+        };
+        let ca_pem = self.oidc_ca_file.as_deref().map(read_ca_file).transpose()?;
+        Ok(Some((config, JsonFetcher::new(&ca_pem.unwrap_or_default(), cluster_domain))))
+    }
+}
