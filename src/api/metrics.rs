@@ -226,7 +226,10 @@ async fn fetch_metrics(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Re
         let found = match one.namespaced {
             true => {
                 let pods = summary.get("pods")?.as_array()?;
-                pods.iter().find(|pod| meta::text(pod, &["podRef", "uid"]) == meta::uid(object))?
+                // A node reports a mirror pod's usage under the uid of its static pod.
+                let mirror = &object["metadata"]["annotations"]["kubernetes.io/config.mirror"];
+                let uid = mirror.as_str().unwrap_or(meta::uid(object));
+                pods.iter().find(|pod| meta::text(pod, &["podRef", "uid"]) == uid)?
             }
             false => summary.get("node")?,
         };

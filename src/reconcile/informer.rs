@@ -302,6 +302,32 @@ impl<T: Object> Informer<T> {
         self.inner.progress.subscribe()
     }
 
+    /// Replaces the contents of a [detached](Self::detached) informer that is derived from other caches.
+    /// Of several entries with the same key, the last is kept.
+    pub(crate) fn replace_entries(&self, entries: Vec<CacheEntry<T>>, progress: Progress) {
+        let entries: BTreeMap<_, _> =
+            entries.into_iter().map(|entry| (entry.object.key(), entry)).collect();
+        let mut changes = Vec::new();
+        {
+            let mut contents = self.inner.contents.write();
+            let missing = contents.objects.keys().filter(|key| !entries.contains_key(*key));
+            for key in missing.cloned().collect::<Vec<_>>() {
+                changes.push((contents.set_or_remove_entry(key, None), None));
+            }
+            for (key, entry) in entries {
+                let known = contents.objects.get(&key);
+                if known.is_none_or(|known| !Arc::ptr_eq(&known.object, &entry.object)) {
+                    let new = Some(entry.object.clone());
+                    changes.push((contents.set_or_remove_entry(key, Some(entry)), new));
+                }
+            }
+        }
+        for (old, new) in changes {
+            self.notify(old.as_ref(), new.as_ref());
+        }
+        self.inner.progress.send_replace(progress);
+    }
+
     fn decode(bytes: &[u8]) -> Option<(ObjectKey, Arc<T>)> {
         let mut object = match T::from_json(bytes) {
             Ok(object) => object,

@@ -10,12 +10,16 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::settings::ClusterSettings;
-use crate::client::SharedClient;
+use crate::api::context::RequestContext;
+use crate::api::kind::Write;
 use crate::client::node::SharedNodeStreams;
+use crate::client::{SharedClient, User};
+use crate::object::Value;
 use crate::reconcile::Informers;
+use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
-use crate::{net, runtime};
+use crate::{api, net, runtime};
 
 /// The configuration and dependencies of a node.
 pub struct Options {
@@ -26,6 +30,8 @@ pub struct Options {
     pub docker_host: String,
     /// The port published in the Node object; 0 if the kubelet does not listen.
     pub kubelet_port: u16,
+    /// The port of the API server in this process, if any.
+    pub api_port: Option<u16>,
     /// Labels to register in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
@@ -57,7 +63,15 @@ impl Started {
 /// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
 /// the kubelet.
 pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
-    let cluster = options.cluster;
+    let (cluster, flags) = (options.cluster, options.kubelet_options);
+    let firewall = net::firewall::Requirements {
+        cluster_cidr: cluster.cluster_cidr,
+        service_cidr: cluster.service_cidr,
+        node_ip: Some(options.ip),
+        api_port: options.api_port,
+        kubelet_port: options.kubelet_port,
+        pod_network: cluster.pod_network,
+    };
     let config = net::Config {
         node_name: options.name.clone(),
         cluster_cidr: cluster.cluster_cidr,
@@ -65,11 +79,12 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
         cluster_dns: cluster.cluster_dns,
         cluster_domain: cluster.cluster_domain.clone(),
         directory: options.data_dir.join("network"),
-        resolv_conf: net::RESOLV_CONF.into(),
+        resolv_conf: flags.resolv_conf.clone().unwrap_or_else(|| net::RESOLV_CONF.into()),
         pod_network: cluster.pod_network,
     };
     let network =
         net::Network::build(config, &options.informers, tasks, options.clock.clone()).await?;
+    tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
     let config = runtime::NodeConfig {
         name: options.name,
         ip: options.ip,
@@ -86,7 +101,10 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let pods = network.pods();
     let (client, informers, clock) = (options.client, &options.informers, options.clock);
     let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
-    node.set_options(options.kubelet_options);
+    let path = flags.pod_manifest_path.clone();
+    let path = path.unwrap_or_else(|| options.data_dir.join(static_pods::DIRECTORY));
+    let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
+    node.set_options(flags);
     let streams = node.streams();
     if let Some(listener) = options.kubelet {
         node.listen(listener);
@@ -95,4 +113,18 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
     Ok(Started { streams, network })
+}
+
+/// Defaults and validates a static pod by the API server's rules, without a master.
+fn prepare_static_pod(mut pod: Value) -> Result<Value, String> {
+    let kinds = api::resources::all();
+    let kind = kinds.iter().find(|kind| kind.gvk.kind == "Pod").ok_or("no Pod kind")?;
+    let (request, user) = (&RequestContext::default(), &User::default());
+    let write = Write { kind, request, user, now: jiff::Timestamp::now(), subresource: "" };
+    kind.strategy.default(&mut pod);
+    kind.strategy.prepare_create(&write, &mut pod);
+    let mut errors = api::metadata::validate_create(kind, &pod);
+    errors.extend(kind.strategy.validate_create(&write, &pod));
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    if errors.is_empty() { Ok(pod) } else { Err(errors.join("; ")) }
 }

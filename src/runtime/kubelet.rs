@@ -22,6 +22,7 @@ use super::images::embedded;
 use super::node::log_links::LogLinks;
 use super::pod::config_cache::ConfigCache;
 use super::server::listener::{self, Listener};
+use super::static_pods::{self, ManifestSource};
 use super::worker::start_limiter::StartLimiter;
 use super::worker::{Event, Mailbox, Worker};
 use super::{Host, NodeConfig, SharedHost, labels, node, server, volumes};
@@ -59,7 +60,10 @@ type Workers = Arc<Mutex<BTreeMap<String, Mailbox>>>;
 pub struct Node {
     pub(super) host: SharedHost,
     workers: Workers,
+    /// The pods that the API binds to this node, including mirror pods.
+    api_pods: Informer<core::Pod>,
     log_links: Option<LogLinks>,
+    manifests: Option<ManifestSource>,
 }
 
 impl Node {
@@ -89,9 +93,10 @@ impl Node {
         let recorder =
             Recorder::new(client.clone(), clock.clone(), &tasks, "kubelet", &config.name);
         let selector = format!("spec.nodeName={}", config.name);
+        let api_pods = Informer::<core::Pod>::start(&tasks, client.clone(), "", "", &selector);
         let host = Host {
             services: informers.of(),
-            pods: Informer::<core::Pod>::start(&tasks, client.clone(), "", "", &selector),
+            pods: Informer::detached(),
             nodes: informers.of(),
             sources: ConfigCache::new(client.clone(), tasks.clone(), on_change),
             images: Images::new(clock.clone()),
@@ -107,7 +112,8 @@ impl Node {
             recorder,
             machine,
         };
-        Ok(Self { host: Arc::new(host), workers, log_links: None })
+        static_pods::merge_pod_sources(&host, &api_pods);
+        Ok(Self { host: Arc::new(host), workers, api_pods, log_links: None, manifests: None })
     }
 
     /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
@@ -125,6 +131,11 @@ impl Node {
         Self { log_links: Some(links), ..self }
     }
 
+    /// Enables static pods.
+    pub(crate) fn with_static_pods(self, source: ManifestSource) -> Self {
+        Self { manifests: Some(source), ..self }
+    }
+
     /// Starts the kubelet's tasks. They stop with the supervisor passed to [`Node::build`].
     pub fn start(self) {
         let (tasks, host) = (self.host.tasks.clone(), self.host.clone());
@@ -138,7 +149,9 @@ impl Node {
             let links = links.clone();
             async move { watch_engine(&host, &health_sender, &sender, links.as_ref()).await }
         });
+        super::devices::start(&self.host);
         node::start(&self.host, health);
+        static_pods::start(&self.host, &self.api_pods, self.manifests);
         let tasks = self.host.tasks.clone();
         super::cgroups::start(&self.host);
         super::images::start(&self.host);
@@ -148,6 +161,7 @@ impl Node {
             workers: self.workers,
             sent_revisions: BTreeMap::new(),
             containers: None,
+            outdated: BTreeSet::new(),
             retry_orphans: Arc::default(),
         };
         let stop = tasks.stop_token();
@@ -232,13 +246,15 @@ struct SyncLoop {
     sent_revisions: BTreeMap<String, u64>,
     /// The containers from the last relist, by pod uid, held until each pod's worker is created.
     containers: Option<BTreeMap<String, Vec<Container>>>,
-    /// Set when orphan cleanup must be retried because no master was reachable.
+    /// The pods without a worker whose entry in `containers` is outdated by an engine event.
+    outdated: BTreeSet<String>,
+    /// Set when orphan cleanup is due: after a relist, or because no master was reachable.
     retry_orphans: Arc<AtomicBool>,
 }
 
 impl SyncLoop {
     async fn run(mut self, mut engine_updates: mpsc::Receiver<EngineUpdate>) {
-        self.host.pods.synced().await;
+        // Do not wait for the pods from the API: static pods run without a master.
         let mut changes = self.host.pods.changes();
         loop {
             tokio::select! {
@@ -249,7 +265,8 @@ impl SyncLoop {
                 },
                 changed = changes.changed() => if changed.is_err() { return },
             }
-            if self.retry_orphans.swap(false, Ordering::AcqRel) {
+            if self.host.pods.progress().synced && self.retry_orphans.swap(false, Ordering::AcqRel)
+            {
                 self.remove_orphans(&self.containers.clone().unwrap_or_default());
             }
             self.sync_workers();
@@ -260,6 +277,8 @@ impl SyncLoop {
         let Some(uid) = event.labels.get(labels::POD_UID) else { return };
         if let Some(mailbox) = self.workers.lock().get(uid) {
             mailbox.send(Event::Engine(event));
+        } else if self.containers.as_ref().is_some_and(|listed| listed.contains_key(uid)) {
+            self.outdated.insert(uid.clone());
         }
     }
 
@@ -271,14 +290,17 @@ impl SyncLoop {
         }
         // This container list may be stale, so each pod worker lists its own containers again.
         self.workers.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
-        self.remove_orphans(&by_pod);
+        self.retry_orphans.store(true, Ordering::Release);
+        self.outdated.clear();
         self.containers = Some(by_pod);
     }
 
     /// Sends pod updates to workers, starts missing workers and drops finished ones.
     fn sync_workers(&mut self) {
         let Some(containers) = &mut self.containers else { return };
-        let pods = self.host.pods.entries();
+        let mut pods = self.host.pods.entries();
+        // A worker admits its pod when it is created, and older pods have precedence.
+        pods.sort_by_key(|pod| pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0));
         let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
         for (uid, mailbox) in workers.iter() {
@@ -297,9 +319,10 @@ impl SyncLoop {
         for pod in &pods {
             let uid = pod.object.uid().to_owned();
             let last_sent = self.sent_revisions.insert(uid.clone(), pod.at);
-            // Restart a finished pod worker only if a snapshot restore brought its pod back.
-            let is_restored =
-                !pod.object.is_deleting() && pod.is_listed_after(last_sent.unwrap_or(0));
+            // Restart a finished pod worker only if a snapshot restore brought its pod back, or if a
+            // static pod's manifest has returned.
+            let is_restored = static_pods::is_static(&pod.object)
+                || (!pod.object.is_deleting() && pod.is_listed_after(last_sent.unwrap_or(0)));
             match workers.get(&uid) {
                 Some(mailbox) if mailbox.is_finished() && !is_restored => {}
                 Some(mailbox) if !mailbox.is_finished() && !mailbox.is_closed() => {
@@ -310,7 +333,7 @@ impl SyncLoop {
                 previous => {
                     // A pod's first worker gets its containers from the last relist; a replacement worker
                     // queries the engine itself.
-                    let is_first = previous.is_none();
+                    let is_first = previous.is_none() && !self.outdated.remove(&uid);
                     let existing = is_first.then(|| containers.remove(&uid).unwrap_or_default());
                     let (mailbox, worker) = Worker::new(self.host.clone(), pod.clone(), existing);
                     workers.insert(uid, mailbox);
@@ -333,6 +356,7 @@ impl SyncLoop {
             match list_pod_uids(&host).await {
                 Ok(pods) => {
                     alive.extend(pods);
+                    alive.extend(host.pods.list("").iter().map(|pod| pod.uid().to_owned()));
                     // Also keep recently deleted pods that their pod workers are still terminating.
                     alive.extend(workers.lock().keys().cloned());
                     found.exclude_live_pods(&alive);

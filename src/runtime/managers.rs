@@ -2,8 +2,15 @@
 
 use std::sync::OnceLock;
 
+use k8s_openapi::api::core::v1 as core;
+use tokio::sync::Notify;
+
 use super::cgroups::CgroupManager;
+use super::devices::{self, DeviceManager};
+use super::eviction::EvictionManager;
 use super::options::KubeletOptions;
+use super::shutdown::ShutdownState;
+use super::static_pods::StaticPods;
 use super::{Host, Node};
 
 /// The kubelet's node-wide managers, kept out of the public [`Host`] struct.
@@ -11,6 +18,11 @@ use super::{Host, Node};
 pub(crate) struct Managers {
     options: OnceLock<KubeletOptions>,
     cgroups: CgroupManager,
+    devices: DeviceManager,
+    eviction: EvictionManager,
+    shutdown: ShutdownState,
+    static_pods: StaticPods,
+    node_status_changed: Notify,
 }
 
 impl Host {
@@ -20,6 +32,39 @@ impl Host {
 
     pub(crate) fn cgroups(&self) -> &CgroupManager {
         &self.sources.managers.cgroups
+    }
+
+    pub(crate) fn devices(&self) -> &DeviceManager {
+        &self.sources.managers.devices
+    }
+
+    pub(crate) fn eviction(&self) -> &EvictionManager {
+        &self.sources.managers.eviction
+    }
+
+    pub(crate) fn shutdown(&self) -> &ShutdownState {
+        &self.sources.managers.shutdown
+    }
+
+    pub(crate) fn static_pods(&self) -> &StaticPods {
+        &self.sources.managers.static_pods
+    }
+
+    /// Makes the node's status be computed now instead of at the next heartbeat.
+    pub(crate) fn request_node_status_update(&self) {
+        self.sources.managers.node_status_changed.notify_one();
+    }
+
+    pub(super) async fn node_status_update_requested(&self) {
+        self.sources.managers.node_status_changed.notified().await;
+    }
+
+    /// Returns the reason and message if a shutdown, resource pressure or a lack of devices forbids a new
+    /// pod.
+    pub(crate) fn check_node_admission(&self, pod: &core::Pod) -> Option<(String, String)> {
+        let rejection = self.shutdown().check_admission();
+        let rejection = rejection.or_else(|| self.eviction().check_admission(pod));
+        rejection.or_else(|| devices::check_admission(self, pod))
     }
 }
 

@@ -8,6 +8,9 @@
 //! | [`engine`] | the container engine trait, with Docker and fake implementations |
 //! | [`images`] | image pulls and the embedded images |
 //! | [`volumes`], `csi` | the volume manager and CSI drivers |
+//! | `cgroups`, `eviction` | the pod cgroup hierarchy; eviction under resource pressure |
+//! | `static_pods`, `devices` | pods from manifest files; device plugins |
+//! | `shutdown` | graceful node shutdown |
 //! | [`node`] | the Node object and its Lease, log links, host cleanup |
 //! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
 //! | [`stats`] | resource usage and metrics |
@@ -17,7 +20,9 @@
 
 pub(crate) mod cgroups;
 pub(crate) mod csi;
+pub(crate) mod devices;
 pub mod engine;
+pub(crate) mod eviction;
 pub mod images;
 pub mod kubelet;
 mod managers;
@@ -25,6 +30,8 @@ pub mod node;
 pub(crate) mod options;
 pub mod pod;
 pub mod server;
+pub(crate) mod shutdown;
+pub(crate) mod static_pods;
 pub mod stats;
 pub mod volumes;
 pub mod worker;
@@ -157,7 +164,7 @@ pub struct Host {
     pub sources: config_cache::ConfigCache,
     /// The informer for all Services.
     pub services: Informer<core::Service>,
-    /// The informer for the pods bound to this node.
+    /// The pods bound to this node, with static pods in place of their mirror pods.
     pub pods: Informer<core::Pod>,
     /// The informer for Nodes, including this one.
     pub nodes: Informer<core::Node>,
@@ -182,7 +189,7 @@ impl Host {
         pod::env::DownwardNodeInfo {
             name: self.config.name.clone(),
             ip: self.config.ip.to_string(),
-            allocatable: node::allocatable(&self.machine),
+            allocatable: self.allocatable(),
         }
     }
 
@@ -206,6 +213,19 @@ impl Host {
         });
         found.sort_by_key(worker::plan::attempt_of);
         Ok(found)
+    }
+
+    /// Records an event about the node.
+    pub(crate) fn record_node_event(&self, kind: EventType, reason: &str, message: &str) {
+        let name = &self.config.name;
+        let regarding = core::ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Node".to_owned()),
+            name: Some(name.clone()),
+            uid: Some(name.clone()),
+            ..Default::default()
+        };
+        self.recorder.event(&regarding, kind, reason, message);
     }
 
     /// Records an event about a pod.

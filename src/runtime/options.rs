@@ -1,15 +1,116 @@
 //! The kubelet's flags, which servers and agents share.
 
+use std::path::PathBuf;
+
 use clap::Args;
 
 use super::cgroups::CgroupOptions;
+use super::eviction::EvictionOptions;
 use super::images::options::ImageOptions;
+use super::shutdown::ShutdownOptions;
+
+/// The default maximum number of pods on a node (as upstream).
+const DEFAULT_MAX_PODS: u16 = 110;
 
 /// The kubelet's flags. `Default` must equal the flags' defaults.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct KubeletOptions {
+    /// Maximum number of pods on this node
+    #[arg(long, value_name = "NUMBER", default_value_t = DEFAULT_MAX_PODS)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub max_pods: u16,
+    /// Directory or file with static pods [default: pod-manifests in the data directory]
+    #[arg(long, value_name = "PATH")]
+    pub pod_manifest_path: Option<PathBuf>,
+    /// Resolver file for pods and the cluster DNS; "" for none [default: the host's]
+    #[arg(long, value_name = "FILE", value_parser = parse_resolv_conf)]
+    pub resolv_conf: Option<PathBuf>,
     #[command(flatten)]
     pub cgroups: CgroupOptions,
     #[command(flatten)]
+    pub eviction: EvictionOptions,
+    #[command(flatten)]
     pub images: ImageOptions,
+    #[command(flatten)]
+    pub shutdown: ShutdownOptions,
+}
+
+impl Default for KubeletOptions {
+    fn default() -> Self {
+        Self {
+            max_pods: DEFAULT_MAX_PODS,
+            pod_manifest_path: None,
+            resolv_conf: None,
+            cgroups: CgroupOptions::default(),
+            eviction: EvictionOptions::default(),
+            images: ImageOptions::default(),
+            shutdown: ShutdownOptions::default(),
+        }
+    }
+}
+
+impl KubeletOptions {
+    /// Checks the rules that involve several flags or the host's files.
+    pub fn validate(&self) -> Result<(), String> {
+        if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
+            let read = std::fs::File::open(path).and_then(crate::stdx::text::read_utf8_or_utf16);
+            read.map_err(|error| format!("--resolv-conf {}: {error}", path.display()))?;
+        }
+        self.eviction.validate()?;
+        self.shutdown.validate()
+    }
+}
+
+/// Accepts the empty path, which clap's own parser refuses.
+fn parse_resolv_conf(text: &str) -> Result<PathBuf, std::convert::Infallible> {
+    Ok(text.into())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        options: KubeletOptions,
+    }
+
+    /// Parses and validates flags that are separated by spaces.
+    pub(in crate::runtime) fn parse_flags(flags: &str) -> Result<KubeletOptions, String> {
+        let words = std::iter::once("clusterd").chain(flags.split_whitespace());
+        let line = CommandLine::try_parse_from(words).map_err(|error| error.to_string())?;
+        line.options.validate().map(|()| line.options)
+    }
+
+    #[test]
+    fn bad_values_are_refused_with_the_cause() {
+        for (flags, cause) in [
+            ("--max-pods 0", "0 is not in 1.."),
+            ("--resolv-conf /no/such/file", "--resolv-conf /no/such/file: No such file"),
+            ("--eviction-hard memory.available>1Gi", "SIGNAL<AMOUNT"),
+            ("--eviction-hard memory.free<1Gi", "use one of memory.available, nodefs.available"),
+            ("--eviction-hard memory.available<1GB", "\"1GB\""),
+            ("--eviction-hard memory.available<500m", "\"500m\""),
+            ("--eviction-hard nodefs.available<101%", "\"101%\""),
+            ("--eviction-hard pid.available<1,pid.available<2", "pid.available is given twice"),
+            ("--eviction-soft memory.available<1Gi", "needs --eviction-soft-grace-period"),
+            (
+                "--eviction-soft-grace-period pid.available=1m",
+                "has no threshold in --eviction-soft",
+            ),
+            (
+                "--shutdown-grace-period 10s --shutdown-grace-period-critical-pods 11s",
+                "must not exceed",
+            ),
+        ] {
+            let error = parse_flags(flags).unwrap_err();
+            assert!(error.contains(cause), "{flags}: {error}");
+        }
+        let options = parse_flags("--resolv-conf= --eviction-hard= --max-pods 250").unwrap();
+        assert_eq!((options.resolv_conf, options.max_pods), (Some(PathBuf::new()), 250));
+        assert_eq!(options.eviction.thresholds(), []);
+    }
 }

@@ -110,6 +110,7 @@ async fn start(
         kubelet_port: if kubelet.is_some() { port } else { 0 },
         kubelet,
         kubelet_options,
+        api_port: None,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,

@@ -253,6 +253,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         data_dir: options.data_dir.clone(),
         docker_host: options.docker_host.clone(),
         kubelet_port: options.kubelet_port,
+        api_port: Some(options.https_port),
         labels: deps.additional.machine.labels()?,
         annotations: BTreeMap::new(),
         taints: deps.additional.machine.taints()?,

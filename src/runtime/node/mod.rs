@@ -1,24 +1,24 @@
 //! Registers the Node object and sends its heartbeats: the Lease and the node status.
 //!
 //! The Lease is a cheap liveness signal, renewed every 10 seconds. The status is written when it changes,
-//! at least every five minutes, and immediately when the engine goes down or recovers.
+//! at least every five minutes, and immediately when a condition or a device changes.
 
 pub mod cleanup;
+mod conditions;
 pub(crate) mod log_links;
+mod resources;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::engine::Image;
 use super::{Host, Machine, NodeConfig, SharedHost};
 use crate::client::{PatchKind, Target, WriteOptions};
-use crate::object::quantity::Quantity;
 use crate::object::status::Result;
 use crate::object::{Gvr, Map, Status, meta, time};
 use crate::reconcile::informer::Subscription;
@@ -26,20 +26,16 @@ use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::Policy;
 
+pub use resources::allocatable;
+
 /// Interval between Lease renewals, and between node status checks.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The Lease duration in seconds (as upstream).
 const LEASE_SECONDS: i64 = 40;
 /// Interval between writes of an unchanged node status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(300);
-/// Maximum number of pods on a node (as upstream).
-const PODS_MAX: i64 = 110;
-/// The MemoryPressure threshold, which is also excluded from allocatable memory (as upstream).
-const MEMORY_RESERVE: i64 = 100 << 20;
 /// Maximum number of images in the Node's status (as upstream).
 const IMAGES_MAX: usize = 50;
-/// The DiskPressure threshold, in percent of free space (as upstream).
-const DISK_FREE_MIN_PERCENT: u64 = 10;
 /// The HTTP status of a validation error.
 const INVALID: u16 = 422;
 /// Backoff after a failed heartbeat.
@@ -79,31 +75,10 @@ fn min_oom_score_adj() -> i64 {
     read_trimmed_file("/proc/self/oom_score_adj").parse().unwrap_or(0)
 }
 
-fn read_meminfo_field(field: &str) -> Option<i64> {
+pub(super) fn read_meminfo_field(field: &str) -> Option<i64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(line.trim().trim_end_matches("kB").trim().parse::<i64>().ok()? << 10)
-}
-
-/// Returns the Node's `status.capacity`.
-fn capacity(machine: &Machine) -> BTreeMap<String, Quantity> {
-    let list = [
-        ("cpu", Quantity::from_units(machine.cpus)),
-        ("memory", Quantity::from_bytes(machine.memory)),
-        ("ephemeral-storage", Quantity::from_bytes(machine.disk)),
-        ("pods", Quantity::from_units(PODS_MAX)),
-    ];
-    list.map(|(name, quantity)| (name.to_owned(), quantity)).into()
-}
-
-/// Returns the Node's `status.allocatable`.
-pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
-    let mut list = capacity(machine);
-    let memory = (machine.memory - MEMORY_RESERVE).max(0);
-    list.insert("memory".to_owned(), Quantity::from_bytes(memory));
-    let disk = machine.disk / 100 * (100 - DISK_FREE_MIN_PERCENT as i64);
-    list.insert("ephemeral-storage".to_owned(), Quantity::from_bytes(disk));
-    list
 }
 
 /// Returns the configured and the well-known node labels.
@@ -226,6 +201,7 @@ impl StatusUpdater {
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
+                () = self.host.node_status_update_requested() => {}
             }
             // Re-read the Node: the node controller sets its conditions to Unknown after missed
             // heartbeats.
@@ -258,7 +234,7 @@ impl StatusUpdater {
         });
         body["status"] = self.build_node_status(&body).await;
         let created = self.create(body).await?;
-        self.record_event(EventType::Normal, "Starting", "Starting kubelet.");
+        self.host.record_node_event(EventType::Normal, "Starting", "Starting kubelet.");
         Ok(created)
     }
 
@@ -280,52 +256,33 @@ impl StatusUpdater {
         client.create(&collection, body, &write_options()).await
     }
 
-    fn record_event(&self, kind: EventType, reason: &str, message: &str) {
-        let name = &self.host.config.name;
-        let regarding = k8s_openapi::api::core::v1::ObjectReference {
-            api_version: Some("v1".to_owned()),
-            kind: Some("Node".to_owned()),
-            name: Some(name.clone()),
-            uid: Some(name.clone()),
-            ..Default::default()
-        };
-        self.host.recorder.event(&regarding, kind, reason, message);
-    }
-
     async fn write_node_status(&self, node: &Value, status: Value) -> Result<Value> {
-        let ready = |status: &Value| {
-            let list = status.get("conditions").and_then(Value::as_array);
-            let mut list = list.into_iter().flatten();
-            list.find(|one| one["type"] == "Ready").map(|one| one["status"].clone())
-        };
-        let (before, after) = (node.get("status").and_then(ready), ready(&status));
+        let changes = conditions::transition_events(&node["status"], &status);
         let target = Target::object(&nodes_gvr(), "", &self.host.config.name).sub("status");
         let body = json!({"status": status});
         let client = &self.host.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
-        if before != after {
-            let reason = if after == Some(json!("True")) { "NodeReady" } else { "NodeNotReady" };
+        for reason in changes {
             let message = format!("Node {} status is now: {reason}", self.host.config.name);
-            self.record_event(EventType::Normal, reason, &message);
+            self.host.record_node_event(EventType::Normal, reason, &message);
         }
         Ok(written)
     }
 
     async fn build_node_status(&self, node: &Value) -> Value {
         let host = &self.host;
-        let texts = |list: BTreeMap<String, Quantity>| -> BTreeMap<String, String> {
-            list.into_iter().map(|(name, quantity)| (name, quantity.to_string())).collect()
-        };
+        let (capacity, allocatable) = resources::status_lists(host);
+        let health = self.health.borrow().clone();
         let mut status = json!({
-            "capacity": texts(capacity(&host.machine)),
-            "allocatable": texts(allocatable(&host.machine)),
+            "capacity": capacity,
+            "allocatable": allocatable,
             "addresses": [
                 {"type": "InternalIP", "address": host.config.ip.to_string()},
                 {"type": "Hostname", "address": host.config.name},
             ],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": host.config.port}},
             "nodeInfo": node_info(host),
-            "conditions": self.conditions(node),
+            "conditions": conditions::node_conditions(host, node, &health),
         });
         let extended_resources = extended_resources_patch(node, &status["capacity"]);
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
@@ -335,66 +292,6 @@ impl StatusUpdater {
             status["images"] = image_list(images);
         }
         status
-    }
-
-    fn conditions(&self, node: &Value) -> Vec<Value> {
-        let now = self.host.clock.now();
-        let known = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
-        let known = known.map(Vec::as_slice).unwrap_or_default();
-        let pressure = |name: &str, under_pressure: bool, what: [&str; 4]| {
-            let [bad, bad_text, good, good_text] = what;
-            let (value, reason, text) = match under_pressure {
-                true => ("True", bad, bad_text),
-                false => ("False", good, good_text),
-            };
-            build_node_condition(known, name, value, reason, text, now)
-        };
-        let ready = match &*self.health.borrow() {
-            Ok(()) => build_node_condition(
-                known,
-                "Ready",
-                "True",
-                "KubeletReady",
-                "kubelet is posting ready status",
-                now,
-            ),
-            Err(error) => {
-                build_node_condition(known, "Ready", "False", "KubeletNotReady", error, now)
-            }
-        };
-        vec![
-            pressure(
-                "MemoryPressure",
-                memory_low(),
-                [
-                    "KubeletHasInsufficientMemory",
-                    "kubelet has insufficient memory available",
-                    "KubeletHasSufficientMemory",
-                    "kubelet has sufficient memory available",
-                ],
-            ),
-            pressure(
-                "DiskPressure",
-                disk_low(&self.host.config.data_dir),
-                [
-                    "KubeletHasDiskPressure",
-                    "kubelet has disk pressure",
-                    "KubeletHasNoDiskPressure",
-                    "kubelet has no disk pressure",
-                ],
-            ),
-            pressure(
-                "PIDPressure",
-                false,
-                [
-                    "KubeletHasInsufficientPID",
-                    "kubelet has insufficient PID available",
-                    "KubeletHasSufficientPID",
-                    "kubelet has sufficient PID available",
-                ],
-            ),
-            ready,
-        ]
     }
 }
 
@@ -409,35 +306,6 @@ fn extended_resources_patch(node: &Value, own: &Value) -> Map {
     let mut found: Map = of("allocatable").map(|(name, _)| (name.clone(), Value::Null)).collect();
     found.extend(of("capacity").map(|(name, amount)| (name.clone(), amount.clone())));
     found
-}
-
-fn memory_low() -> bool {
-    read_meminfo_field("MemAvailable").is_some_and(|free| free < MEMORY_RESERVE)
-}
-
-fn disk_low(path: &Path) -> bool {
-    rustix::fs::statvfs(path)
-        .is_ok_and(|disk| disk.f_bavail * 100 < disk.f_blocks * DISK_FREE_MIN_PERCENT)
-}
-
-fn build_node_condition(
-    known: &[Value],
-    name: &str,
-    value: &str,
-    reason: &str,
-    message: &str,
-    now: Timestamp,
-) -> Value {
-    let before = known.iter().find(|one| one["type"] == name && one["status"] == value);
-    let since = before.and_then(|one| one["lastTransitionTime"].as_str().map(str::to_owned));
-    json!({
-        "type": name,
-        "status": value,
-        "reason": reason,
-        "message": message,
-        "lastHeartbeatTime": time::seconds(now),
-        "lastTransitionTime": since.unwrap_or_else(|| time::seconds(now)),
-    })
 }
 
 /// Whether the node status has changed, ignoring heartbeat times.
@@ -465,6 +333,11 @@ fn read_trimmed_file(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
+/// Returns the random id that the kernel chose at boot.
+pub(super) fn boot_id() -> String {
+    read_trimmed_file("/proc/sys/kernel/random/boot_id")
+}
+
 fn node_info(host: &Host) -> Value {
     let engine = host.engine_info.read().clone();
     let machine_id = read_trimmed_file("/etc/machine-id");
@@ -472,7 +345,7 @@ fn node_info(host: &Host) -> Value {
     let name = rustix::system::uname();
     json!({
         "architecture": labels(&host.config)["kubernetes.io/arch"],
-        "bootID": read_trimmed_file("/proc/sys/kernel/random/boot_id"),
+        "bootID": boot_id(),
         "containerRuntimeVersion": format!("docker://{}", engine.version),
         "kernelVersion": name.release().to_string_lossy(),
         "kubeProxyVersion": host.config.version,
@@ -533,6 +406,9 @@ async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+
+    use super::conditions::build_node_condition;
     use super::*;
     use crate::client::DeleteOptions;
     use crate::client::fake::FakeServer;

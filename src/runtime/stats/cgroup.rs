@@ -97,6 +97,18 @@ impl Cgroups {
             pids: pids.unwrap_or(0),
         })
     }
+
+    /// Returns the memory in use apart from the page cache, which the kernel can reclaim.
+    pub(crate) fn unreclaimable_memory(&self) -> Option<u64> {
+        let (dir, usage_file, prefix) = match self {
+            Self::V1 { memory, .. } => (memory, "memory.usage_in_bytes", "total_"),
+            Self::V2(all) => (all, "memory.current", ""),
+        };
+        let details = read_key_values(&dir.join("memory.stat"))?;
+        let cache = ["active_file", "inactive_file", "slab_reclaimable"];
+        let cache = cache.iter().filter_map(|name| details.get(&format!("{prefix}{name}")));
+        Some(read_number(&dir.join(usage_file))?.saturating_sub(cache.sum()))
+    }
 }
 
 fn read_number(path: &Path) -> Option<u64> {

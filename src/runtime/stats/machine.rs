@@ -73,7 +73,7 @@ pub fn usage(host: &Host) -> Usage {
 }
 
 /// Returns the number of processes and threads, from `/proc/loadavg`.
-fn count_processes() -> u64 {
+pub(crate) fn count_processes() -> u64 {
     let load = read_file_or_empty("/proc/loadavg");
     let counts = load.split_whitespace().nth(3).and_then(|text| text.split_once('/'));
     counts.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
@@ -82,6 +82,12 @@ fn count_processes() -> u64 {
 /// Returns the `kernel.pid_max` sysctl.
 pub fn pid_max() -> u64 {
     read_file_or_empty("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
+}
+
+/// Returns the maximum number of processes and threads, which two sysctls limit.
+pub(crate) fn tasks_max() -> u64 {
+    let threads = read_file_or_empty("/proc/sys/kernel/threads-max").trim().parse();
+    pid_max().min(threads.unwrap_or(u64::MAX))
 }
 
 /// Returns the boot time in seconds since the Unix epoch.

@@ -1,0 +1,215 @@
+//! Assigns devices to containers, and returns what a container needs to use them.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, bail, ensure};
+use k8s_openapi::api::core::v1 as core;
+
+use super::messages::{
+    AllocateResponse, DeviceAccess, DeviceCandidates, DeviceIds, DeviceIdsByContainer,
+    PreferredAllocationRequest,
+};
+use super::plugin::Plugin;
+use super::{Allocation, DeviceState};
+use crate::reconcile::Object;
+use crate::reconcile::informer::CacheSync;
+use crate::reconcile::predicates::{amounts, is_terminal, pod_requests};
+use crate::runtime::Host;
+use crate::runtime::engine::{Device, Mount};
+use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
+
+/// What device plugins add to a container.
+#[derive(Debug, Default)]
+pub(crate) struct ContainerDevices {
+    /// Environment variables as "NAME=value". The pod's own variables override them.
+    pub env: Vec<String>,
+    pub mounts: Vec<Mount>,
+    pub devices: Vec<Device>,
+}
+
+impl ContainerDevices {
+    fn add(&mut self, access: DeviceAccess) {
+        self.env.extend(access.env.iter().map(|(name, value)| format!("{name}={value}")));
+        // Two plugins may ask for the same path, which Docker would refuse.
+        for mount in access.mounts {
+            if self.mounts.iter().all(|known| known.target != mount.container_path) {
+                let (source, target) = (mount.host_path, mount.container_path);
+                let read_only = mount.read_only;
+                self.mounts.push(Mount { source, target, read_only, ..Mount::default() });
+            }
+        }
+        for node in access.devices {
+            let (source, target) = (node.host_path, node.container_path);
+            let target = if target.is_empty() { source.clone() } else { target };
+            if self.devices.iter().all(|known| known.target != target) {
+                let read_only = !node.permissions.is_empty() && !node.permissions.contains('w');
+                self.devices.push(Device { source, target, read_only });
+            }
+        }
+    }
+}
+
+/// Allocates a container's devices unless it has them already, and lets their plugins prepare them. Call
+/// it before each creation of the container.
+pub(crate) async fn prepare_container(
+    host: &Host,
+    model: &PodModel,
+    unit: &PodContainer,
+) -> Result<ContainerDevices, String> {
+    let mut all = ContainerDevices::default();
+    let limits = amounts(unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref()));
+    for (resource, count) in limits {
+        // Extended resources without a plugin are only counted by the scheduler.
+        if count > 0 && host.devices().state.lock().resources.contains_key(&resource) {
+            let count = usize::try_from(count).unwrap_or(usize::MAX);
+            let access = prepare_devices(host, model, unit, &resource, count).await;
+            all.add(access.map_err(|error| format!("cannot allocate {resource}: {error:#}"))?);
+        }
+    }
+    Ok(all)
+}
+
+async fn prepare_devices(
+    host: &Host,
+    model: &PodModel,
+    unit: &PodContainer,
+    resource: &str,
+    count: usize,
+) -> Result<DeviceAccess> {
+    let manager = host.devices();
+    let (plugin, turn) = {
+        let state = manager.state.lock();
+        let known = state.resources.get(resource).context("the resource is unknown")?;
+        (known.plugin.clone(), known.allocating.clone())
+    };
+    let connected = || plugin.as_deref().context("its device plugin is not registered");
+    let turn = turn.lock().await;
+    let is_own = |one: &&Allocation| {
+        one.pod == model.pod.uid() && one.container == unit.name() && one.resource == resource
+    };
+    let existing = manager.state.lock().allocations.iter().find(is_own).cloned();
+    let allocation = match existing {
+        Some(allocation) => allocation,
+        None => {
+            let allocation = allocate(host, connected()?, model, unit, resource, count).await?;
+            manager.state.lock().allocations.push(allocation.clone());
+            allocation
+        }
+    };
+    drop(turn);
+    // A restarted kubelet must know the devices of every container that exists.
+    manager.write_checkpoint(host).await?;
+    if allocation.needs_pre_start {
+        connected()?.call::<()>("PreStartContainer", &DeviceIds { ids: allocation.ids }).await?;
+    }
+    Ok(allocation.access)
+}
+
+async fn allocate(
+    host: &Host,
+    plugin: &Plugin,
+    model: &PodModel,
+    unit: &PodContainer,
+    resource: &str,
+    count: usize,
+) -> Result<Allocation> {
+    let (mut ids, mut free) = {
+        let mut state = host.devices().state.lock();
+        state.release_unused_allocations(host);
+        state.candidates(resource, model.pod.uid())
+    };
+    ids.truncate(count);
+    if ids.len() + free.len() < count {
+        bail!(unavailable_message(resource, count, ids.len() + free.len()));
+    }
+    if ids.len() < count && plugin.options.get_preferred_allocation_available {
+        let candidates = DeviceCandidates {
+            available: [&ids[..], &free[..]].concat(),
+            must_include: ids.clone(),
+            size: i32::try_from(count)?,
+        };
+        let request = PreferredAllocationRequest { containers: vec![candidates] };
+        let response: DeviceIdsByContainer =
+            plugin.call("GetPreferredAllocation", &request).await?;
+        let preferred: BTreeSet<_> = response.containers.iter().flat_map(|one| &one.ids).collect();
+        free.sort_by_key(|id| !preferred.contains(id));
+    }
+    free.truncate(count - ids.len());
+    ids.extend(free);
+    let request = DeviceIdsByContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
+    let response: AllocateResponse = plugin.call("Allocate", &request).await?;
+    let access = response.containers.into_iter().next().context("Allocate returned nothing")?;
+    let uses_cdi = !access.cdi_devices.is_empty()
+        || access.annotations.keys().any(|key| key.starts_with("cdi.k8s.io/"));
+    ensure!(
+        !uses_cdi || !access.devices.is_empty(),
+        "the plugin returned CDI devices, which this node does not support; configure it to return \
+         device nodes or environment variables"
+    );
+    Ok(Allocation {
+        pod: model.pod.uid().to_owned(),
+        container: unit.name().to_owned(),
+        is_init_container: unit.kind == ContainerKind::Init,
+        resource: resource.to_owned(),
+        ids,
+        needs_pre_start: plugin.options.pre_start_required,
+        access,
+    })
+}
+
+fn unavailable_message(resource: &str, requested: usize, available: usize) -> String {
+    format!(
+        "requested number of devices unavailable for {resource}. Requested: {requested}, Available: \
+         {available}"
+    )
+}
+
+impl DeviceState {
+    /// Releases the devices of pods that have terminated or no longer exist.
+    fn release_unused_allocations(&mut self, host: &Host) {
+        if host.pods.progress().synced {
+            let pods = host.pods.list("");
+            let is_live = |uid: &str| pods.iter().any(|pod| pod.uid() == uid && !is_terminal(pod));
+            self.allocations.retain(|allocation| is_live(&allocation.pod));
+        }
+    }
+
+    /// Returns the healthy devices that a container of a pod may get: those that only the pod's finished
+    /// init containers hold, and those that nobody holds.
+    fn candidates(&self, resource: &str, pod: &str) -> (Vec<String>, Vec<String>) {
+        let (mut reusable, mut taken) = (BTreeSet::new(), BTreeSet::new());
+        for one in self.allocations.iter().filter(|one| one.resource == resource) {
+            match one.pod == pod && one.is_init_container {
+                true => reusable.extend(&one.ids),
+                false => taken.extend(&one.ids),
+            }
+        }
+        let devices = self.resources.get(resource).into_iter().flat_map(|known| &known.devices);
+        let usable = devices.filter(|(id, is_healthy)| **is_healthy && !taken.contains(id));
+        usable.map(|(id, _)| id.clone()).partition(|id| reusable.contains(id))
+    }
+}
+
+/// Returns upstream's reason and message if a connected plugin has too few devices left for a new pod.
+/// Without its plugin the pod waits instead, because plugins start later than the kubelet.
+pub(in crate::runtime) fn check_admission(
+    host: &Host,
+    pod: &core::Pod,
+) -> Option<(String, String)> {
+    let mut state = host.devices().state.lock();
+    if state.resources.is_empty() {
+        return None;
+    }
+    state.release_unused_allocations(host);
+    pod_requests(pod).into_iter().find_map(|(resource, count)| {
+        state.resources.get(&resource)?.plugin.as_ref()?;
+        let (reusable, free) = state.candidates(&resource, pod.uid());
+        let (count, available) = (usize::try_from(count).ok()?, reusable.len() + free.len());
+        let is_known = state.allocations.iter().any(|one| one.pod == pod.uid());
+        (available < count && !is_known).then(|| {
+            let cause = unavailable_message(&resource, count, available);
+            let message = format!("Allocate failed due to {cause}, which is unexpected");
+            ("UnexpectedAdmissionError".to_owned(), message)
+        })
+    })
+}

@@ -1,0 +1,198 @@
+//! Accepts the registrations of device plugins, and follows each plugin's list of devices.
+
+use std::fs;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Buf, BytesMut};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::net::UnixListener;
+use tokio_util::sync::CancellationToken;
+
+use super::messages::{DeviceList, PluginOptions, RegisterRequest};
+use super::registration::serve_connection;
+use crate::object::names::validate_qualified_name;
+use crate::runtime::csi::grpc;
+use crate::runtime::{Host, SharedHost};
+
+/// The subdirectory of the kubelet's root that holds the sockets of the kubelet and the plugins.
+const DIRECTORY: &str = "device-plugins";
+const KUBELET_SOCKET: &str = "kubelet.sock";
+const VERSION: &str = "v1beta1";
+const CONNECTIONS_MAX: usize = 32;
+/// How long a connection to the registration socket may stay open.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a call to a plugin. Preparing a device may include resetting it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often and at what interval a new plugin is called, because it may register before it listens.
+const CONNECT_ATTEMPTS: u32 = 50;
+const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum size of a device list (gRPC's default).
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// A connected device plugin.
+pub(super) struct Plugin {
+    socket: PathBuf,
+    pub options: PluginOptions,
+}
+
+impl Plugin {
+    pub async fn call<R: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R> {
+        let path = format!("{VERSION}.DevicePlugin/{method}");
+        let response = grpc::call(&self.socket, &path, request, CALL_TIMEOUT).await;
+        response.with_context(|| format!("{method} failed"))
+    }
+}
+
+/// Serves the registration socket.
+pub(super) async fn accept_registrations(host: SharedHost) -> Result<()> {
+    let dir = host.config.data_dir.join(DIRECTORY);
+    let listener = listen(&dir).with_context(|| format!("cannot listen in {}", dir.display()))?;
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                let served = serve_connection(accepted?.0, |request| register(&host, request));
+                connections.push(tokio::time::timeout(CONNECTION_TIMEOUT, served));
+            }
+            Some(result) = connections.next() => {
+                tracing::debug!(?result, "a device plugin's registration connection ended");
+            }
+        }
+    }
+}
+
+/// Creates the registration socket. As upstream, all old sockets are removed, which tells their plugins
+/// to register again.
+fn listen(dir: &Path) -> std::io::Result<UnixListener> {
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o750))?;
+    for entry in fs::read_dir(dir)?.flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
+            fs::remove_file(entry.path()).ok();
+        }
+    }
+    // Bind through the descriptor, because the path may exceed the length limit of a socket address.
+    let dir = fs::File::open(dir)?;
+    UnixListener::bind(format!("/proc/self/fd/{}/{KUBELET_SOCKET}", dir.as_raw_fd()))
+}
+
+fn validate_registration(request: &RegisterRequest) -> Result<()> {
+    let RegisterRequest { version, endpoint, resource_name: name } = request;
+    ensure!(
+        version == VERSION,
+        "requested API version {version:?} is not supported by kubelet. Supported version is \
+         {VERSION:?}"
+    );
+    let is_extended = name.contains('/')
+        && !name.contains("kubernetes.io/")
+        && !name.starts_with("requests.")
+        && validate_qualified_name(name).is_empty();
+    ensure!(is_extended, "the ResourceName {name:?} is invalid");
+    let is_file_name =
+        Path::new(endpoint).file_name().is_some_and(|file| file == endpoint.as_str());
+    ensure!(is_file_name, "the endpoint {endpoint:?} must be the name of a socket in {DIRECTORY}");
+    Ok(())
+}
+
+fn register(host: &SharedHost, request: RegisterRequest) -> Result<()> {
+    let resource = request.resource_name.clone();
+    let replaced = validate_registration(&request)
+        .and_then(|()| host.devices().begin_registration(&resource, &host.tasks.stop_token()))
+        .inspect_err(|error| tracing::warn!("refused a device plugin: {error:#}"))?;
+    let socket = host.config.data_dir.join(DIRECTORY).join(&request.endpoint);
+    let shared = host.clone();
+    host.tasks.spawn_once(format!("device plugin {resource}"), async move {
+        let follow = follow_plugin(&shared, &resource, socket, &replaced);
+        replaced.run_until_cancelled(follow).await;
+    });
+    Ok(())
+}
+
+/// Follows a plugin until it ends. `replaced` is cancelled when the resource is registered again.
+async fn follow_plugin(host: &Host, resource: &str, socket: PathBuf, replaced: &CancellationToken) {
+    match connect_to_plugin(socket).await {
+        Ok(plugin) => {
+            tracing::info!(resource, "device plugin registered");
+            let result = watch_devices(host, resource, Arc::new(plugin), replaced).await;
+            let cause = result.err().map(|error| format!("{error:#}"));
+            tracing::info!(resource, cause, "device plugin disconnected");
+        }
+        Err(error) => tracing::warn!(resource, "cannot reach the device plugin: {error:#}"),
+    }
+    host.devices().disconnect(host, resource, replaced);
+}
+
+async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {
+    let (mut plugin, mut attempt) = (Plugin { socket, options: PluginOptions::default() }, 1);
+    plugin.options = loop {
+        match plugin.call("GetDevicePluginOptions", &()).await {
+            Err(_) if attempt < CONNECT_ATTEMPTS => attempt += 1,
+            result => break result?,
+        }
+        tokio::time::sleep(CONNECT_INTERVAL).await;
+    };
+    Ok(plugin)
+}
+
+/// Calls `ListAndWatch` and records each device list, until the stream ends.
+async fn watch_devices(
+    host: &Host,
+    resource: &str,
+    plugin: Arc<Plugin>,
+    replaced: &CancellationToken,
+) -> Result<()> {
+    let request =
+        http::Request::post(format!("http://localhost/{VERSION}.DevicePlugin/ListAndWatch"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(Full::new(grpc::encode_frame(&())))?;
+    let stream = TokioIo::new(grpc::connect(&plugin.socket).await?);
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
+    let read_lists = async {
+        let (mut body, mut buffer) =
+            (sender.send_request(request).await?.into_body(), BytesMut::new());
+        while let Some(frame) = body.frame().await {
+            match frame?.into_data() {
+                Ok(data) => buffer.extend_from_slice(&data),
+                Err(frame) => return frame.trailers_ref().map_or(Ok(()), grpc::check_status),
+            }
+            while let Some(list) = take_message::<DeviceList>(&mut buffer)? {
+                host.devices().update_devices(host, resource, &plugin, list, replaced).await;
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = read_lists => result,
+        Err(error) = connection => Err(error.into()),
+    }
+}
+
+/// Removes the first gRPC message from a buffer, if it is complete.
+fn take_message<M: Message + Default>(buffer: &mut BytesMut) -> Result<Option<M>> {
+    let length = match buffer[..] {
+        [0, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]) as usize,
+        [1..=255, ..] => bail!("compressed messages are not supported"),
+        _ => return Ok(None),
+    };
+    ensure!(length <= MESSAGE_BYTES_MAX, "a message of {length} bytes is too large");
+    if buffer.len() < 5 + length {
+        return Ok(None);
+    }
+    buffer.advance(5);
+    Ok(Some(M::decode(buffer.split_to(length).freeze())?))
+}

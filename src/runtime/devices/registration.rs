@@ -1,0 +1,143 @@
+//! Serves `Registration/Register` on the kubelet's device plugin socket.
+//!
+//! Plugins written in Go send the socket's path as `:authority`, which hyper rejects. The socket has only
+//! this one method, so this module speaks just enough HTTP/2 to answer it without decoding any header.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::messages::RegisterRequest;
+use crate::runtime::csi::grpc::encode_frame;
+
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Maximum bytes read from a connection: HTTP/2's initial window, which is never extended.
+const CONNECTION_BYTES_MAX: u64 = 65_535;
+/// The default maximum size of a frame's payload.
+const FRAME_BYTES_MAX: usize = 16_384;
+/// The length of gRPC's message prefix.
+const MESSAGE_PREFIX_BYTES: usize = 5;
+/// Maximum characters of an error message, so that it fits into one frame when encoded.
+const ERROR_CHARACTERS_MAX: usize = 1000;
+
+// Frame types and flags (RFC 9113).
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const END_STREAM: u8 = 1;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+const PADDED: u8 = 8;
+
+/// Answers the requests on a connection with the result of `register`, until the client closes it.
+pub(super) async fn serve_connection(
+    connection: impl AsyncRead + AsyncWrite + Unpin,
+    register: impl Fn(RegisterRequest) -> Result<()>,
+) -> Result<()> {
+    let (reader, mut writer) = tokio::io::split(connection);
+    let mut reader = reader.take(CONNECTION_BYTES_MAX);
+    writer.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[])).await?;
+    let mut preface = [0; PREFACE.len()];
+    reader.read_exact(&mut preface).await?;
+    ensure!(preface == *PREFACE, "the client does not speak HTTP/2");
+    let (mut bodies, mut head) = (BTreeMap::<u32, Vec<u8>>::new(), [0; 9]);
+    while reader.read_exact(&mut head).await.is_ok() {
+        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+        let (kind, flags) = (head[3], head[4]);
+        let stream = u32::from_be_bytes([head[5] & 0x7f, head[6], head[7], head[8]]);
+        ensure!(length <= FRAME_BYTES_MAX, "the client sent a frame of {length} bytes");
+        let mut payload = vec![0; length];
+        reader.read_exact(&mut payload).await?;
+        let reply = match kind {
+            SETTINGS if flags & ACK == 0 => encode_http2_frame(SETTINGS, ACK, 0, &[]),
+            PING if flags & ACK == 0 => encode_http2_frame(PING, ACK, 0, &payload),
+            DATA if flags & PADDED != 0 => bail!("padded frames are not supported"),
+            DATA => {
+                bodies.entry(stream).or_default().extend(payload);
+                if flags & END_STREAM == 0 {
+                    continue;
+                }
+                let body = bodies.remove(&stream).unwrap_or_default();
+                let request =
+                    RegisterRequest::decode(body.get(MESSAGE_PREFIX_BYTES..).unwrap_or_default());
+                encode_response(stream, request.map_err(anyhow::Error::from).and_then(&register))
+            }
+            _ => continue,
+        };
+        writer.write_all(&reply).await?;
+    }
+    Ok(())
+}
+
+fn encode_http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Encodes the headers, the empty message and the trailers of a gRPC response.
+fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
+    let head = encode_headers(&[(":status", "200"), ("content-type", "application/grpc")]);
+    let mut response = encode_http2_frame(HEADERS, END_HEADERS, stream, &head);
+    let trailers = match result {
+        Ok(()) => {
+            response.extend(encode_http2_frame(DATA, 0, stream, &encode_frame(&())));
+            encode_headers(&[("grpc-status", "0")])
+        }
+        Err(error) => {
+            let message: String = format!("{error:#}").chars().take(ERROR_CHARACTERS_MAX).collect();
+            let message = utf8_percent_encode(&message, NON_ALPHANUMERIC).to_string();
+            // Status 3 is InvalidArgument.
+            encode_headers(&[("grpc-status", "3"), ("grpc-message", &message)])
+        }
+    };
+    response.extend(encode_http2_frame(HEADERS, END_HEADERS | END_STREAM, stream, &trailers));
+    response
+}
+
+/// Encodes headers as HPACK literals without indexing (RFC 7541, sections 5.1 and 6.2.2).
+fn encode_headers(headers: &[(&str, &str)]) -> Vec<u8> {
+    let mut block = Vec::new();
+    for (name, value) in headers {
+        block.push(0);
+        for text in [name, value] {
+            block.push(text.len().min(0x7f) as u8);
+            if let Some(rest) = text.len().checked_sub(0x7f) {
+                // The rest of the length has the form of a protobuf varint.
+                prost::encoding::encode_varint(rest as u64, &mut block);
+            }
+            block.extend(text.as_bytes());
+        }
+    }
+    block
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_path_is_accepted_as_the_authority() {
+        let (mut client, server) = tokio::io::duplex(4096);
+        let request = RegisterRequest { resource_name: "a.io/b".into(), ..Default::default() };
+        let headers = encode_headers(&[(":authority", "/var/lib/kubelet/kubelet.sock")]);
+        let frames = [
+            PREFACE.to_vec(),
+            encode_http2_frame(HEADERS, END_HEADERS, 1, &headers),
+            encode_http2_frame(DATA, END_STREAM, 1, &encode_frame(&request)),
+        ];
+        client.write_all(&frames.concat()).await.unwrap();
+        client.shutdown().await.unwrap();
+        let register = |received: RegisterRequest| {
+            assert_eq!(received, request);
+            Ok(())
+        };
+        serve_connection(server, register).await.unwrap();
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert!(response.ends_with(b"\x00\x0bgrpc-status\x010"), "{response:?}");
+    }
+}

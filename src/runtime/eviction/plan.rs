@@ -1,0 +1,343 @@
+//! The eviction rules as pure functions: pressure conditions, the choice of a pod, and admission.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::options::{Signal, Threshold};
+use crate::object::quantity::Quantity;
+use crate::reconcile::predicates::{amounts, pod_requests, tolerates};
+use crate::runtime::pod::model::PodModel;
+use crate::runtime::pod::resources;
+use crate::runtime::static_pods;
+
+/// The longest interval between observations (upstream's fixed interval).
+pub(super) const INTERVAL_MAX: Duration = Duration::from_secs(10);
+const INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The assumed top rate at which pods consume memory or disk space. The next observation is due before
+/// that rate could reach a hard threshold.
+const CONSUMED_BYTES_PER_MILLISECOND: i64 = 400_000;
+/// The lowest priority of a system-critical pod.
+const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
+/// A node condition that reports resource pressure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pressure {
+    Memory,
+    Disk,
+    Pid,
+}
+
+impl Pressure {
+    pub fn condition_type(self) -> &'static str {
+        match self {
+            Self::Memory => "MemoryPressure",
+            Self::Disk => "DiskPressure",
+            Self::Pid => "PIDPressure",
+        }
+    }
+}
+
+impl Signal {
+    pub fn pressure(self) -> Pressure {
+        match self {
+            Self::Memory | Self::PodsMemory => Pressure::Memory,
+            Self::Pids => Pressure::Pid,
+            _ => Pressure::Disk,
+        }
+    }
+
+    /// Returns the name of the resource in requests and messages.
+    pub fn resource(self) -> &'static str {
+        match self {
+            Self::Memory | Self::PodsMemory => "memory",
+            Self::NodeFs | Self::ImageFs => "ephemeral-storage",
+            Self::NodeFsInodes | Self::ImageFsInodes => "inodes",
+            Self::Pids => "pids",
+        }
+    }
+
+    pub fn counts_bytes(self) -> bool {
+        matches!(self, Self::Memory | Self::PodsMemory | Self::NodeFs | Self::ImageFs)
+    }
+
+    fn quantity(self, units: i64) -> Quantity {
+        if self.counts_bytes() { Quantity::from_bytes(units) } else { Quantity::from_units(units) }
+    }
+}
+
+/// The state of one signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Observation {
+    pub available: i64,
+    pub capacity: i64,
+}
+
+pub(crate) type Observations = BTreeMap<Signal, Observation>;
+
+/// A threshold that calls for an eviction.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Shortage {
+    pub threshold: Threshold,
+    pub observed: Observation,
+}
+
+/// The outcome of one round of observations.
+#[derive(Debug, PartialEq)]
+pub(super) struct Assessment {
+    pub conditions: BTreeSet<Pressure>,
+    /// The most urgent shortage.
+    pub shortage: Option<Shortage>,
+    /// The time until the next observation.
+    pub interval: Duration,
+}
+
+/// Tracks thresholds over time. Times are monotonic.
+pub(super) struct PressureTracker {
+    thresholds: Vec<TrackedThreshold>,
+    transition_period: Duration,
+    last_met: BTreeMap<Pressure, Duration>,
+}
+
+struct TrackedThreshold {
+    threshold: Threshold,
+    met_since: Option<Duration>,
+    is_reclaiming: bool,
+}
+
+impl PressureTracker {
+    pub fn new(thresholds: Vec<Threshold>, transition_period: Duration) -> Self {
+        let track =
+            |threshold| TrackedThreshold { threshold, met_since: None, is_reclaiming: false };
+        let thresholds = thresholds.into_iter().map(track).collect();
+        Self { thresholds, transition_period, last_met: BTreeMap::new() }
+    }
+
+    pub fn assess(&mut self, observations: &Observations, now: Duration) -> Assessment {
+        let (mut shortage, mut interval) = (None, INTERVAL_MAX);
+        for tracked in &mut self.thresholds {
+            let threshold = tracked.threshold;
+            let was_reclaiming = std::mem::take(&mut tracked.is_reclaiming);
+            let met_since = tracked.met_since.take().unwrap_or(now);
+            let Some(&observed) = observations.get(&threshold.signal) else { continue };
+            let mut limit = threshold.amount.resolve(observed.capacity);
+            if was_reclaiming {
+                limit = limit.saturating_add(threshold.minimum_reclaim.resolve(observed.capacity));
+            }
+            if observed.available >= limit {
+                if threshold.grace_period.is_none() && threshold.signal.counts_bytes() {
+                    let millis = (observed.available - limit) / CONSUMED_BYTES_PER_MILLISECOND;
+                    interval = interval.min(Duration::from_millis(millis.unsigned_abs()));
+                }
+                continue;
+            }
+            tracked.met_since = Some(met_since);
+            self.last_met.insert(threshold.signal.pressure(), now);
+            if now.saturating_sub(met_since) >= threshold.grace_period.unwrap_or_default() {
+                tracked.is_reclaiming = true;
+                shortage.get_or_insert(Shortage { threshold, observed });
+            }
+        }
+        let period = self.transition_period;
+        self.last_met.retain(|_, at| *at == now || now.saturating_sub(*at) < period);
+        let conditions = self.last_met.keys().copied().collect();
+        Assessment { conditions, shortage, interval: interval.max(INTERVAL_MIN) }
+    }
+}
+
+/// Whether a pod is static or has a system-critical priority. Such a pod is never evicted, is admitted
+/// under pressure, and is stopped last at a node shutdown.
+pub(crate) fn is_critical(pod: &core::Pod) -> bool {
+    static_pods::is_static(pod) || priority(pod) >= SYSTEM_CRITICAL_PRIORITY
+}
+
+fn priority(pod: &core::Pod) -> i32 {
+    pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
+}
+
+/// A pod's use of one resource.
+#[derive(Clone, Debug)]
+pub(super) struct PodUsage {
+    pub pod: Arc<core::Pod>,
+    pub total: i64,
+    /// The part of `total` that belongs to single containers, by container name.
+    pub containers: BTreeMap<String, i64>,
+}
+
+/// Returns the pod to evict first: one that uses more than it requests, then the one with the lowest
+/// priority, then the one that is furthest above its request.
+pub(super) fn select_victim(signal: Signal, pods: &[PodUsage]) -> Option<&PodUsage> {
+    pods.iter().min_by_key(|usage| {
+        let request = pod_requests(&usage.pod).get(signal.resource()).copied().unwrap_or(0);
+        let excess = usage.total.saturating_sub(request);
+        (excess <= 0, priority(&usage.pod), Reverse(excess))
+    })
+}
+
+/// Returns upstream's message for a pod that is evicted under node pressure.
+pub(super) fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> String {
+    let Shortage { threshold, observed } = shortage;
+    let (signal, resource) = (threshold.signal, threshold.signal.resource());
+    let mut message = format!(
+        "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
+        signal.quantity(threshold.amount.resolve(observed.capacity)),
+        signal.quantity(observed.available),
+    );
+    let model = PodModel::new(usage.pod.clone());
+    for unit in model.units.iter().filter(|_| signal.counts_bytes()) {
+        let requests = amounts(unit.spec.resources.as_ref().and_then(|all| all.requests.as_ref()));
+        let request = requests.get(resource).copied().unwrap_or(0);
+        if let Some(used) = usage.containers.get(unit.name()).filter(|used| **used > request) {
+            message += &format!(
+                "Container {} was using {}, request is {}, has larger consumption of {resource}. ",
+                unit.name(),
+                signal.quantity(*used),
+                signal.quantity(request),
+            );
+        }
+    }
+    message
+}
+
+/// Returns upstream's message if the node's conditions forbid a new pod. Memory pressure alone keeps out
+/// only BestEffort pods that do not tolerate it.
+pub(super) fn rejection_message(
+    conditions: &BTreeSet<Pressure>,
+    pod: &core::Pod,
+) -> Option<String> {
+    if conditions.is_empty() || is_critical(pod) {
+        return None;
+    }
+    if conditions.iter().all(|condition| *condition == Pressure::Memory) {
+        let model = PodModel::new(Arc::new(pod.clone()));
+        let taint = core::Taint {
+            key: "node.kubernetes.io/memory-pressure".to_owned(),
+            effect: "NoSchedule".to_owned(),
+            ..core::Taint::default()
+        };
+        let mut tolerations = model.spec().tolerations.iter().flatten();
+        if resources::qos(&model) != "BestEffort" || tolerations.any(|one| tolerates(one, &taint)) {
+            return None;
+        }
+    }
+    let names: Vec<&str> = conditions.iter().map(|one| one.condition_type()).collect();
+    Some(format!("The node had condition: [{}]. ", names.join(" ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::runtime::options::tests::parse_flags;
+    use crate::runtime::pod::model::tests::pod_model_from_spec;
+
+    const MIB: i64 = 1 << 20;
+
+    fn tracker(flags: &str) -> PressureTracker {
+        let options = parse_flags(flags).unwrap().eviction;
+        PressureTracker::new(options.thresholds(), options.eviction_pressure_transition_period)
+    }
+
+    fn assess_memory(tracker: &mut PressureTracker, second: u64, mebibytes: i64) -> Assessment {
+        let observed = Observation { available: mebibytes * MIB, capacity: 8192 * MIB };
+        tracker.assess(&[(Signal::Memory, observed)].into(), Duration::from_secs(second))
+    }
+
+    fn memory_usage(priority: i32, request: &str, mebibytes: i64) -> PodUsage {
+        let model = pod_model_from_spec(json!({"priority": priority, "containers": [
+            {"name": "main", "resources": {"requests": {"memory": request}}}]}));
+        let total = mebibytes * MIB;
+        PodUsage { pod: model.pod, total, containers: [("main".to_owned(), total)].into() }
+    }
+
+    #[test]
+    fn conditions_follow_grace_minimum_reclaim_and_transition_periods() {
+        let mut tracker = tracker(
+            "--eviction-hard= --eviction-soft memory.available<500Mi \
+             --eviction-soft-grace-period memory.available=30s \
+             --eviction-minimum-reclaim memory.available=100Mi \
+             --eviction-pressure-transition-period 1m",
+        );
+        for (second, available, has_condition, evicts) in [
+            (0, 500, false, false),
+            (10, 499, true, false),
+            (20, 550, true, false),
+            (30, 499, true, false),
+            (59, 499, true, false),
+            (60, 499, true, true),
+            (70, 550, true, true),
+            (80, 600, true, false),
+            (129, 550, true, false),
+            (130, 550, false, false),
+        ] {
+            let found = assess_memory(&mut tracker, second, available);
+            let found = (found.conditions.contains(&Pressure::Memory), found.shortage.is_some());
+            assert_eq!(found, (has_condition, evicts), "at {second} s");
+        }
+    }
+
+    #[test]
+    fn observations_are_more_frequent_near_a_hard_threshold() {
+        let mut tracker = tracker("--eviction-hard memory.available<100Mi");
+        let mut interval =
+            |available| assess_memory(&mut tracker, 0, available).interval.as_millis();
+        assert_eq!([8000, 1100, 110, 50].map(&mut interval), [10_000, 2621, 500, 10_000]);
+    }
+
+    #[test]
+    fn memory_is_reclaimed_before_disk_space() {
+        let mut tracker = tracker("--eviction-hard nodefs.available<5%,memory.available<5%");
+        let low = Observation { available: 4, capacity: 100 };
+        let observations = [(Signal::NodeFs, low), (Signal::PodsMemory, low)].into();
+        let found = tracker.assess(&observations, Duration::ZERO);
+        assert_eq!(found.conditions, [Pressure::Memory, Pressure::Disk].into());
+        assert_eq!(found.shortage.unwrap().threshold.signal, Signal::PodsMemory);
+    }
+
+    #[test]
+    fn pods_are_ranked_by_excess_then_priority_then_size_of_excess() {
+        let mut pods = vec![
+            memory_usage(0, "2Gi", 1000),
+            memory_usage(9, "0", 900),
+            memory_usage(1, "790Mi", 800),
+            memory_usage(1, "0", 50),
+        ];
+        for expected in [50, 800, 900, 1000] {
+            assert_eq!(select_victim(Signal::Memory, &pods).unwrap().total, expected * MIB);
+            pods.pop();
+        }
+    }
+
+    #[test]
+    fn the_eviction_message_is_upstreams() {
+        let mut tracker = tracker("--eviction-hard memory.available<100Mi");
+        let shortage = assess_memory(&mut tracker, 0, 90).shortage.unwrap();
+        assert_eq!(
+            eviction_message(&shortage, &memory_usage(0, "0", 700)),
+            "The node was low on resource: memory. Threshold quantity: 100Mi, available: 90Mi. \
+             Container main was using 700Mi, request is 0, has larger consumption of memory. "
+        );
+    }
+
+    #[test]
+    fn admission_depends_on_the_condition_and_the_pod() {
+        let tolerant = json!({"tolerations": [{"operator": "Exists"}], "containers": []});
+        let pods = [
+            memory_usage(0, "0", 0).pod,
+            memory_usage(0, "1Mi", 0).pod,
+            pod_model_from_spec(tolerant).pod,
+            memory_usage(SYSTEM_CRITICAL_PRIORITY, "0", 0).pod,
+        ];
+        let admitted = |condition: Pressure| {
+            pods.each_ref().map(|pod| rejection_message(&[condition].into(), pod).is_none())
+        };
+        assert_eq!(admitted(Pressure::Memory), [false, true, true, true]);
+        assert_eq!(admitted(Pressure::Pid), [false, false, false, true]);
+        let message = rejection_message(&[Pressure::Disk, Pressure::Memory].into(), &pods[1]);
+        assert_eq!(message.unwrap(), "The node had condition: [MemoryPressure DiskPressure]. ");
+    }
+}

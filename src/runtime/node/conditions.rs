@@ -1,0 +1,118 @@
+//! The Node's conditions, and the events about their transitions.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::object::time;
+use crate::runtime::Host;
+use crate::runtime::eviction::Pressure;
+
+/// Upstream's reason, message and event reason for one status of a pressure condition.
+struct Wording(&'static str, &'static str, &'static str);
+
+/// Each pressure condition, with its wording for "True" and for "False".
+const PRESSURES: [(Pressure, Wording, Wording); 3] = [
+    (
+        Pressure::Memory,
+        Wording(
+            "KubeletHasInsufficientMemory",
+            "kubelet has insufficient memory available",
+            "NodeHasInsufficientMemory",
+        ),
+        Wording(
+            "KubeletHasSufficientMemory",
+            "kubelet has sufficient memory available",
+            "NodeHasSufficientMemory",
+        ),
+    ),
+    (
+        Pressure::Disk,
+        Wording("KubeletHasDiskPressure", "kubelet has disk pressure", "NodeHasDiskPressure"),
+        Wording(
+            "KubeletHasNoDiskPressure",
+            "kubelet has no disk pressure",
+            "NodeHasNoDiskPressure",
+        ),
+    ),
+    (
+        Pressure::Pid,
+        Wording(
+            "KubeletHasInsufficientPID",
+            "kubelet has insufficient PID available",
+            "NodeHasInsufficientPID",
+        ),
+        Wording(
+            "KubeletHasSufficientPID",
+            "kubelet has sufficient PID available",
+            "NodeHasSufficientPID",
+        ),
+    ),
+];
+
+/// Returns the node's current conditions. `health` tells whether the container engine works.
+pub(super) fn node_conditions(
+    host: &Host,
+    node: &Value,
+    health: &Result<(), String>,
+) -> Vec<Value> {
+    let now = host.clock.now();
+    let known = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut conditions = Vec::new();
+    for (pressure, present, absent) in &PRESSURES {
+        let is_present = host.eviction().has_condition(*pressure);
+        let (value, Wording(reason, message, _)) =
+            if is_present { ("True", present) } else { ("False", absent) };
+        let name = pressure.condition_type();
+        conditions.push(build_node_condition(known, name, value, reason, message, now));
+    }
+    let (value, reason, message) = match health {
+        _ if host.shutdown().is_shutting_down() => {
+            ("False", "KubeletNotReady", "node is shutting down")
+        }
+        Ok(()) => ("True", "KubeletReady", "kubelet is posting ready status"),
+        Err(error) => ("False", "KubeletNotReady", error.as_str()),
+    };
+    conditions.push(build_node_condition(known, "Ready", value, reason, message, now));
+    conditions
+}
+
+/// Returns the reasons of the events for a change from the old to the new node status.
+pub(super) fn transition_events(old: &Value, new: &Value) -> Vec<&'static str> {
+    let value = |status: &Value, name: &str| {
+        let mut list = status["conditions"].as_array().into_iter().flatten();
+        list.find(|one| one["type"] == name).map(|one| one["status"].clone()).unwrap_or_default()
+    };
+    let mut reasons = Vec::new();
+    for (pressure, present, absent) in &PRESSURES {
+        let name = pressure.condition_type();
+        match (value(old, name) == "True", value(new, name) == "True") {
+            (false, true) => reasons.push(present.2),
+            (true, false) => reasons.push(absent.2),
+            _ => {}
+        }
+    }
+    if value(old, "Ready") != value(new, "Ready") {
+        reasons.push(if value(new, "Ready") == "True" { "NodeReady" } else { "NodeNotReady" });
+    }
+    reasons
+}
+
+pub(super) fn build_node_condition(
+    known: &[Value],
+    name: &str,
+    value: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> Value {
+    let before = known.iter().find(|one| one["type"] == name && one["status"] == value);
+    let since = before.and_then(|one| one["lastTransitionTime"].as_str().map(str::to_owned));
+    json!({
+        "type": name,
+        "status": value,
+        "reason": reason,
+        "message": message,
+        "lastHeartbeatTime": time::seconds(now),
+        "lastTransitionTime": since.unwrap_or_else(|| time::seconds(now)),
+    })
+}

@@ -1,0 +1,62 @@
+//! The node's capacity and allocatable resources.
+
+use std::collections::BTreeMap;
+
+use crate::object::quantity::Quantity;
+use crate::runtime::eviction::Signal;
+use crate::runtime::options::KubeletOptions;
+use crate::runtime::{Host, Machine};
+
+type ResourceList = BTreeMap<String, Quantity>;
+
+fn resource_list(millicores: i64, memory: i64, disk: i64, pods: u16) -> ResourceList {
+    let list = [
+        ("cpu", Quantity::from_millis(millicores.max(0))),
+        ("memory", Quantity::from_bytes(memory.max(0))),
+        ("ephemeral-storage", Quantity::from_bytes(disk.max(0))),
+        ("pods", Quantity::from_units(pods.into())),
+    ];
+    list.map(|(name, quantity)| (name.to_owned(), quantity)).into()
+}
+
+/// Returns the Node's `status.allocatable` with the default flags.
+pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
+    allocatable_with_options(machine, &KubeletOptions::default())
+}
+
+/// Returns the capacity minus the reserved resources and the hard eviction thresholds.
+fn allocatable_with_options(machine: &Machine, options: &KubeletOptions) -> ResourceList {
+    let reserved = crate::reconcile::predicates::Amounts::new();
+    let unreserved = |name: &str, all: i64| all - reserved.get(name).copied().unwrap_or(0);
+    let usable = |name: &str, signal, all: i64| {
+        unreserved(name, all).saturating_sub(options.eviction.hard_threshold(signal, all))
+    };
+    resource_list(
+        unreserved("cpu", machine.cpus * 1000),
+        usable("memory", Signal::Memory, machine.memory),
+        usable("ephemeral-storage", Signal::NodeFs, machine.disk),
+        options.max_pods,
+    )
+}
+
+impl Host {
+    /// Returns the CPU, memory, ephemeral storage and number of pods that pods may request in total.
+    pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
+        allocatable_with_options(&self.machine, self.options())
+    }
+}
+
+/// Returns the Node's `status.capacity` and `status.allocatable`, with the resources of device plugins.
+pub(super) fn status_lists(host: &Host) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
+    let texts = |list: ResourceList| -> BTreeMap<String, String> {
+        list.into_iter().map(|(name, quantity)| (name, quantity.to_string())).collect()
+    };
+    let Machine { cpus, memory, disk, .. } = host.machine;
+    let mut capacity = resource_list(cpus * 1000, memory, disk, host.options().max_pods);
+    let mut allocatable = host.allocatable();
+    for (name, (all, healthy)) in host.devices().capacity(host.clock.monotonic()) {
+        capacity.insert(name.clone(), Quantity::from_units(all as i64));
+        allocatable.insert(name, Quantity::from_units(healthy as i64));
+    }
+    (texts(capacity), texts(allocatable))
+}

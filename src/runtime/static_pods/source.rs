@@ -1,0 +1,199 @@
+//! Polls the manifest path and keeps the set of static pods up to date.
+//!
+//! A manifest that becomes invalid keeps its last valid version in effect. That version is stored in the
+//! kubelet's directory, so that it also outlasts a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use super::manifest::{self, ManifestFiles};
+use super::{MIRROR_ANNOTATION, ManifestSource};
+use crate::reconcile::informer::CacheSync;
+use crate::reconcile::predicates::is_terminal;
+use crate::reconcile::{EventType, Informer, Object, ObjectKey};
+use crate::runtime::SharedHost;
+use crate::runtime::pod::model::PodModel;
+use crate::runtime::volumes::system::run_on_blocking_thread;
+use crate::stdx::files;
+
+/// The file in the kubelet's directory that holds the last valid text of each manifest.
+const VALID_MANIFESTS_FILE: &str = "static-pods.json";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which a missing manifest path is looked for.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long static pods wait at startup for their mirror pods, which hold their last status.
+const MIRROR_WAIT: Duration = Duration::from_secs(2);
+/// How long a new version of a pod waits for the old one, beyond the old one's grace period.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A pod that was removed from the manifests and may still be stopping.
+struct StoppingPod {
+    directory: PathBuf,
+    /// When to stop waiting for the pod, on the monotonic clock.
+    deadline: Duration,
+}
+
+pub(super) struct ManifestWatcher {
+    host: SharedHost,
+    api_pods: Informer<core::Pod>,
+    source: ManifestSource,
+    files: Option<ManifestFiles>,
+    /// The last valid text of each manifest, by path.
+    valid: BTreeMap<String, String>,
+    wanted: BTreeMap<ObjectKey, core::Pod>,
+    stopping: BTreeMap<ObjectKey, StoppingPod>,
+    /// The problems that have been reported and still exist.
+    reported: BTreeSet<String>,
+}
+
+impl ManifestWatcher {
+    pub fn new(host: SharedHost, api_pods: Informer<core::Pod>, source: ManifestSource) -> Self {
+        Self {
+            host,
+            api_pods,
+            source,
+            files: None,
+            valid: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            stopping: BTreeMap::new(),
+            reported: BTreeSet::new(),
+        }
+    }
+
+    pub async fn run(mut self) -> anyhow::Result<()> {
+        let stored = tokio::fs::read(self.valid_manifests_path()).await.unwrap_or_default();
+        self.valid = serde_json::from_slice(&stored).unwrap_or_default();
+        loop {
+            let is_unused = self.valid.is_empty() && !self.source.path.exists();
+            if !is_unused {
+                self.load_manifests().await?;
+            }
+            if !self.wanted.is_empty() && !self.host.static_pods().is_loaded() {
+                tokio::time::timeout(MIRROR_WAIT, self.api_pods.synced()).await.ok();
+            }
+            self.publish_pods();
+            tokio::time::sleep(if is_unused { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    fn valid_manifests_path(&self) -> PathBuf {
+        self.host.config.data_dir.join(VALID_MANIFESTS_FILE)
+    }
+
+    /// Reads the manifests and, if they have changed, computes the wanted pods.
+    async fn load_manifests(&mut self) -> anyhow::Result<()> {
+        let path = self.source.path.clone();
+        let read = run_on_blocking_thread(move || Ok(manifest::read_manifests(&path))).await?;
+        let files = read.unwrap_or_else(|error| {
+            let known = self.valid.iter().map(|(path, text)| (path.clone(), Ok(text.clone())));
+            known
+                .chain([(self.source.path.display().to_string(), Err(error.to_string()))])
+                .collect()
+        });
+        if self.files.as_ref() == Some(&files) {
+            return Ok(());
+        }
+        let before = self.valid.clone();
+        let problems = self.parse_manifests(&files);
+        self.files = Some(files);
+        for problem in problems.difference(&self.reported) {
+            tracing::warn!("{problem}");
+            self.host.record_node_event(EventType::Warning, "InvalidStaticPod", problem);
+        }
+        self.reported = problems;
+        if self.valid != before {
+            let (path, bytes) = (self.valid_manifests_path(), serde_json::to_vec(&self.valid)?);
+            let store = move || Ok(files::replace(&path, &bytes)?);
+            if let Err(error) = run_on_blocking_thread(store).await {
+                tracing::warn!("failed to store the valid static pod manifests: {error:#}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes the wanted pods, and returns the problems found.
+    fn parse_manifests(&mut self, files: &ManifestFiles) -> BTreeSet<String> {
+        let (node, prepare) = (&self.host.config.name, self.source.prepare);
+        let parse = |text: &String| manifest::parse_manifest(text, node, prepare);
+        let (mut problems, mut defined_in) = (BTreeSet::new(), BTreeMap::new());
+        self.valid.retain(|path, _| files.contains_key(path));
+        self.wanted.clear();
+        for (path, text) in files {
+            let pods = match text.clone().and_then(|text| Ok((parse(&text)?, text))) {
+                Ok((pods, text)) => {
+                    self.valid.insert(path.clone(), text);
+                    pods
+                }
+                Err(error) => {
+                    let kept = self.valid.get(path).and_then(|text| parse(text).ok());
+                    let effect =
+                        if kept.is_some() { "keeps its last valid version" } else { "is ignored" };
+                    problems.insert(format!("static pod manifest {path} {effect}: {error}"));
+                    kept.unwrap_or_default()
+                }
+            };
+            for pod in pods {
+                let key = pod.key();
+                match defined_in.get(&key) {
+                    Some(first) => {
+                        problems.insert(format!(
+                            "static pod {key} in {path} is ignored: {first} defines it"
+                        ));
+                    }
+                    None => {
+                        defined_in.insert(key.clone(), path);
+                        self.wanted.insert(key, pod);
+                    }
+                }
+            }
+        }
+        problems
+    }
+
+    /// Withdraws the pods that are no longer wanted, and adds the wanted ones whose predecessor is gone.
+    /// Two versions of a pod must not run together, because they may use the same ports and files.
+    fn publish_pods(&mut self) {
+        let (host, now) = (&self.host, self.host.clock.monotonic());
+        let running = host.static_pods().list();
+        for (key, pod) in &running {
+            if self.wanted.get(key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
+                tracing::info!(pod = %key, "stopping static pod");
+                let grace = PodModel::new(pod.clone()).grace_seconds().unsigned_abs();
+                let deadline = (now + REMOVAL_TIMEOUT).saturating_add(Duration::from_secs(grace));
+                let directory = host.config.pod_dir(pod.uid());
+                self.stopping.insert(key.clone(), StoppingPod { directory, deadline });
+                host.static_pods().remove(key);
+            }
+        }
+        // The pod worker removes the pod's directory last.
+        self.stopping.retain(|_, pod| now < pod.deadline && pod.directory.exists());
+        for (key, pod) in &self.wanted {
+            if !running.contains_key(key) && !self.stopping.contains_key(key) {
+                tracing::info!(pod = %key, "starting static pod");
+                host.static_pods().insert(self.with_initial_state(pod.clone()));
+            }
+        }
+        host.static_pods().mark_loaded();
+    }
+
+    /// Sets the creation time, and takes over the status that an earlier process reported.
+    fn with_initial_state(&self, mut pod: core::Pod) -> core::Pod {
+        pod.metadata.creation_timestamp = Some(Time(self.host.clock.now()));
+        let mirror: Option<Arc<core::Pod>> = self.api_pods.get_by_key(&pod.key());
+        if let Some(mirror) = mirror.filter(|_| !self.host.static_pods().is_loaded())
+            && mirror.annotation(MIRROR_ANNOTATION) == Some(pod.uid())
+            && !is_terminal(&mirror)
+        {
+            pod.metadata.creation_timestamp.clone_from(&mirror.metadata.creation_timestamp);
+            let qos_class = pod.status.take().and_then(|status| status.qos_class);
+            let status = mirror.status.clone().unwrap_or_default();
+            pod.status = Some(core::PodStatus { qos_class, ..status });
+        }
+        pod
+    }
+}
