@@ -42,11 +42,14 @@ pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
     }
     fs::create_dir_all(PATH).with_context(|| format!("cannot create {PATH}"))?;
     if fs::read_dir(PATH)?.next().is_some() {
-        // `/var/lib/kubelet` may belong to another kubelet. That is an error only for CSI driver pods.
+        // `/var/lib/kubelet` may belong to another kubelet. That is an error only for CSI drivers and device
+        // plugins.
         ensure!(
-            !paths.iter().any(|path| path.starts_with(REGISTRY)),
+            !paths
+                .iter()
+                .any(|path| path.starts_with(REGISTRY) || path.starts_with("device-plugins")),
             "{PATH} holds files that are not this node's: move them away, or set the CSI \
-             driver's kubelet directory to {}",
+             driver's or device plugin's kubelet directory to {}",
             node_dir.display()
         );
         return Ok(());

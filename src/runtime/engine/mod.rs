@@ -305,6 +305,9 @@ pub struct Image {
     pub has_command: bool,
 }
 
+/// The user name of [`Credentials`] whose password is an identity token, as in Docker's credential helpers.
+pub(crate) const IDENTITY_TOKEN_USER: &str = "<token>";
+
 /// Credentials for an image registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {

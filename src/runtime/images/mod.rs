@@ -2,27 +2,49 @@
 //!
 //! Failed pulls back off exponentially for each pod and image, independently of the container restart
 //! backoff.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `pull`, `registries`, `credentials` | pulls, mirrors, pull secrets and the node's logins |
+//! | `records` | which images this node pulled, and which pods may use them |
+//! | `gc` | removal of unused pulled images |
+//! | `import` | the archives and lists in `images/` |
+//! | `volumes`, `extract` | image volumes |
 
+mod credentials;
 pub mod embedded;
+mod extract;
+pub(crate) mod gc;
+mod import;
 pub(crate) mod options;
+mod pull;
+mod records;
+mod reference;
+mod registries;
+pub(crate) mod volumes;
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
-use serde_json::Value;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Notify, OwnedMutexGuard, RwLock};
 
-use super::Host;
-use super::engine::{Credentials, EngineError, Image};
+use super::engine::Image;
 use super::pod::model::{PodContainer, PodModel};
 use super::worker::status::Waiting;
+use super::{Host, SharedHost};
 use crate::reconcile::{EventType, Object};
 use crate::stdx::clock::SharedClock;
+use credentials::Login;
+use records::PullRecords;
+
+pub use reference::with_tag;
 
 /// Initial backoff after a failed pull (as upstream).
 const PULL_DELAY: Duration = Duration::from_secs(10);
@@ -48,18 +70,33 @@ struct PullFailure {
     error: String,
 }
 
-/// Tracks pull backoff by pod and image, and the pulls in progress.
+/// The image manager's state: pull backoff by pod and image, pulls in progress, and pulled images.
 pub struct Images {
     clock: SharedClock,
     failures: Mutex<BTreeMap<(String, String), PullFailure>>,
     /// One lock for each image that is being pulled or waited for.
     pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    records: PullRecords,
+    /// Locked for writing while the archives in `images/` are loaded.
+    importing: RwLock<()>,
+    /// Locked for reading while an image volume is set up, and for writing while unused ones are removed.
+    volume_store: Arc<RwLock<()>>,
+    /// Requests a garbage collection.
+    collect: Notify,
 }
 
 impl Images {
     /// Creates an image pull tracker with no recorded failures.
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, failures: Mutex::default(), pulls: Mutex::default() }
+        Self {
+            clock,
+            failures: Mutex::default(),
+            pulls: Mutex::default(),
+            records: PullRecords::default(),
+            importing: RwLock::default(),
+            volume_store: Arc::default(),
+            collect: Notify::new(),
+        }
     }
 
     /// Locks an image for pulling, so that pods that start together pull it only once.
@@ -92,8 +129,9 @@ impl Images {
         }
     }
 
-    /// Clears the pull backoff of a pod.
+    /// Clears the pull backoff of a deleted pod, and has its image volumes collected.
     pub fn forget(&self, uid: &str) {
+        self.collect.notify_one();
         self.failures.lock().retain(|(owner, _), _| owner != uid);
     }
 }
@@ -102,69 +140,10 @@ fn waiting_state(reason: &str, message: impl Into<String>) -> Waiting {
     Waiting { reason: reason.to_owned(), message: message.into() }
 }
 
-/// Validates an image reference and appends `:latest` if it has neither a tag nor a digest.
-pub fn with_tag(image: &str) -> Result<String, String> {
-    let invalid = || {
-        Err(format!(
-            "Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: \
-             invalid reference format"
-        ))
-    };
-    let (rest, digest) = match image.split_once('@') {
-        Some((rest, digest)) => (rest, Some(digest)),
-        None => (image, None),
-    };
-    let after_slash = rest.rfind('/').map_or(0, |at| at + 1);
-    let (name, tag) = match rest[after_slash..].rfind(':') {
-        Some(at) => (&rest[..after_slash + at], Some(&rest[after_slash + at + 1..])),
-        None => (rest, None),
-    };
-    let (domain, path) = match name.split_once('/') {
-        Some((first, path)) if is_registry_host(first) => (Some(first), path),
-        _ => (None, name),
-    };
-    let good_domain = domain.is_none_or(|domain| {
-        domain.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte))
-    });
-    let good_tag = tag.is_none_or(|tag| {
-        let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-        !tag.is_empty()
-            && tag.len() <= 128
-            && tag.bytes().next().is_some_and(word)
-            && tag.bytes().all(|byte| word(byte) || byte == b'.' || byte == b'-')
-    });
-    let good_digest = digest.is_none_or(|digest| {
-        let hex = digest.split_once(':').map_or("", |(_, hex)| hex);
-        hex.len() >= 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
-    });
-    if !good_domain || !good_tag || !good_digest || !path.split('/').all(is_path_component) {
-        return invalid();
-    }
-    Ok(match (tag, digest) {
-        (None, None) => format!("{image}:latest"),
-        _ => image.to_owned(),
-    })
-}
-
-fn is_registry_host(first: &str) -> bool {
-    first.contains(['.', ':']) || first == "localhost"
-}
-
-fn is_path_component(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    !text.is_empty()
-        && text.bytes().next().is_some_and(plain)
-        && text.bytes().next_back().is_some_and(plain)
-        && text.bytes().all(|byte| plain(byte) || b"._-".contains(&byte))
-}
-
-/// Returns the container's `imagePullPolicy`, or the default if it is unset.
-fn effective_pull_policy<'a>(unit: &'a PodContainer, image: &str) -> &'a str {
-    match unit.spec.image_pull_policy.as_deref().filter(|policy| !policy.is_empty()) {
-        Some(policy) => policy,
-        None if image.ends_with(":latest") => "Always",
-        None => "IfNotPresent",
-    }
+/// Starts the image manager's tasks.
+pub(super) fn start(host: &SharedHost) {
+    import::start(host);
+    gc::start(host);
 }
 
 /// Returns a container's image, pulling it as its pull policy requires, and records events.
@@ -174,254 +153,179 @@ pub async fn ensure(
     unit: &PodContainer,
     secrets: &BTreeMap<String, Arc<core::Secret>>,
 ) -> Result<Image, ImageError> {
-    let image_ref = unit.spec.image.as_deref().unwrap_or("");
-    let record_event = |kind, reason: &str, message: String| {
-        host.record_container_event(model, unit, kind, reason, message);
-    };
-    let name = match with_tag(image_ref) {
-        Ok(name) => name,
-        Err(message) => {
-            record_event(EventType::Warning, "InspectFailed", message.clone());
-            record_event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
-            return Err(ImageError {
-                waiting: waiting_state("InvalidImageName", message),
-                retry: None,
-            });
-        }
-    };
-    let policy = effective_pull_policy(unit, &name);
-    let present = match host.engine.image(&name).await {
-        Ok(present) => present,
-        Err(error) => {
-            let message = format!("Failed to inspect image {name:?}: {error}");
-            record_event(EventType::Warning, "InspectFailed", message.clone());
-            let retry = Some(host.clock.now() + PULL_DELAY);
-            return Err(ImageError { waiting: waiting_state("ImageInspectError", message), retry });
-        }
-    };
-    match (policy, present) {
-        ("Never", None) => {
-            let message =
-                format!("Container image {image_ref:?} is not present with pull policy of Never");
-            record_event(EventType::Warning, "ErrImageNeverPull", message.clone());
-            record_event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
-            let retry = Some(host.clock.now() + PULL_DELAY);
-            Err(ImageError { waiting: waiting_state("ErrImageNeverPull", message), retry })
-        }
-        ("Always", _) | (_, None) => {
-            let always = policy == "Always";
-            pull(host, model, unit, &name, always, secrets).await
-        }
-        (_, Some(image)) => {
-            let message = format!(
-                "Container image {image_ref:?} already present on machine and can be accessed by \
-                 the pod"
-            );
-            record_event(EventType::Normal, "Pulled", message);
-            Ok(image)
-        }
-    }
+    let reference = unit.spec.image.as_deref().unwrap_or("");
+    let request = ImageRequest::new(host, model, Some(unit), reference, secrets);
+    request.ensure(unit.spec.image_pull_policy.as_deref()).await
 }
 
-async fn pull(
-    host: &Host,
-    model: &PodModel,
-    unit: &PodContainer,
-    name: &str,
-    always: bool,
-    secrets: &BTreeMap<String, Arc<core::Secret>>,
-) -> Result<Image, ImageError> {
-    let record_event = |kind, reason: &str, message: String| {
-        host.record_container_event(model, unit, kind, reason, message);
-    };
-    let image_ref = unit.spec.image.as_deref().unwrap_or("");
-    let key = (model.pod.uid().to_owned(), name.to_owned());
-    if let Some((until, error)) = host.images.current_backoff(&key) {
-        let message = format!("Back-off pulling image {image_ref:?}");
-        record_event(EventType::Normal, "BackOff", message.clone());
-        record_event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
-        let waiting = waiting_state("ImagePullBackOff", format!("{message}: {error}"));
-        return Err(ImageError { waiting, retry: Some(until) });
-    }
-    record_event(EventType::Normal, "Pulling", format!("Pulling image {image_ref:?}"));
-    let requested = host.clock.monotonic();
-    let lock = host.images.lock_pull(name).await;
-    let started = host.clock.monotonic();
-    let result = pull_under_lock(host, model, name, always, secrets).await;
-    drop(lock);
-    match result {
-        Ok(image) => {
-            let since = |from: Duration| (host.clock.monotonic() - from).as_millis();
-            let message = format!(
-                "Successfully pulled image {image_ref:?} in {}ms ({}ms including waiting). Image size: \
-                 {} bytes.",
-                since(started),
-                since(requested),
-                image.size
-            );
-            record_event(EventType::Normal, "Pulled", message);
-            Ok(image)
-        }
-        Err(error) => {
-            let message = format!("Failed to pull image {image_ref:?}: {error}");
-            record_event(EventType::Warning, "Failed", message);
-            record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-            host.images.record_failure(key, format!("ErrImagePull: {error}"));
-            // Sync the pod again shortly, to change the waiting reason from ErrImagePull to
-            // ImagePullBackOff.
-            let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
-            Err(ImageError { waiting: waiting_state("ErrImagePull", error.to_string()), retry })
-        }
-    }
+/// A pod's request for the image of a container or a volume.
+struct ImageRequest<'a> {
+    host: &'a Host,
+    model: &'a PodModel,
+    /// The container that events are about; `None` for a volume.
+    unit: Option<&'a PodContainer>,
+    /// The image as written in the pod.
+    reference: &'a str,
+    /// The logins in the pod's pull secrets.
+    logins: Vec<Login>,
+    missing_secrets: Vec<&'a str>,
 }
 
-/// Pulls the image, unless another pod pulled it while this pod waited for the image's pull lock.
-async fn pull_under_lock(
-    host: &Host,
-    model: &PodModel,
-    name: &str,
-    always: bool,
-    secrets: &BTreeMap<String, Arc<core::Secret>>,
-) -> Result<Image, EngineError> {
-    if !always && let Some(image) = host.engine.image(name).await? {
-        return Ok(image);
+impl<'a> ImageRequest<'a> {
+    fn new(
+        host: &'a Host,
+        model: &'a PodModel,
+        unit: Option<&'a PodContainer>,
+        reference: &'a str,
+        secrets: &BTreeMap<String, Arc<core::Secret>>,
+    ) -> Self {
+        let (mut logins, mut missing_secrets) = (Vec::new(), Vec::new());
+        for wanted in model.spec().image_pull_secrets.iter().flatten() {
+            match secrets.get(&wanted.name) {
+                Some(secret) => logins.extend(credentials::secret_logins(secret)),
+                None if wanted.name.is_empty() => {}
+                None => missing_secrets.push(wanted.name.as_str()),
+            }
+        }
+        Self { host, model, unit, reference, logins, missing_secrets }
     }
-    pull_with_credentials(host, model, name, secrets).await?;
-    let image = host.engine.image(name).await?;
-    image.ok_or_else(|| {
-        EngineError::NotFound("the image was removed right after the pull".to_owned())
-    })
-}
 
-/// Pulls with each matching pull secret in turn, or anonymously if none matches.
-async fn pull_with_credentials(
-    host: &Host,
-    model: &PodModel,
-    name: &str,
-    secrets: &BTreeMap<String, Arc<core::Secret>>,
-) -> Result<(), EngineError> {
-    // The sample images are embedded and need no registry.
-    if embedded::ensure_sample_image(&*host.engine, name).await? {
-        return Ok(());
-    }
-    let (mut matching, mut missing) = (Vec::new(), Vec::new());
-    for reference in model.spec().image_pull_secrets.iter().flatten() {
-        match secrets.get(&reference.name) {
-            Some(secret) => matching.extend(registry_credentials(secret, registry_host(name))),
-            None => missing.push(reference.name.clone()),
+    async fn ensure(&self, policy: Option<&str>) -> Result<Image, ImageError> {
+        let reference = self.reference;
+        let name = with_tag(reference).map_err(|message| {
+            self.record_event(EventType::Warning, "InspectFailed", message.clone());
+            self.record_event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
+            ImageError { waiting: waiting_state("InvalidImageName", message), retry: None }
+        })?;
+        let default = if name.ends_with(":latest") { "Always" } else { "IfNotPresent" };
+        let policy = policy.filter(|policy| !policy.is_empty()).unwrap_or(default);
+        if policy == "Always" {
+            return self.pull(&name, true).await;
+        }
+        let retry = || Some(self.host.clock.now() + PULL_DELAY);
+        match self.find_usable_image(&name).await {
+            Ok(Some(image)) => {
+                let message = format!(
+                    "Container image {reference:?} already present on machine and can be accessed \
+                     by the pod"
+                );
+                self.record_event(EventType::Normal, "Pulled", message);
+                Ok(image)
+            }
+            // As upstream, a pod cannot tell an image that it may not use from a missing one.
+            Ok(None) if policy == "Never" => {
+                let reason = "ErrImageNeverPull";
+                let message = format!(
+                    "Container image {reference:?} is not present with pull policy of Never"
+                );
+                self.record_event(EventType::Warning, reason, message.clone());
+                self.record_event(EventType::Warning, "Failed", format!("Error: {reason}"));
+                Err(ImageError { waiting: waiting_state(reason, message), retry: retry() })
+            }
+            Ok(None) => self.pull(&name, false).await,
+            Err(error) => {
+                let message = format!("Failed to inspect image {name:?}: {error:#}");
+                self.record_event(EventType::Warning, "InspectFailed", message.clone());
+                Err(ImageError {
+                    waiting: waiting_state("ImageInspectError", message),
+                    retry: retry(),
+                })
+            }
         }
     }
-    if !missing.is_empty() {
+
+    /// Returns the image if it is on the node and the pod may use it without a pull.
+    async fn find_usable_image(&self, name: &str) -> anyhow::Result<Option<Image>> {
+        let host = self.host;
+        let was_importing = host.images.importing.try_read().is_err();
+        let mut found = pull::find_local_image(host, name).await?;
+        if found.is_none() && was_importing {
+            drop(host.images.importing.read().await);
+            found = pull::find_local_image(host, name).await?;
+        }
+        let Some(image) = found else { return Ok(None) };
+        let records = host.images.records.load(&host.config.data_dir).await?;
+        let is_allowed = records.lock().authorize_use(&image, &self.logins, host.clock.now());
+        Ok(is_allowed.then_some(image))
+    }
+
+    async fn pull(&self, name: &str, always: bool) -> Result<Image, ImageError> {
+        let (host, reference) = (self.host, self.reference);
+        let key = (self.model.pod.uid().to_owned(), name.to_owned());
+        if let Some((until, error)) = host.images.current_backoff(&key) {
+            let message = format!("Back-off pulling image {reference:?}");
+            self.record_event(EventType::Normal, "BackOff", message.clone());
+            self.record_event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
+            let waiting = waiting_state("ImagePullBackOff", format!("{message}: {error}"));
+            return Err(ImageError { waiting, retry: Some(until) });
+        }
+        self.report_missing_secrets();
+        self.record_event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
+        let requested = host.clock.monotonic();
+        let lock = host.images.lock_pull(name).await;
+        let started = host.clock.monotonic();
+        let result = self.pull_under_lock(name, always).await;
+        drop(lock);
+        match result {
+            Ok(image) => {
+                let since = |from: Duration| (host.clock.monotonic() - from).as_millis();
+                let message = format!(
+                    "Successfully pulled image {reference:?} in {}ms ({}ms including waiting). Image \
+                     size: {} bytes.",
+                    since(started),
+                    since(requested),
+                    image.size
+                );
+                self.record_event(EventType::Normal, "Pulled", message);
+                Ok(image)
+            }
+            Err(error) => {
+                let error = format!("{error:#}");
+                let message = format!("Failed to pull image {reference:?}: {error}");
+                self.record_event(EventType::Warning, "Failed", message);
+                self.record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
+                host.images.record_failure(key, format!("ErrImagePull: {error}"));
+                // Sync the pod again shortly, to change the waiting reason from ErrImagePull to
+                // ImagePullBackOff.
+                let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
+                Err(ImageError { waiting: waiting_state("ErrImagePull", error), retry })
+            }
+        }
+    }
+
+    /// Pulls the image, unless another pod pulled it while this pod waited for the image's pull lock.
+    async fn pull_under_lock(&self, name: &str, always: bool) -> anyhow::Result<Image> {
+        if !always && let Some(image) = self.find_usable_image(name).await? {
+            return Ok(image);
+        }
+        // The sample images are embedded and need no registry.
+        if embedded::ensure_sample_image(&*self.host.engine, name).await? {
+            return pull::inspect_pulled_image(self.host, name).await;
+        }
+        pull::pull_for_pod(self.host, name, &self.logins).await
+    }
+
+    fn report_missing_secrets(&self) {
+        if self.missing_secrets.is_empty() {
+            return;
+        }
         let message = format!(
             "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not \
              succeed.",
-            missing.join(", ")
+            self.missing_secrets.join(", ")
         );
-        host.pod_event(model, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
+        let reason = "FailedToRetrieveImagePullSecret";
+        self.host.pod_event(self.model, EventType::Warning, reason, message);
     }
-    let Some(last) = matching.pop() else { return host.engine.pull(name, None).await };
-    for one in &matching {
-        if host.engine.pull(name, Some(one)).await.is_ok() {
-            return Ok(());
+
+    fn record_event(&self, kind: EventType, reason: &str, message: String) {
+        match self.unit {
+            Some(unit) => self.host.record_container_event(self.model, unit, kind, reason, message),
+            None => self.host.pod_event(self.model, kind, reason, message),
         }
     }
-    host.engine.pull(name, Some(&last)).await
-}
-
-fn registry_host(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((first, _)) if is_registry_host(first) => first,
-        _ => "docker.io",
-    }
-}
-
-/// Extracts the registry host from a Docker config key such as "https://index.docker.io/v1/".
-fn registry_from_config_key(key: &str) -> &str {
-    let bare = key.trim_start_matches("https://").trim_start_matches("http://");
-    let host = bare.split('/').next().unwrap_or(bare);
-    match host {
-        "index.docker.io" | "registry-1.docker.io" => "docker.io",
-        other => other,
-    }
-}
-
-fn registry_credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
-    let data = |key: &str| {
-        let bytes = &secret.data.as_ref()?.get(key)?.0;
-        serde_json::from_slice::<Value>(bytes).ok()
-    };
-    let all = data(".dockerconfigjson")
-        .and_then(|config| config.get("auths").cloned())
-        .or_else(|| data(".dockercfg"))
-        .unwrap_or_default();
-    let matches_registry = |key: &str| {
-        let host = registry_from_config_key(key);
-        match host.strip_prefix("*.") {
-            Some(suffix) => registry.strip_suffix(suffix).is_some_and(|rest| {
-                rest.strip_suffix('.').is_some_and(|label| !label.contains('.'))
-            }),
-            None => host == registry,
-        }
-    };
-    let entries = all.as_object().into_iter().flatten();
-    entries
-        .filter(|(key, _)| matches_registry(key))
-        .filter_map(|(key, entry)| parse_auth_entry(key, entry))
-        .collect()
-}
-
-fn parse_auth_entry(key: &str, entry: &Value) -> Option<Credentials> {
-    let text = |field: &str| entry.get(field).and_then(Value::as_str).map(str::to_owned);
-    let (mut username, mut password) = (text("username"), text("password"));
-    if let Some(auth) = text("auth") {
-        let decoded = base64::engine::general_purpose::STANDARD.decode(auth.trim()).ok()?;
-        let decoded = String::from_utf8(decoded).ok()?;
-        let (user, pass) = decoded.split_once(':')?;
-        (username, password) = (Some(user.to_owned()), Some(pass.to_owned()));
-    }
-    Some(Credentials { username: username?, password: password?, server: key.to_owned() })
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::ImageError as Refused;
-
-/// Starts the image manager's tasks.
-pub(super) fn start(_host: &super::SharedHost) {}
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn image_references_are_validated_and_default_to_latest() {
-        assert_eq!(with_tag("nginx").unwrap(), "nginx:latest");
-        assert_eq!(with_tag("host:5000/a/b").unwrap(), "host:5000/a/b:latest");
-        assert_eq!(with_tag("a/b:v1").unwrap(), "a/b:v1");
-        let digest = format!("a@sha256:{}", "0".repeat(64));
-        assert_eq!(with_tag(&digest).unwrap(), digest);
-        for bad in ["", "UPPER", "a:", "a/", "a b", "a@sha256:x", "-a"] {
-            assert!(with_tag(bad).unwrap_err().ends_with("invalid reference format"), "{bad}");
-        }
-    }
-
-    #[test]
-    fn pull_secrets_are_chosen_by_registry() {
-        let config = json!({"auths": {
-            "https://index.docker.io/v1/": {"auth": "dTpw"},
-            "reg.example.org:5000": {"username": "a", "password": "b"},
-            "*.example.com": {"username": "c", "password": "d"},
-        }});
-        let data = base64::engine::general_purpose::STANDARD.encode(config.to_string());
-        let secret = json!({"data": {".dockerconfigjson": data}});
-        let secret: core::Secret = serde_json::from_value(secret).unwrap();
-        let users = |image: &str| -> Vec<String> {
-            let all = registry_credentials(&secret, registry_host(image));
-            all.into_iter().map(|one| one.username).collect()
-        };
-        assert_eq!(users("busybox:1"), ["u"]);
-        assert_eq!(users("reg.example.org:5000/x:1"), ["a"]);
-        assert_eq!(users("a.example.com/x:1"), ["c"]);
-        assert!(users("a.b.example.com/x:1").is_empty());
-    }
-}

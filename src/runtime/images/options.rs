@@ -1,7 +1,101 @@
 //! The flags for image pulls and image garbage collection.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
 use clap::Args;
 
+use super::registries::Registries;
+use crate::stdx::duration;
+
+const HIGH_THRESHOLD: u8 = 85;
+const LOW_THRESHOLD: u8 = 80;
+
 /// The flags for image pulls and image garbage collection.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct ImageOptions {}
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ImageOptions {
+    /// Registry mirrors and credentials, in the format of k3s [default: /etc/clusterd/registries.yaml].
+    #[arg(long, value_name = "FILE")]
+    pub private_registry: Option<PathBuf>,
+    /// Do not fall back to an image's own registry when its mirrors fail.
+    #[arg(long)]
+    pub disable_default_registry_endpoint: bool,
+    /// The use of Docker's disk at which unused pulled images are removed; 100 turns this off.
+    #[arg(long, value_name = "PERCENT", default_value_t = HIGH_THRESHOLD, value_parser = parse_percent)]
+    pub image_gc_high_threshold: u8,
+    /// The use of Docker's disk at which the removal of images stops.
+    #[arg(long, value_name = "PERCENT", default_value_t = LOW_THRESHOLD, value_parser = parse_percent)]
+    pub image_gc_low_threshold: u8,
+    /// How long an image is kept after its pull, at least.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse_flag)]
+    #[arg(alias = "minimum-image-ttl-duration")]
+    pub image_minimum_gc_age: Duration,
+    /// How long a pulled image may be unused before it is removed; 0 sets no limit.
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_flag)]
+    pub image_maximum_gc_age: Duration,
+}
+
+impl Default for ImageOptions {
+    fn default() -> Self {
+        Self {
+            private_registry: None,
+            disable_default_registry_endpoint: false,
+            image_gc_high_threshold: HIGH_THRESHOLD,
+            image_gc_low_threshold: LOW_THRESHOLD,
+            image_minimum_gc_age: Duration::from_secs(120),
+            image_maximum_gc_age: Duration::ZERO,
+        }
+    }
+}
+
+impl ImageOptions {
+    /// Checks the flags against each other, and the registries file.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        let (low, high) = (self.image_gc_low_threshold, self.image_gc_high_threshold);
+        if low >= high {
+            return Err(format!(
+                "--image-gc-low-threshold ({low}) must be less than --image-gc-high-threshold ({high})"
+            ));
+        }
+        let (minimum, maximum) = (self.image_minimum_gc_age, self.image_maximum_gc_age);
+        if !maximum.is_zero() && maximum <= minimum {
+            return Err(format!(
+                "--image-maximum-gc-age ({}) must be greater than --image-minimum-gc-age ({})",
+                duration::format(maximum),
+                duration::format(minimum)
+            ));
+        }
+        Registries::load(self.private_registry.as_deref()).map(drop)
+    }
+}
+
+fn parse_percent(text: &str) -> Result<u8, String> {
+    let percent = text.trim_end_matches('%').parse().ok().filter(|percent| *percent <= 100);
+    percent.ok_or_else(|| "use a whole percentage from 0 to 100, such as 85".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Command, FromArgMatches};
+
+    fn parse(flags: &str) -> Result<ImageOptions, String> {
+        let command = ImageOptions::augment_args(Command::new("test").no_binary_name(true));
+        let matches = command.try_get_matches_from(flags.split_whitespace());
+        Ok(ImageOptions::from_arg_matches(&matches.map_err(|error| error.to_string())?).unwrap())
+    }
+
+    #[test]
+    fn contradictory_flags_are_refused() {
+        assert_eq!(format!("{:?}", parse("").unwrap()), format!("{:?}", ImageOptions::default()));
+        for (flags, expected) in [
+            ("--image-gc-high-threshold=101", "from 0 to 100"),
+            ("--image-gc-high-threshold=70%", "(80) must be less than"),
+            ("--image-maximum-gc-age=1m", "(1m0s) must be greater than"),
+            ("--private-registry=/missing/registries.yaml", "/missing/registries.yaml"),
+        ] {
+            let error = parse(flags).and_then(|options| options.validate()).unwrap_err();
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
+}

@@ -169,6 +169,8 @@ fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> 
 fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    // Pods share the files of an image volume, so nothing is created in it.
+    let may_create = !root.parent().is_some_and(|parent| parent.ends_with(super::IMAGE_VOLUMES));
     let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&root)?.st_mode & 0o7777);
     let mut done = PathBuf::new();
@@ -177,7 +179,7 @@ fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
         let Component::Normal(name) = part else { continue };
         done.push(name);
         at = match rustix::fs::openat2(&root, &done, flags, Mode::empty(), resolve) {
-            Err(Errno::NOENT) => create_dir_at(&at, name, mode)?,
+            Err(Errno::NOENT) if may_create => create_dir_at(&at, name, mode)?,
             other => other?,
         };
     }

@@ -28,6 +28,9 @@ use super::pod::model::PodModel;
 /// The directory of `local-path` volumes, in the data directory.
 pub(crate) const STORAGE: &str = "storage";
 
+/// The directory of a pod's image volumes, in the pod's directory.
+pub(crate) const IMAGE_VOLUMES: &str = "volumes/kubernetes.io~image";
+
 /// The host paths of a pod's prepared volumes, by volume name.
 pub type Volumes = BTreeMap<String, PathBuf>;
 
@@ -60,8 +63,8 @@ fn volume_dir(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
     pod_dir.join("volumes").join(plugin).join(&volume.name)
 }
 
-/// Sets up or refreshes a pod's volumes, except claims, NFS and CSI volumes. It does blocking I/O and is
-/// idempotent.
+/// Sets up or refreshes a pod's volumes, except claims, NFS, CSI and image volumes. It does blocking I/O
+/// and is idempotent.
 pub fn prepare(
     pod_dir: &Path,
     model: &PodModel,
@@ -69,7 +72,9 @@ pub fn prepare(
     tokens: &Tokens,
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::new();
-    for volume in model.spec().volumes.iter().flatten().filter(|one| !manager::is_managed(one)) {
+    let is_prepared_here =
+        |volume: &&core::Volume| !manager::is_managed(volume) && volume.image.is_none();
+    for volume in model.spec().volumes.iter().flatten().filter(is_prepared_here) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
         let path = prepare_volume(pod_dir, model, volume, snapshot, tokens).map_err(fail)?;
         volumes.insert(volume.name.clone(), path);

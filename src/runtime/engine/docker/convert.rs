@@ -4,14 +4,15 @@
 
 use std::collections::HashMap;
 
+use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
 use bollard::models;
 use jiff::Timestamp;
 
 use crate::runtime::engine::{
-    Container, ContainerOptions, ContainerSpec, Device, EngineError, EngineEvent, EngineFeatures,
-    EngineInfo, EventKind, Image, Mount, Namespace, Propagation, Resources, Result, Security,
-    State, Usage,
+    Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
+    EngineFeatures, EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace,
+    Propagation, Resources, Result, Security, State, Usage,
 };
 
 /// The number of log files that Docker keeps for a container.
@@ -38,6 +39,15 @@ pub(super) fn to_engine_error(error: Error) -> EngineError {
             EngineError::Unreachable(format!("cannot connect to the Docker engine: {other}"))
         }
         other => EngineError::Failed(other.to_string()),
+    }
+}
+
+pub(super) fn to_docker_credentials(credentials: &Credentials) -> DockerCredentials {
+    let Credentials { username, password, server } = credentials.clone();
+    let base = DockerCredentials { serveraddress: Some(server), ..DockerCredentials::default() };
+    match username == IDENTITY_TOKEN_USER {
+        true => DockerCredentials { identitytoken: Some(password), ..base },
+        false => DockerCredentials { username: Some(username), password: Some(password), ..base },
     }
 }
 

@@ -13,7 +13,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bollard::auth::DockerCredentials;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use bollard::query_parameters as query;
 use bollard::{API_DEFAULT_VERSION, Docker};
@@ -375,12 +374,7 @@ impl Engine for DockerEngine {
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::CreateImageOptionsBuilder::default().from_image(name).build();
-        let credentials = credentials.map(|known| DockerCredentials {
-            username: Some(known.username.clone()),
-            password: Some(known.password.clone()),
-            serveraddress: Some(known.server.clone()),
-            ..DockerCredentials::default()
-        });
+        let credentials = credentials.map(convert::to_docker_credentials);
         pull_progress::wait_for_pull(client.create_image(Some(options), None, credentials).boxed())
             .await
     }

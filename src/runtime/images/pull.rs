@@ -1,0 +1,153 @@
+//! Pulls an image: from each mirror and then from its own registry, with each login that applies.
+
+use anyhow::{Context, Result, anyhow};
+
+use super::credentials::{self, Login};
+use super::records::CompletedPull;
+use super::reference::Reference;
+use super::registries::Registries;
+use crate::runtime::Host;
+use crate::runtime::engine::{EngineError, Image};
+use crate::runtime::volumes::system::run_on_blocking_thread;
+
+/// A name under which an image can be pulled.
+struct PullSource {
+    name: String,
+    /// The logins to try, in order; `None` pulls anonymously.
+    logins: Vec<Option<Login>>,
+}
+
+/// Reads the registries file. It is read for each pull, so a change needs no restart.
+async fn read_registries(host: &Host) -> Result<Registries> {
+    let path = host.options().images.private_registry.clone();
+    run_on_blocking_thread(move || Registries::load(path.as_deref()).map_err(anyhow::Error::msg))
+        .await
+}
+
+/// Returns the image if it is on the node.
+pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<Image>> {
+    let (found, reference) = (host.engine.image(name).await?, Reference::parse(name));
+    if found.is_some() || !reference.has_digest() {
+        return Ok(found);
+    }
+    // Docker cannot give an image a name with a digest, so it has only the mirror's name.
+    for mirrored in read_registries(host).await?.mirrored_names(&reference) {
+        if let Some(image) = host.engine.image(&mirrored.to_string()).await? {
+            return Ok(Some(image));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) async fn inspect_pulled_image(host: &Host, name: &str) -> Result<Image> {
+    host.engine.image(name).await?.context("the image was removed right after the pull")
+}
+
+/// Pulls an image with a pod's logins or the node's, and records who may use it.
+pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Image> {
+    let sources = pull_sources(host, name, pod_logins).await?;
+    let records = host.images.records.load(&host.config.data_dir).await?;
+    let images_before = host.engine.images().await?;
+    let mut logins = sources.iter().flat_map(|source| source.logins.iter().flatten());
+    let mut intent = None;
+    if logins.any(|login| login.secret_uid.is_some()) {
+        let names = sources.iter().map(|source| source.name.as_str());
+        intent = Some(records.lock().add_intent(names, &images_before));
+        records.save().await?;
+    }
+    let pulled = pull_from_sources(host, name, &sources).await;
+    if let Ok((image, source, login)) = &pulled {
+        let (names, images_before) = ([name, source.name.as_str()], images_before.as_slice());
+        let pull = CompletedPull { image, names, login: *login, images_before };
+        records.lock().record_pull(&pull, intent.as_ref(), host.clock.now());
+        records.save().await?;
+    }
+    drop(intent);
+    host.images.collect.notify_one();
+    pulled.map(|(image, ..)| image)
+}
+
+/// Pulls an image with the node's logins, without a record.
+pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
+    let sources = pull_sources(host, name, &[]).await?;
+    Ok(pull_from_sources(host, name, &sources).await?.0)
+}
+
+async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Vec<PullSource>> {
+    let registries = read_registries(host).await?;
+    let node_dir = host.config.data_dir.clone();
+    let node_logins =
+        run_on_blocking_thread(move || Ok(credentials::read_node_logins(&node_dir))).await?;
+    let image = Reference::parse(name);
+    let mut references = registries.mirrored_names(&image);
+    let may_fall_back = !host.options().images.disable_default_registry_endpoint;
+    if references.is_empty() || (may_fall_back && !references.contains(&image)) {
+        references.push(image.clone());
+    }
+    let to_source = |reference: Reference| {
+        let mut logins = credentials::matching_logins(pod_logins, &reference);
+        // An expired login of the node must not break pulls of public images.
+        let anonymous = logins.is_empty().then_some(None);
+        logins.extend(registries.login(&reference.registry));
+        logins.extend(credentials::matching_logins(&node_logins, &reference));
+        PullSource {
+            name: if reference == image { name.to_owned() } else { reference.to_string() },
+            logins: logins.into_iter().map(Some).chain(anonymous).collect(),
+        }
+    };
+    Ok(references.into_iter().map(to_source).collect())
+}
+
+/// Returns the image, and the source and login that it was pulled with.
+async fn pull_from_sources<'a>(
+    host: &Host,
+    name: &str,
+    sources: &'a [PullSource],
+) -> Result<(Image, &'a PullSource, Option<&'a Login>)> {
+    let mut failures = Vec::new();
+    for source in sources {
+        let login = match pull_from_source(host, source).await {
+            Ok(login) => login,
+            Err(error) => {
+                failures.push(describe_failure(name, source, &error));
+                continue;
+            }
+        };
+        let image = inspect_pulled_image(host, &source.name).await?;
+        if source.name != name && !Reference::parse(name).has_digest() {
+            host.engine.tag_image(&image.id, name).await?;
+        }
+        return Ok((image, source, login));
+    }
+    Err(anyhow!(failures.join("; ")))
+}
+
+/// Returns the login that succeeded, or the error of the first one.
+async fn pull_from_source<'a>(
+    host: &Host,
+    source: &'a PullSource,
+) -> Result<Option<&'a Login>, EngineError> {
+    let mut first_error = None;
+    for login in source.logins.iter().map(Option::as_ref) {
+        match host.engine.pull(&source.name, login.map(|login| &login.credentials)).await {
+            Ok(()) => return Ok(login),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| EngineError::Failed("no login to pull with".to_owned())))
+}
+
+fn describe_failure(name: &str, source: &PullSource, error: &EngineError) -> String {
+    let (text, registry) = (error.to_string(), Reference::parse(&source.name).registry);
+    let advice = if text.contains("HTTP response to HTTPS client") {
+        format!(" (add {registry:?} to \"insecure-registries\" in /etc/docker/daemon.json)")
+    } else if text.contains("unknown authority") {
+        format!(" (copy the registry's CA to /etc/docker/certs.d/{registry}/ca.crt)")
+    } else {
+        String::new()
+    };
+    match source.name == name {
+        true => format!("{text}{advice}"),
+        false => format!("mirror {registry}: {text}{advice}"),
+    }
+}

@@ -1,0 +1,244 @@
+//! The persistent record of the images that this node pulled, and of the logins that may use them.
+//!
+//! An image without a record is the user's own: every pod may use it, and it is never removed. Records are
+//! kept by image id, so they apply under every name of the image. Logins are stored only as salted hashes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tokio::sync::OnceCell;
+
+use super::credentials::Login;
+use super::reference::{Reference, canonical_name};
+use crate::runtime::engine::Image;
+use crate::runtime::volumes::system::run_on_blocking_thread;
+use crate::stdx::{files, ids};
+
+/// The name of the file, in the kubelet's directory.
+const FILE_NAME: &str = "pulled-images.json";
+/// Maximum number of login hashes of one image. The pods of an evicted login pull the image again.
+const LOGIN_HASHES_MAX: usize = 200;
+
+/// The records, which are read on first use.
+#[derive(Default)]
+pub(super) struct PullRecords(OnceCell<Arc<RecordFile>>);
+
+impl PullRecords {
+    pub(super) async fn load(&self, node_dir: &Path) -> Result<&Arc<RecordFile>> {
+        let path = node_dir.join(FILE_NAME);
+        self.0.get_or_try_init(|| run_on_blocking_thread(move || RecordFile::read(path))).await
+    }
+}
+
+pub(super) struct RecordFile {
+    path: PathBuf,
+    records: Mutex<Records>,
+    /// The hash of the file's content. Its lock orders the writes.
+    saved_hash: Mutex<Vec<u8>>,
+}
+
+impl RecordFile {
+    fn read(path: PathBuf) -> Result<Arc<Self>> {
+        let records = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Ok(Records { salt: ids::uid(), ..Records::default() })
+            }
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        let records: Records = records.with_context(|| {
+            format!(
+                "cannot read {}; if you delete it, every pod may use the images on this node",
+                path.display()
+            )
+        })?;
+        let saved_hash = Mutex::new(Sha256::digest(serde_json::to_vec(&records)?).to_vec());
+        Ok(Arc::new(Self { path, records: Mutex::new(records), saved_hash }))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Records> {
+        self.records.lock()
+    }
+
+    /// Writes the records if they have changed.
+    pub(super) async fn save(self: &Arc<Self>) -> Result<()> {
+        let file = self.clone();
+        run_on_blocking_thread(move || {
+            let mut saved_hash = file.saved_hash.lock();
+            let bytes = serde_json::to_vec(&*file.lock())?;
+            let hash = Sha256::digest(&bytes).to_vec();
+            if hash != *saved_hash {
+                files::replace(&file.path, &bytes)
+                    .with_context(|| format!("cannot write {}", file.path.display()))?;
+                *saved_hash = hash;
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Records {
+    salt: String,
+    /// The pulled images, by image id.
+    pub images: BTreeMap<String, ImageRecord>,
+    intents: Vec<PullIntent>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ImageRecord {
+    /// The canonical names that pulls gave the image. Any other tag is the user's.
+    pub names: BTreeSet<String>,
+    pub pulled_at_seconds: i64,
+    /// Whether a pull succeeded anonymously or with a login of the node.
+    is_open_to_all_pods: bool,
+    /// The hashes of the logins and pull secrets with which a pull succeeded, oldest first.
+    login_hashes: Vec<String>,
+    /// When a pod last used the image. As upstream, a restart resets it.
+    #[serde(skip)]
+    pub last_used: Option<Timestamp>,
+}
+
+/// A pull with a pull secret that has not been recorded yet. It protects the image between the end of the
+/// pull and its record, also if the pull is cancelled or the process dies.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PullIntent {
+    repositories: BTreeSet<String>,
+    /// The images of those repositories that were there before the pull.
+    earlier_ids: BTreeSet<String>,
+    /// Alive while the pull is in progress.
+    #[serde(skip)]
+    pull: Weak<()>,
+}
+
+impl PullIntent {
+    fn covers(&self, image: &Image) -> bool {
+        let mut names = image.tags.iter().chain(&image.digests);
+        !self.earlier_ids.contains(&image.id)
+            && names.any(|name| self.repositories.contains(&Reference::parse(name).repository()))
+    }
+}
+
+pub(super) struct CompletedPull<'a> {
+    pub image: &'a Image,
+    /// The name in the pod, and the name on the mirror.
+    pub names: [&'a str; 2],
+    pub login: Option<&'a Login>,
+    pub images_before: &'a [Image],
+}
+
+impl Records {
+    /// Whether a pod with these logins may use the image without a pull. If so, this counts as a use.
+    pub(super) fn authorize_use(
+        &mut self,
+        image: &Image,
+        logins: &[Login],
+        now: Timestamp,
+    ) -> bool {
+        let Some(record) = self.images.get_mut(&image.id) else {
+            return !self.intents.iter().any(|intent| intent.covers(image));
+        };
+        let mut hashes = logins.iter().flat_map(|login| login_hashes(&self.salt, login));
+        let is_allowed =
+            record.is_open_to_all_pods || hashes.any(|hash| record.login_hashes.contains(&hash));
+        if is_allowed {
+            record.last_used = Some(now);
+        }
+        is_allowed
+    }
+
+    /// Notes that a pull of these names starts. Hold the result until the pull has ended.
+    pub(super) fn add_intent<'a>(
+        &mut self,
+        names: impl Iterator<Item = &'a str>,
+        images_before: &[Image],
+    ) -> Arc<()> {
+        let pull = Arc::new(());
+        let mut intent = PullIntent {
+            repositories: names.map(|name| Reference::parse(name).repository()).collect(),
+            earlier_ids: BTreeSet::new(),
+            pull: Arc::downgrade(&pull),
+        };
+        let earlier = images_before.iter().filter(|image| intent.covers(image));
+        intent.earlier_ids = earlier.map(|image| image.id.clone()).collect();
+        self.intents.push(intent);
+        pull
+    }
+
+    pub(super) fn record_pull(
+        &mut self,
+        pull: &CompletedPull<'_>,
+        intent: Option<&Arc<()>>,
+        now: Timestamp,
+    ) {
+        if let Some(intent) = intent.map(Arc::downgrade) {
+            self.intents.retain(|other| !other.pull.ptr_eq(&intent));
+        }
+        let id = &pull.image.id;
+        let before = pull.images_before.iter().find(|image| image.id == *id);
+        let is_pulled_by_us = before.is_none()
+            || self.images.contains_key(id)
+            || self.intents.iter().any(|intent| intent.covers(pull.image));
+        if !is_pulled_by_us {
+            return;
+        }
+        let new_record =
+            || ImageRecord { pulled_at_seconds: now.as_second(), ..ImageRecord::default() };
+        let record = self.images.entry(id.clone()).or_insert_with(new_record);
+        let earlier_tags: Vec<String> =
+            before.iter().flat_map(|image| &image.tags).map(|tag| canonical_name(tag)).collect();
+        let names = pull.names.map(canonical_name).into_iter();
+        record.names.extend(names.filter(|name| !earlier_tags.contains(name)));
+        record.last_used = Some(now);
+        let Some(login) = pull.login.filter(|login| login.secret_uid.is_some()) else {
+            record.is_open_to_all_pods = true;
+            record.login_hashes.clear();
+            return;
+        };
+        for hash in login_hashes(&self.salt, login) {
+            if !record.is_open_to_all_pods && !record.login_hashes.contains(&hash) {
+                record.login_hashes.push(hash);
+            }
+        }
+        let excess = record.login_hashes.len().saturating_sub(LOGIN_HASHES_MAX);
+        record.login_hashes.drain(..excess);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.images.is_empty() && self.intents.is_empty()
+    }
+
+    /// Counts the intents of pulls that ended without a record.
+    pub(super) fn abandoned_intents(&self) -> usize {
+        self.intents.iter().filter(|intent| intent.pull.strong_count() == 0).count()
+    }
+
+    /// Replaces abandoned intents with records for the images that they brought. No login may use those
+    /// without a pull, and they own no name, because the user may have pulled them too.
+    pub(super) fn resolve_abandoned_intents(&mut self, images: &[Image]) {
+        for intent in self.intents.extract_if(.., |intent| intent.pull.strong_count() == 0) {
+            for image in images.iter().filter(|image| intent.covers(image)) {
+                self.images.entry(image.id.clone()).or_default();
+            }
+        }
+    }
+}
+
+/// Hashes a login's credentials and its pull secret's uid. As upstream, either gives access, so that the
+/// same credentials work in another namespace, and a rotated secret needs no new pull.
+fn login_hashes(salt: &str, login: &Login) -> Vec<String> {
+    let hash = |parts: &[&str]| ids::hex(&Sha256::digest(format!("{salt}\0{}", parts.join("\0"))));
+    let credentials = hash(&["login", &login.credentials.username, &login.credentials.password]);
+    let uid = login.secret_uid.as_deref().filter(|uid| !uid.is_empty());
+    std::iter::once(credentials).chain(uid.map(|uid| hash(&["secret", uid]))).collect()
+}

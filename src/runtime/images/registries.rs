@@ -1,0 +1,255 @@
+//! Reads `registries.yaml`, the file of registry mirrors and credentials, in the format of k3s.
+//!
+//! Docker takes no mirror per pull, so an image is pulled under the name that it has on the mirror.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use regex::Regex;
+use serde_json::Value;
+
+use super::credentials::{Login, parse_credentials};
+use super::reference::{Reference, is_registry_host, normalize_registry};
+use crate::object::schema::decode;
+use crate::runtime::engine::Credentials;
+use crate::stdx::text;
+
+const DEFAULT_PATH: &str = "/etc/clusterd/registries.yaml";
+/// The key that stands for every registry without an entry of its own.
+const ANY_REGISTRY: &str = "*";
+
+/// The mirrors and credentials of registries, by registry host.
+#[derive(Default)]
+pub(super) struct Registries {
+    mirrors: BTreeMap<String, Mirror>,
+    credentials: BTreeMap<String, Credentials>,
+}
+
+struct Mirror {
+    endpoints: Vec<Endpoint>,
+    /// Patterns for a repository's path, with their replacements.
+    rewrites: Vec<(Regex, String)>,
+}
+
+struct Endpoint {
+    registry: String,
+    /// The start of every repository's path on this endpoint: empty, or ending in a slash.
+    path_prefix: String,
+}
+
+impl Registries {
+    /// Reads the file. Only the file at the default path may be missing.
+    pub(super) fn load(path: Option<&Path>) -> Result<Self, String> {
+        let file = path.unwrap_or(Path::new(DEFAULT_PATH));
+        let parsed = match text::read(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound && path.is_none() => {
+                return Ok(Self::default());
+            }
+            read => read.map_err(|error| error.to_string()).and_then(|text| Self::parse(&text)),
+        };
+        parsed.map_err(|error| format!("--private-registry {}: {error}", file.display()))
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut registries = Self::default();
+        for document in decode::yaml_documents(text.as_bytes())? {
+            check_keys(&document, "the file", &["mirrors", "configs"])?;
+            for (host, mirror) in entries(&document["mirrors"], "mirrors")? {
+                let mirror = parse_mirror(mirror, &format!("mirrors.{host:?}"))?;
+                registries.mirrors.insert(parse_host(host)?, mirror);
+            }
+            for (key, config) in entries(&document["configs"], "configs")? {
+                let host = parse_host(key)?;
+                let credentials = parse_config(config, &host, &format!("configs.{key:?}"))?;
+                registries.credentials.extend(credentials.map(|found| (host, found)));
+            }
+        }
+        Ok(registries)
+    }
+
+    /// Returns the names that an image has on the mirrors of its registry, in the order to try them.
+    pub(super) fn mirrored_names(&self, image: &Reference) -> Vec<Reference> {
+        let mirror = self.mirrors.get(&image.registry).or_else(|| self.mirrors.get(ANY_REGISTRY));
+        let Some(mirror) = mirror else { return Vec::new() };
+        let rewrite = mirror.rewrites.iter().find(|(pattern, _)| pattern.is_match(&image.path));
+        let path = match rewrite {
+            Some((pattern, replacement)) => pattern.replace_all(&image.path, replacement.as_str()),
+            None => image.path.as_str().into(),
+        };
+        let name_on = |endpoint: &Endpoint| Reference {
+            registry: endpoint.registry.clone(),
+            path: format!("{}{path}", endpoint.path_prefix),
+            version: image.version.clone(),
+        };
+        mirror.endpoints.iter().map(name_on).collect()
+    }
+
+    pub(super) fn login(&self, registry: &str) -> Option<Login> {
+        let found =
+            self.credentials.get(registry).or_else(|| self.credentials.get(ANY_REGISTRY))?;
+        let credentials = Credentials { server: registry.to_owned(), ..found.clone() };
+        Some(Login { credentials, secret_uid: None })
+    }
+}
+
+fn entries<'a>(map: &'a Value, place: &str) -> Result<Vec<(&'a String, &'a Value)>, String> {
+    match map {
+        Value::Null => Ok(Vec::new()),
+        Value::Object(map) => Ok(map.iter().collect()),
+        _ => Err(format!("{place} must consist of `key: value` lines")),
+    }
+}
+
+fn check_keys(map: &Value, place: &str, known: &[&str]) -> Result<(), String> {
+    match entries(map, place)?.into_iter().find(|(key, _)| !known.contains(&key.as_str())) {
+        Some((key, _)) => {
+            Err(format!("{place} has the unknown key {key:?}: use {}", known.join(", ")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn parse_host(key: &str) -> Result<String, String> {
+    if key == ANY_REGISTRY {
+        return Ok(key.to_owned());
+    }
+    match parse_endpoint(key) {
+        Ok(endpoint) if endpoint.path_prefix.is_empty() => Ok(endpoint.registry),
+        _ => Err(format!("{key:?} is not a registry: use HOST, HOST:PORT or \"*\"")),
+    }
+}
+
+fn parse_endpoint(text: &str) -> Result<Endpoint, String> {
+    let url = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+    let url = url::Url::parse(&url).map_err(|error| format!("invalid URL: {error}"))?;
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err("put the user name and password under `configs`, not in the URL".to_owned());
+    }
+    let (Some(host), "http" | "https") = (url.host_str(), url.scheme()) else {
+        return Err("use a URL such as https://mirror.example.com:5000".to_owned());
+    };
+    // A default port is kept if it was written, and added where Docker would not recognize a host without it.
+    let port = url.port_or_known_default().map(|port| format!("{host}:{port}"));
+    let with_port = port.filter(|name| {
+        text.contains(name.as_str()) || url.port().is_some() || !is_registry_host(host)
+    });
+    let path_prefix = match url.path().trim_end_matches('/') {
+        "" | "/v2" => String::new(),
+        path => match path.strip_prefix("/v2/") {
+            Some(prefix) => format!("{prefix}/"),
+            None => {
+                return Err(format!(
+                    "Docker cannot use a registry API below {path}: for a prefix of repository names, \
+                     write /v2{path}"
+                ));
+            }
+        },
+    };
+    Ok(Endpoint {
+        registry: with_port.unwrap_or_else(|| normalize_registry(host).to_owned()),
+        path_prefix,
+    })
+}
+
+fn parse_mirror(mirror: &Value, place: &str) -> Result<Mirror, String> {
+    check_keys(mirror, place, &["endpoint", "rewrite"])?;
+    let urls = match &mirror["endpoint"] {
+        Value::Null => &[],
+        Value::Array(urls) => urls.as_slice(),
+        single => std::slice::from_ref(single),
+    };
+    let endpoints = urls.iter().enumerate().map(|(index, url)| {
+        let endpoint = parse_endpoint(url.as_str().unwrap_or(""));
+        endpoint.map_err(|error| format!("{place}.endpoint[{index}]: {error}"))
+    });
+    let rewrites = entries(&mirror["rewrite"], &format!("{place}.rewrite"))?;
+    let rewrites = rewrites.into_iter().map(|(pattern, replacement)| {
+        let invalid = |cause: String| format!("{place}.rewrite.{pattern:?}: {cause}");
+        let replacement = replacement.as_str().ok_or_else(|| invalid("use a string".to_owned()))?;
+        let pattern = Regex::new(pattern).map_err(|error| invalid(error.to_string()))?;
+        Ok((pattern, replacement.to_owned()))
+    });
+    Ok(Mirror {
+        endpoints: endpoints.collect::<Result<_, String>>()?,
+        rewrites: rewrites.collect::<Result<_, String>>()?,
+    })
+}
+
+/// Parses one registry's `auth` and `tls`. Errors quote no value, because values are secret.
+fn parse_config(config: &Value, host: &str, place: &str) -> Result<Option<Credentials>, String> {
+    check_keys(config, place, &["auth", "tls"])?;
+    let is_set = |value: &Value| !(value.is_null() || *value == false || *value == "");
+    let tls = entries(&config["tls"], &format!("{place}.tls"))?;
+    if tls.iter().any(|(_, value)| is_set(value)) {
+        let host = if host == ANY_REGISTRY { "HOST" } else { host };
+        return Err(format!(
+            "{place}.tls: Docker takes no TLS settings per pull. Copy ca_file, cert_file and \
+             key_file to ca.crt, client.cert and client.key in /etc/docker/certs.d/{host}/. For \
+             insecure_skip_verify, add {host:?} to \"insecure-registries\" in \
+             /etc/docker/daemon.json and reload Docker. Then remove `tls` from this file"
+        ));
+    }
+    let (auth, place) = (&config["auth"], format!("{place}.auth"));
+    check_keys(auth, &place, &["username", "password", "auth", "identity_token"])?;
+    let mut fields = entries(auth, &place)?;
+    fields.retain(|(_, value)| is_set(value));
+    if let Some((key, _)) = fields.iter().find(|(_, value)| !value.is_string()) {
+        return Err(format!("{place}.{key} is not a string: put it in quotes"));
+    }
+    match parse_credentials(host, auth) {
+        None if !fields.is_empty() => Err(format!(
+            "{place} needs username and password, or auth (USER:PASSWORD in base64), or identity_token"
+        )),
+        credentials => Ok(credentials),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_get_their_names_on_mirrors() {
+        let registries = Registries::parse(
+            "mirrors:\r\n  docker.io:\r\n    \
+             endpoint: [https://m.org:5000, 'http://cache/v2/hub/']\r\n    \
+             rewrite: {'^rancher/(.*)': 'copies/$1'}\r\n  \
+             '*': {endpoint: [any.org]}\r\n  own.org:\r\n\
+             configs:\r\n  'm.org:5000':\r\n    \
+             auth: {username: u, password: p}\r\n    \
+             tls: {insecure_skip_verify: false}",
+        )
+        .unwrap();
+        let names = |image: &str| -> Vec<String> {
+            let found = registries.mirrored_names(&Reference::parse(image));
+            found.iter().map(Reference::to_string).collect()
+        };
+        assert_eq!(
+            names("nginx:1"),
+            ["m.org:5000/library/nginx:1", "cache:80/hub/library/nginx:1"]
+        );
+        assert_eq!(names("rancher/a@sha256:0")[0], "m.org:5000/copies/a@sha256:0");
+        assert_eq!(names("quay.io/a/b:1"), ["any.org/a/b:1"]);
+        assert!(names("own.org/a:1").is_empty());
+        assert_eq!(registries.login("m.org:5000").unwrap().credentials.password, "p");
+        assert!(registries.login("m.org").is_none());
+    }
+
+    #[test]
+    fn errors_name_the_place_and_never_a_password() {
+        for (text, expected) in [
+            ("mirror: {}", "unknown key \"mirror\": use mirrors, configs"),
+            ("mirrors: {a.org: {endpoints: []}}", "unknown key \"endpoints\""),
+            ("mirrors: {a.org: {endpoint: ['https://u:4711@m.org']}}", "endpoint[0]: put the user"),
+            ("mirrors: {a.org: {endpoint: ['https://m.org/hub']}}", "write /v2/hub"),
+            ("mirrors: {a.org: {rewrite: {'(': b}}}", "rewrite.\"(\""),
+            ("configs: {a.org: {tls: {ca_file: /ca}}}", "/etc/docker/certs.d/a.org/"),
+            ("configs: {a.org: {auth: {username: u, password: 4711}}}", "put it in quotes"),
+            ("configs: {a.org: {auth: {password: '4711'}}}", "needs username and password"),
+        ] {
+            let error = Registries::parse(text).err().unwrap();
+            assert!(error.contains(expected) && !error.contains("4711"), "{text}: {error}");
+        }
+    }
+}

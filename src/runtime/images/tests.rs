@@ -1,0 +1,213 @@
+//! Tests of the image manager on the fake engine.
+
+use serde_json::{Value, json};
+
+use super::options::ImageOptions;
+use super::*;
+use crate::client::fake::FakeServer;
+use crate::reconcile::Informers;
+use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
+use crate::runtime::engine::{ContainerSpec, Engine};
+use crate::runtime::options::KubeletOptions;
+use crate::runtime::{Node, NodeConfig};
+use crate::stdx::clock::ManualClock;
+use crate::stdx::ids;
+use crate::stdx::tasks::Tasks;
+
+const PRIVATE: &str = "reg.test/private:1";
+
+struct Fixture {
+    clock: Arc<ManualClock>,
+    engine: Arc<FakeEngine>,
+    dir: tempfile::TempDir,
+    tasks: Tasks,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let clock = ManualClock::at(Timestamp::from_second(1_000_000).unwrap());
+        let engine = Arc::new(FakeEngine::new(clock.clone(), &["own:1"]));
+        engine.allow_pull_with_password(PRIVATE, "right-password");
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("registries.yaml", ""), ("config.json", "{}")] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        Self { clock, engine, dir, tasks: Tasks::new() }
+    }
+
+    /// Builds a kubelet that is not started. A second call simulates a restart.
+    fn host(&self, options: ImageOptions) -> SharedHost {
+        let config = NodeConfig {
+            name: "n1".into(),
+            ip: "192.0.2.1".parse().unwrap(),
+            data_dir: self.dir.path().to_owned(),
+            cluster_dns: None,
+            cluster_domain: "cluster.local".into(),
+            labels: BTreeMap::new(),
+            annotations: BTreeMap::new(),
+            taints: Vec::new(),
+            port: 0,
+            version: String::new(),
+        };
+        let (client, tasks) = (FakeServer::new(self.clock.clone()).client(), &self.tasks);
+        let (informers, network) = (Informers::new(client.clone(), tasks), FakeNetwork::default());
+        let (engine, clock) = (self.engine.clone(), self.clock.clone());
+        let node = Node::build(config, client, &informers, engine, Arc::new(network), clock, tasks);
+        let (node, private_registry) =
+            (node.unwrap(), Some(self.dir.path().join("registries.yaml")));
+        let images = ImageOptions { private_registry, ..options };
+        node.set_options(KubeletOptions { images, ..KubeletOptions::default() });
+        node.host
+    }
+
+    async fn has_image(&self, name: &str) -> bool {
+        self.engine.image(name).await.unwrap().is_some()
+    }
+}
+
+fn new_pod(spec: Value) -> PodModel {
+    let pod = json!({"metadata": {"name": "p", "uid": ids::uid()}, "spec": spec});
+    PodModel::new(Arc::new(serde_json::from_value(pod).unwrap()))
+}
+
+/// Requests an image for a new pod, whose pull secret has this uid and password. Fails with the reason.
+async fn request(
+    host: &Host,
+    image: &str,
+    policy: &str,
+    secret: Option<(&str, &str)>,
+) -> Result<(), String> {
+    let model = new_pod(json!({"imagePullSecrets": [{"name": "s"}],
+        "containers": [{"name": "c", "image": image, "imagePullPolicy": policy}]}));
+    let secrets = secret.map(|(uid, password)| {
+        let config = json!({"auths": {"reg.test": {"username": "u", "password": password}}});
+        let data = k8s_openapi::ByteString(config.to_string().into_bytes());
+        let data = Some([(".dockerconfigjson".to_owned(), data)].into());
+        let mut secret = core::Secret { data, ..core::Secret::default() };
+        secret.metadata.uid = Some(uid.to_owned());
+        ("s".to_owned(), Arc::new(secret))
+    });
+    let image = ensure(host, &model, &model.units[0], &secrets.into_iter().collect()).await;
+    image.map(drop).map_err(|error| error.waiting.reason)
+}
+
+#[tokio::test]
+async fn a_private_image_is_usable_only_with_a_login_that_pulled_it() {
+    let fixture = Fixture::new();
+    let host = fixture.host(ImageOptions::default());
+    request(&host, PRIVATE, "IfNotPresent", Some(("a", "right-password"))).await.unwrap();
+    fixture.engine.tag_image(PRIVATE, "other:1").await.unwrap();
+    let host = fixture.host(ImageOptions::default());
+    for secret in [("b", "right-password"), ("a", "rotated")] {
+        request(&host, PRIVATE, "IfNotPresent", Some(secret)).await.unwrap();
+    }
+    request(&host, "own:1", "Never", None).await.unwrap();
+    assert_eq!(fixture.engine.pulls().len(), 1);
+    for (name, secret) in [(PRIVATE, None), (PRIVATE, Some(("c", "wrong"))), ("other:1", None)] {
+        assert_eq!(request(&host, name, "IfNotPresent", secret).await.unwrap_err(), "ErrImagePull");
+        assert_eq!(request(&host, name, "Never", secret).await.unwrap_err(), "ErrImageNeverPull");
+    }
+    let file = std::fs::read_to_string(fixture.dir.path().join("pulled-images.json")).unwrap();
+    assert!(file.contains(PRIVATE) && !file.contains("right-password"), "{file}");
+}
+
+#[tokio::test]
+async fn a_private_image_is_protected_after_a_crash_during_its_pull() {
+    let fixture = Fixture::new();
+    let host = fixture.host(ImageOptions::default());
+    let records = host.images.records.load(fixture.dir.path()).await.unwrap();
+    records.lock().add_intent(["reg.test/late:1"].into_iter(), &[]);
+    records.save().await.unwrap();
+    fixture.engine.allow_pull("reg.test/late:1");
+    fixture.engine.pull("reg.test/late:1", None).await.unwrap();
+    let host = fixture.host(ImageOptions::default());
+    for _ in 0..2 {
+        assert!(request(&host, "reg.test/late:1", "Never", None).await.is_err());
+        gc::collect_images(&host).await.unwrap();
+    }
+    request(&host, "reg.test/late:1", "IfNotPresent", None).await.unwrap();
+    request(&host, "reg.test/late:1", "Never", None).await.unwrap();
+}
+
+#[tokio::test]
+async fn mirrors_are_tried_in_order_with_the_logins_of_the_node() {
+    let fixture = Fixture::new();
+    let registries = "mirrors: {reg.test: {endpoint: [down.test, up.test]}}\n\
+                      configs: {up.test: {auth: {username: u, password: p}}}";
+    std::fs::write(fixture.dir.path().join("registries.yaml"), registries).unwrap();
+    let digest = format!("app@sha256:{}", "0".repeat(64));
+    let options = ImageOptions { disable_default_registry_endpoint: true, ..Default::default() };
+    let host = fixture.host(options);
+    for name in ["app:1", &digest] {
+        fixture.engine.allow_pull_with_password(&format!("up.test/{name}"), "p");
+        let name = format!("reg.test/{name}");
+        request(&host, &name, "IfNotPresent", Some(("a", "for-reg"))).await.unwrap();
+        request(&host, &name, "Never", None).await.unwrap();
+    }
+    let pulls = fixture.engine.pulls();
+    assert_eq!((pulls.len(), &pulls[0]), (4, &("down.test/app:1".to_owned(), None)));
+    let secret = Some(("a", "right-password"));
+    assert!(request(&host, PRIVATE, "IfNotPresent", secret).await.is_err());
+    request(&fixture.host(ImageOptions::default()), PRIVATE, "IfNotPresent", secret).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_unused_images_that_we_pulled_are_removed() {
+    let fixture = Fixture::new();
+    let host = fixture.host(ImageOptions::default());
+    let names = ["own:1", "unused:1", "used:1", "tagged:1"];
+    for name in names {
+        fixture.engine.allow_pull(name);
+        request(&host, name, "Always", None).await.unwrap();
+    }
+    fixture.engine.tag_image("tagged:1", "mine:1").await.unwrap();
+    let spec = ContainerSpec { image: "used:1".into(), ..ContainerSpec::default() };
+    fixture.engine.create(&spec).await.unwrap();
+    assert_eq!(gc::remove_unused_images(&host).await, 0, "the images are too new");
+    fixture.clock.advance(Duration::from_secs(120));
+    assert_eq!(gc::remove_unused_images(&fixture.host(ImageOptions::default())).await, 1000);
+    for name in names {
+        assert_eq!(fixture.has_image(name).await, name != "unused:1", "{name}");
+    }
+}
+
+#[tokio::test]
+async fn the_maximum_age_counts_from_the_last_use() {
+    let fixture = Fixture::new();
+    let (hour, image_gc_high_threshold) = (Duration::from_secs(3600), 100);
+    let options =
+        ImageOptions { image_maximum_gc_age: hour, image_gc_high_threshold, ..Default::default() };
+    let host = fixture.host(options);
+    for name in ["reused:1", "old:1", "reused:1"] {
+        fixture.engine.allow_pull(name);
+        request(&host, name, "IfNotPresent", None).await.unwrap();
+        fixture.clock.advance(hour * 2 / 3);
+    }
+    gc::collect_images(&host).await.unwrap();
+    assert!(fixture.has_image("reused:1").await && !fixture.has_image("old:1").await);
+}
+
+#[tokio::test]
+async fn pods_share_an_image_volume_until_the_last_one_is_gone() {
+    let fixture = Fixture::new();
+    let host =
+        fixture.host(ImageOptions { image_minimum_gc_age: Duration::ZERO, ..Default::default() });
+    fixture.engine.allow_pull("data:1");
+    let spec = json!({"volumes": [{"name": "v", "image": {"reference": "data:1"}}],
+        "containers": [{"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]});
+    let (pods, mut paths) = ([new_pod(spec.clone()), new_pod(spec)], Vec::new());
+    for model in &pods {
+        let found = volumes::ensure(&host, model, &model.units[0], &BTreeMap::new()).await.unwrap();
+        let target = fixture.dir.path().join("target");
+        assert!(crate::runtime::volumes::host::sub_path(&found["v"], "missing", &target).is_err());
+        paths.push(found["v"].canonicalize().unwrap());
+    }
+    assert_eq!((&paths[0], fixture.engine.containers().len()), (&paths[1], 0));
+    for model in &pods {
+        assert_eq!(gc::remove_unused_images(&host).await, 0);
+        assert_eq!(std::fs::read_to_string(paths[0].join("image-id")).unwrap(), "sha256:data:1");
+        crate::runtime::volumes::clean(&host.config.pod_dir(model.pod.uid())).unwrap();
+    }
+    assert_eq!(gc::remove_unused_images(&host).await, 1000);
+    assert!(!paths[0].exists());
+}
