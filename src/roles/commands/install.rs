@@ -1,9 +1,283 @@
-//! `clusterd install`: installs a server or an agent as a systemd service.
+//! `clusterd install`: sets up a server or an agent as a systemd service.
+//!
+//! Everything is validated before the first file is written. Running the command again upgrades the
+//! executable, applies changed flags and restarts the service, which does not affect pods.
 
-/// The flags of `clusterd install`.
-#[derive(clap::Args, Debug)]
-pub struct InstallOptions {}
+mod config_file;
+mod readiness;
+mod service;
+mod unit;
 
-pub async fn run(_options: InstallOptions) -> anyhow::Result<i32> {
-    anyhow::bail!("not implemented yet")
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::Context as _;
+use clap::{Args, ValueEnum};
+
+use super::{check, host};
+use crate::config;
+use crate::membership::agent::{self, identity::read_token};
+use crate::membership::token::JoinToken;
+use crate::net::firewall;
+use crate::roles::cli::CheckOptions;
+use crate::roles::configuration::{self, Configuration, RoleOptions};
+use crate::roles::settings::ClusterSettings;
+use config_file::ConfigUpdate;
+use unit::Installation;
+
+pub(super) use service::{ENVIRONMENT_FILE, installed_files, remove_service, stop_service};
+
+const SKIP_CHECKS: &str = "--skip-checks";
+
+/// The arguments of `clusterd install`.
+#[derive(Args, Debug)]
+pub struct InstallOptions {
+    /// Install even if `clusterd check` reports failures
+    #[arg(long)]
+    skip_checks: bool,
+    /// What to run on this host
+    #[arg(value_enum)]
+    role: Role,
+    /// Flags of `clusterd server` or `clusterd agent`, to be saved in the configuration file
+    #[arg(value_name = "FLAGS", trailing_var_arg = true, allow_hyphen_values = true)]
+    flags: Vec<OsString>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Role {
+    /// A master that also runs pods
+    Server,
+    /// A worker node
+    Agent,
+}
+
+impl Role {
+    fn from_data_dir(data_dir: &Path) -> Option<Self> {
+        host::Role::from_data_dir(data_dir).map(|role| match role {
+            host::Role::Server => Self::Server,
+            host::Role::Agent => Self::Agent,
+        })
+    }
+
+    fn subcommand(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Agent => "agent",
+        }
+    }
+}
+
+/// Runs `clusterd install` and returns the exit code.
+pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
+    let InstallOptions { skip_checks, role, mut flags } = options;
+    // After the first flag of the role, clap collects our own flag too.
+    let skip_checks = skip_checks || flags.iter().any(|flag| flag == SKIP_CHECKS);
+    flags.retain(|flag| flag != SKIP_CHECKS);
+    anyhow::ensure!(
+        rustix::process::geteuid().is_root(),
+        "installing a service needs root: run this command with sudo"
+    );
+    let configuration = configuration::load_for_install(role.subcommand(), &flags)?;
+    configuration.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    anyhow::ensure!(
+        Path::new("/run/systemd/system").is_dir(),
+        "this host does not run systemd: have its init system run `clusterd {}` instead",
+        role.subcommand()
+    );
+    let checks = check_options(&configuration.role)?;
+    let installation = Installation {
+        role,
+        executable: service::stable_executable_path()?,
+        config: std::path::absolute(&configuration.path)?,
+        data_dir: std::path::absolute(&checks.host.data_dir)?,
+    };
+    let unit = installation.to_unit()?;
+    refuse_conflicts(&installation)?;
+    let token = join_token(&configuration, &installation.data_dir)?;
+    let mut settings = configuration.given.clone();
+    if token.is_some() {
+        settings.insert("token-file".to_owned(), service::TOKEN_FILE.into());
+    }
+    let update = ConfigUpdate::prepare(&installation.config, &settings)?;
+    if !skip_checks {
+        let (report, failed) = check::check_prerequisites(&checks).await?;
+        println!("{report}");
+        anyhow::ensure!(!failed, "nothing was installed: fix the failures, or pass {SKIP_CHECKS}");
+    }
+
+    service::install_executable(&installation.executable)?;
+    if let Some(token) = token {
+        service::write_token(&token)?;
+    }
+    update.write()?;
+    service::save_environment(uses_s3(&configuration.role))?;
+    service::install_unit(&unit)?;
+    let started = readiness::restart_and_wait(&configuration.role).await;
+    // Only now does an agent know the cluster's address ranges. A firewall may also explain a failure.
+    print_firewall_commands(&check_options(&configuration.role)?);
+    started?;
+    print!("{}", next_steps(&configuration.role));
+    Ok(0)
+}
+
+/// Returns the options for `clusterd check` that describe the role's paths, ports and address ranges.
+fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
+    let command = CheckOptions::augment_args(clap::Command::new("check"));
+    let defaults = command.try_get_matches_from(["check"])?;
+    let mut checks = <CheckOptions as clap::FromArgMatches>::from_arg_matches(&defaults)?;
+    let host = &mut checks.host;
+    match role {
+        RoleOptions::Server(server) => {
+            let server = &server.options;
+            host.data_dir.clone_from(&server.data_dir);
+            host.docker_host.clone_from(&server.docker_host);
+            host.https_port = server.https_port;
+            host.kubelet_port = if server.disable_agent { 0 } else { server.kubelet_port };
+            host.cluster_cidr = server.cluster_cidr;
+            host.service_cidr = server.service_cidr;
+            host.cluster_dns = server.cluster_dns;
+            host.pod_network = server.pod_network;
+            host.node_ip = server.node_ip;
+        }
+        RoleOptions::Agent(agent) => {
+            host.data_dir.clone_from(&agent.options.data_dir);
+            host.docker_host.clone_from(&agent.options.docker_host);
+            host.kubelet_port = agent.kubelet_port;
+            host.node_ip = agent.options.node_ip;
+            if let Ok(cluster) = cached_cluster_settings(&host.data_dir) {
+                host.cluster_cidr = cluster.cluster_cidr;
+                host.service_cidr = cluster.service_cidr;
+                host.cluster_dns = cluster.cluster_dns;
+                host.pod_network = cluster.pod_network;
+            }
+            checks.agent = true;
+        }
+    }
+    Ok(checks)
+}
+
+/// Fails if the installation would replace the user's own unit, or abandon or share a data directory.
+fn refuse_conflicts(wanted: &Installation) -> anyhow::Result<()> {
+    let data_dir = wanted.data_dir.display();
+    let role = Role::from_data_dir(&wanted.data_dir);
+    if let Some(role) = role.filter(|role| *role != wanted.role) {
+        anyhow::bail!(
+            "{data_dir} holds the data of `clusterd {0}`: run `clusterd install {0}` to keep it, or \
+             `clusterd uninstall` first",
+            role.subcommand()
+        );
+    }
+    match Installation::read()? {
+        None if Path::new(unit::PATH).symlink_metadata().is_ok() => anyhow::bail!(
+            "{} was not written by `clusterd install`: move its flags to {}, remove it, and run this \
+             command again",
+            unit::PATH,
+            wanted.config.display()
+        ),
+        None => {}
+        Some(installed) => {
+            anyhow::ensure!(
+                installed.config == wanted.config || !installed.config.exists(),
+                "the installed service reads {}: pass that file with --config, or move it",
+                installed.config.display()
+            );
+            anyhow::ensure!(
+                role.is_some() || Role::from_data_dir(&installed.data_dir).is_none(),
+                "the installed service has its data in {}, and {data_dir} has none: move the data, or \
+                 run `clusterd uninstall` first",
+                installed.data_dir.display()
+            );
+        }
+    }
+    anyhow::ensure!(
+        !host::is_running(&wanted.data_dir)? || service::is_running()?,
+        "clusterd is already running on {data_dir} outside the service: stop that process first; pods \
+         keep running"
+    );
+    Ok(())
+}
+
+/// Returns the join token that was passed to this command, which the service needs in a file.
+fn join_token(configuration: &Configuration, data_dir: &Path) -> anyhow::Result<Option<JoinToken>> {
+    let (joins, token_file) = match &configuration.role {
+        RoleOptions::Server(server) => (server.options.join.is_some(), &server.options.token_file),
+        RoleOptions::Agent(agent) => (true, &agent.options.token_file),
+    };
+    let given = configuration.given.get("token-file").and_then(|path| path.as_str());
+    let text = if joins || given.is_some() { read_token(given.map(Path::new))? } else { None };
+    let Some(text) = text else {
+        if joins && token_file.is_none() && Role::from_data_dir(data_dir).is_none() {
+            let problem = "--join needs a token in --token-file or $CLUSTERD_TOKEN: create one \
+                           on a master with `clusterd token create`, or for a server with \
+                           `clusterd token create --master`";
+            return Err(config::Error::Value(problem.to_owned()).into());
+        }
+        return Ok(None);
+    };
+    let token = JoinToken::parse(&text).map_err(|error| config::Error::Value(error.to_owned()))?;
+    Ok(Some(token))
+}
+
+fn uses_s3(role: &RoleOptions) -> bool {
+    let RoleOptions::Server(server) = role else { return false };
+    server.options.snapshot_dir.as_ref().is_some_and(|place| place.starts_with("s3://"))
+}
+
+fn next_steps(role: &RoleOptions) -> String {
+    let logs = "Logs:\n    journalctl -u clusterd -f\n";
+    let RoleOptions::Server(server) = role else {
+        return format!(
+            "\nThe agent is ready. On a master, `clusterd ctl get nodes` lists it.\n{logs}"
+        );
+    };
+    let server = &server.options;
+    let ip = server.advertise_address.unwrap_or_else(|| server.node_ip());
+    let url = format!("https://{}", SocketAddr::new(ip, server.https_port));
+    format!(
+        "\nThe server is ready. As root, run a sample that needs no registry:\n    \
+         export KUBECONFIG={}\n    \
+         clusterd sample | clusterd ctl apply -f -\n    \
+         clusterd ctl rollout status deployment/sample\n    \
+         curl http://$(clusterd ctl get service sample -o 'jsonpath={{.spec.clusterIP}}')/\n\
+         To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
+         clusterd install agent --join {url} --token-file token\n\
+         {logs}",
+        shell_quote(&server.write_kubeconfig.to_string_lossy())
+    )
+}
+
+fn shell_quote(text: &str) -> String {
+    match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Prints the commands that open the host's firewall. They are left to the user, who owns its policy.
+fn print_firewall_commands(checks: &CheckOptions) {
+    let host = &checks.host;
+    let requirements = firewall::Requirements {
+        cluster_cidr: host.cluster_cidr,
+        service_cidr: host.service_cidr,
+        api_port: (!checks.agent).then_some(host.https_port),
+        kubelet_port: host.kubelet_port,
+        pod_network: host.pod_network,
+        node_ip: host.node_ip,
+    };
+    match firewall::inspect(&requirements).context("cannot inspect the firewall") {
+        Ok(findings) if findings.is_empty() => {}
+        Ok(findings) => {
+            println!("\nOpen the firewall, as root.");
+            findings.iter().for_each(|finding| println!("{finding}"));
+        }
+        Err(error) => eprintln!("warning: {error:#}"),
+    }
+}
+
+/// Returns the settings that an agent has received from its master.
+fn cached_cluster_settings(data_dir: &Path) -> anyhow::Result<ClusterSettings> {
+    let bytes = std::fs::read(data_dir.join(agent::DIRECTORY).join(agent::CLUSTER))?;
+    ClusterSettings::read(&serde_json::from_slice(&bytes)?)
 }

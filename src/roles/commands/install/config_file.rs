@@ -1,0 +1,171 @@
+//! Saves the flags of `clusterd install` in the configuration file, without losing its old content.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use serde_json::{Map, Value};
+
+use super::service::{HEADER, write_private_file};
+use crate::config;
+use crate::stdx::text;
+
+type Settings = Map<String, Value>;
+
+/// Separates the name of the configuration file from the number of a backup.
+const BACKUP_INFIX: &str = ".backup-";
+/// Keys, each with another key that configures the same thing.
+const ALIASES: [(&str, &str); 2] = [("join", "server"), ("token-file", "token")];
+
+/// A prepared change of the configuration file.
+pub(super) struct ConfigUpdate {
+    path: PathBuf,
+    /// The new content, or `None` if the file already has all settings.
+    text: Option<String>,
+}
+
+impl ConfigUpdate {
+    /// Computes the file's new content. Fails if a drop-in would override one of the `settings`.
+    pub(super) fn prepare(path: &Path, settings: &Settings) -> anyhow::Result<Self> {
+        for drop_in in config::files(path)?.iter().filter(|file| *file != path) {
+            let theirs = parse(&read(drop_in)?).with_context(|| drop_in.display().to_string())?;
+            let overrides = |key: &str, value| {
+                has_alias(&theirs, key) || theirs.get(key).is_some_and(|old| !is_same(old, value))
+            };
+            if let Some((key, _)) = settings.iter().find(|(key, value)| overrides(key, *value)) {
+                let problem =
+                    format!("--{key} is also set in {}: change it there", drop_in.display());
+                return Err(config::Error::Value(problem).into());
+            }
+        }
+        let text = match path.exists() {
+            true => merge(&read(path)?, settings).with_context(|| path.display().to_string())?,
+            false => {
+                let hint = "# The keys are the flags of `clusterd server` or `clusterd agent`.";
+                Some(format!("{HEADER}\n{hint}\n{}", to_yaml(settings)?))
+            }
+        };
+        Ok(Self { path: path.to_owned(), text })
+    }
+
+    /// Writes the new content, after copying the old file to a backup.
+    pub(super) fn write(self) -> anyhow::Result<()> {
+        let Some(text) = self.text else { return Ok(()) };
+        if self.path.exists() {
+            let mut names = (1..u32::MAX).map(|number| {
+                let mut name = self.path.clone().into_os_string();
+                name.push(format!("{BACKUP_INFIX}{number}"));
+                PathBuf::from(name)
+            });
+            let backup = names.find(|name| !name.exists()).context("too many backups")?;
+            write_private_file(&backup, &std::fs::read(&self.path)?)?;
+        }
+        // A symbolic link, as configuration management creates them, stays one.
+        write_private_file(&self.path.canonicalize().unwrap_or(self.path), text.as_bytes())
+    }
+}
+
+/// Lists the backups of the configuration file `path`.
+pub(super) fn backups(path: &Path) -> Vec<PathBuf> {
+    let prefix = format!("{}{BACKUP_INFIX}", path.display());
+    let entries = path.parent().and_then(|parent| parent.read_dir().ok()).into_iter().flatten();
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.to_string_lossy().starts_with(&prefix)).collect()
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    text::read(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn parse(text: &str) -> anyhow::Result<Settings> {
+    let settings: Option<Settings> = serde_yaml::from_str(text).ok().context("invalid YAML")?;
+    Ok(settings.unwrap_or_default())
+}
+
+fn to_yaml(settings: &Settings) -> anyhow::Result<String> {
+    Ok(if settings.is_empty() { String::new() } else { serde_yaml::to_string(settings)? })
+}
+
+fn alias(key: &str) -> Option<&'static str> {
+    ALIASES.iter().find(|(name, _)| *name == key).map(|(_, alias)| *alias)
+}
+
+fn has_alias(settings: &Settings, key: &str) -> bool {
+    alias(key).is_some_and(|alias| settings.contains_key(alias))
+}
+
+/// Compares two values as flags, for which `1`, `"1"` and `["1"]` are equal.
+fn is_same(left: &Value, right: &Value) -> bool {
+    fn words(value: &Value) -> Vec<String> {
+        match value {
+            Value::Array(items) => items.iter().flat_map(words).collect(),
+            Value::String(text) => vec![text.clone()],
+            other => vec![other.to_string()],
+        }
+    }
+    words(left) == words(right)
+}
+
+/// Returns `text` with the `settings`, or `None` if it already has them.
+fn merge(text: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+    let mut merged = parse(text)?;
+    let mut changed = settings.clone();
+    changed.retain(|key, value| !merged.get(key).is_some_and(|old| is_same(old, value)));
+    if changed.is_empty() {
+        return Ok(None);
+    }
+    let replaced: Vec<&str> =
+        changed.keys().flat_map(|key| [Some(key.as_str()), alias(key)]).flatten().collect();
+    merged.retain(|key, _| !replaced.contains(&key.as_str()));
+    merged.extend(changed.clone());
+    // Editing lines keeps comments. It works for block style, so the result is verified.
+    let edited = remove_keys(text, &replaced) + &to_yaml(&changed)?;
+    if parse(&edited).is_ok_and(|parsed| parsed == merged) {
+        return Ok(Some(edited));
+    }
+    to_yaml(&merged).map(Some)
+}
+
+/// Removes top-level keys with their values from YAML in block style.
+fn remove_keys(text: &str, keys: &[&str]) -> String {
+    let (mut kept, mut is_removed) = (String::new(), false);
+    for line in text.lines() {
+        let is_comment = line.trim_start().starts_with('#') || line.trim().is_empty();
+        if !is_comment && !line.starts_with([' ', '-']) {
+            is_removed = line.split_once(':').is_some_and(|(key, _)| keys.contains(&key.trim()));
+        }
+        if is_comment || !is_removed {
+            kept.extend([line, "\n"]);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn merged(text: &str, settings: &Value) -> Option<String> {
+        merge(text, settings.as_object().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_file_that_has_the_settings_is_left_alone() {
+        let settings = json!({"https-port": "7443", "tls-san": ["a"], "disable-agent": true});
+        assert_eq!(merged("https-port: 7443\ntls-san: a\ndisable-agent: true\n", &settings), None);
+    }
+
+    #[test]
+    fn comments_and_other_keys_survive_a_change() {
+        let old =
+            "# rack 4\r\ntls-san:\r\n- a\r\n- b\r\n# why\r\nnode-name: n1 # short\r\nserver: x";
+        let new = merged(old, &json!({"tls-san": ["c"], "join": "https://m"})).unwrap();
+        assert_eq!(new, "# rack 4\n# why\nnode-name: n1 # short\njoin: https://m\ntls-san:\n- c\n");
+        assert_eq!(merged("# empty\n", &json!({"a": "b"})).unwrap(), "# empty\na: b\n");
+    }
+
+    #[test]
+    fn flow_style_is_rewritten_with_all_its_keys() {
+        assert_eq!(merged("{a: x, b: y}", &json!({"b": "z"})).unwrap(), "a: x\nb: z\n");
+    }
+}

@@ -1,0 +1,184 @@
+//! Creates and removes the files of the installed service, and controls it with `systemctl`.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+
+use super::config_file;
+use super::unit::{self, Installation};
+use crate::membership::token::JoinToken;
+use crate::stdx::{files, text};
+
+/// The first line of the text files that `install` creates. `uninstall` keeps files without it.
+pub(super) const HEADER: &str = "# Created by `clusterd install`; `clusterd uninstall` removes it.";
+pub(super) const TOKEN_FILE: &str = "/etc/clusterd/join-token";
+pub(in crate::roles::commands) const ENVIRONMENT_FILE: &str = "/etc/clusterd/clusterd.env";
+/// Where the Debian package puts the executable.
+const PACKAGED_EXECUTABLE: &str = "/usr/bin/clusterd";
+const LOCAL_EXECUTABLE: &str = "/usr/local/bin/clusterd";
+const PROXY_VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
+
+/// Returns the path from which the service runs this executable.
+pub(super) fn stable_executable_path() -> anyhow::Result<PathBuf> {
+    let is_packaged = std::env::current_exe()? == Path::new(PACKAGED_EXECUTABLE);
+    Ok(if is_packaged { PACKAGED_EXECUTABLE } else { LOCAL_EXECUTABLE }.into())
+}
+
+/// Copies this executable to `path`. A rename replaces the old one, which may be running.
+pub(super) fn install_executable(path: &Path) -> anyhow::Result<()> {
+    if path == Path::new(PACKAGED_EXECUTABLE) && Path::new(LOCAL_EXECUTABLE).exists() {
+        eprintln!("warning: the service does not use {LOCAL_EXECUTABLE}; remove that file");
+    }
+    if path.canonicalize().ok() == Some(std::env::current_exe()?) {
+        return Ok(());
+    }
+    let temporary = path.with_extension("new");
+    let copy = || {
+        create_parent(path)?;
+        fs::copy("/proc/self/exe", &temporary)?;
+        fs::set_permissions(&temporary, Permissions::from_mode(0o755))?;
+        File::open(&temporary)?.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    if let Err(error) = copy() {
+        let _ = fs::remove_file(&temporary);
+        return Err(error).with_context(|| format!("cannot install {}", path.display()));
+    }
+    println!("Installed {}", path.display());
+    Ok(())
+}
+
+fn create_parent(path: &Path) -> std::io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)
+}
+
+/// Replaces a file atomically, with mode 0600.
+pub(super) fn write_private_file(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    let written = create_parent(path).and_then(|()| files::replace(path, bytes));
+    written.with_context(|| format!("cannot write {}", path.display()))?;
+    println!("Wrote {}", path.display());
+    Ok(())
+}
+
+pub(super) fn write_token(token: &JoinToken) -> anyhow::Result<()> {
+    write_private_file(Path::new(TOKEN_FILE), format!("{}\n", token.text_with_secret()).as_bytes())
+}
+
+/// Saves the proxy settings of this process for the service, and its AWS variables if `uses_s3`.
+pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<()> {
+    let is_needed = |name: &str| {
+        PROXY_VARIABLES.contains(&name.to_uppercase().as_str())
+            || (uses_s3 && name.starts_with("AWS_"))
+    };
+    let variables: Vec<(String, String)> = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .filter(|(name, value)| is_needed(name) && !value.is_empty() && !value.contains('\n'))
+        .collect();
+    if variables.is_empty() {
+        return Ok(());
+    }
+    let path = Path::new(ENVIRONMENT_FILE);
+    let old = match path.exists() {
+        true => text::read(path).with_context(|| format!("cannot read {ENVIRONMENT_FILE}"))?,
+        false => HEADER.to_owned(),
+    };
+    write_private_file(path, set_variables(&old, &variables).as_bytes())
+}
+
+/// Sets variables in the text of a systemd environment file, and keeps its other lines.
+fn set_variables(text: &str, variables: &[(String, String)]) -> String {
+    let is_replaced = |line: &str| {
+        let name = line.split_once('=').map(|(name, _)| name.trim());
+        variables.iter().any(|(new, _)| Some(new.as_str()) == name)
+    };
+    let kept = text.lines().filter(|line| !is_replaced(line)).map(|line| format!("{line}\n"));
+    let added = variables.iter().map(|(name, value)| {
+        format!("{name}=\"{}\"\n", value.replace('\\', r"\\").replace('"', "\\\""))
+    });
+    kept.chain(added).collect()
+}
+
+/// Writes the unit and enables it for the next boot.
+pub(super) fn install_unit(text: &str) -> anyhow::Result<()> {
+    write_private_file(Path::new(unit::PATH), text.as_bytes())?;
+    fs::set_permissions(unit::PATH, Permissions::from_mode(0o644))?;
+    systemctl(&["daemon-reload"])?;
+    systemctl(&["enable", "--no-reload", unit::NAME]).map(drop)
+}
+
+/// Returns whether the service has a main process.
+pub(super) fn is_running() -> anyhow::Result<bool> {
+    let pid = systemctl(&["show", "--property=MainPID", "--value", unit::NAME])?;
+    Ok(pid.trim().parse::<u32>().is_ok_and(|pid| pid != 0))
+}
+
+fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
+    let output = output.context("cannot run systemctl")?;
+    anyhow::ensure!(
+        output.status.success(),
+        "systemctl {} failed: {}",
+        arguments.join(" "),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn installation_for(data_dir: &Path) -> Option<Installation> {
+    let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+    let installation = Installation::read().ok().flatten()?;
+    (resolve(&installation.data_dir) == resolve(data_dir)).then_some(installation)
+}
+
+/// Lists the files that `install` created for the service that uses `data_dir`, with the unit last.
+pub(in crate::roles::commands) fn installed_files(data_dir: &Path) -> Vec<PathBuf> {
+    let Some(installation) = installation_for(data_dir) else { return Vec::new() };
+    let mut paths = config_file::backups(&installation.config);
+    paths.extend([installation.config, ENVIRONMENT_FILE.into()]);
+    paths.retain(|path| text::read(path).is_ok_and(|text| text.starts_with(HEADER)));
+    paths.push(TOKEN_FILE.into());
+    if installation.executable == Path::new(LOCAL_EXECUTABLE) {
+        paths.push(installation.executable);
+    }
+    paths.push(unit::PATH.into());
+    paths.retain(|path| path.exists());
+    paths
+}
+
+/// Stops and disables the service that uses `data_dir`, if there is one.
+pub(in crate::roles::commands) fn stop_service(data_dir: &Path) -> anyhow::Result<()> {
+    if installation_for(data_dir).is_some() {
+        systemctl(&["disable", "--now", unit::NAME])?;
+    }
+    Ok(())
+}
+
+/// Removes the [`installed_files`].
+pub(in crate::roles::commands) fn remove_service(data_dir: &Path) -> anyhow::Result<()> {
+    let paths = installed_files(data_dir);
+    if paths.is_empty() {
+        return Ok(());
+    }
+    for path in paths {
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    // This fails unless the unit is in the failed state, in which systemd would keep listing it.
+    let _ = systemctl(&["reset-failed", unit::NAME]);
+    systemctl(&["daemon-reload"]).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_replaced_and_quoted_and_other_lines_are_kept() {
+        let variables = [("NO_PROXY".to_owned(), r#"a "b" \c"#.to_owned())];
+        let text = set_variables("# mine\r\nNO_PROXY=old\r\nOTHER=1", &variables);
+        assert_eq!(text, "# mine\nOTHER=1\nNO_PROXY=\"a \\\"b\\\" \\\\c\"\n");
+        assert_eq!(set_variables(&text, &variables), text);
+    }
+}
