@@ -1,0 +1,235 @@
+//! Removes secrets from the parts of a support bundle.
+//!
+//! Fields that may hold a secret are replaced by name. Their values are then also removed from messages
+//! and logs, and text that has the shape of a credential is removed everywhere.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use regex::Regex;
+use serde_json::{Map, Value};
+
+const REDACTED: &str = "REDACTED";
+/// Shorter values, such as "true" and port numbers, would match unrelated text.
+const VALUE_LENGTH_MIN: usize = 8;
+/// Limits the cost of searching the logs.
+const VALUES_MAX: usize = 5000;
+/// Words in the names of settings and variables that hold a secret.
+const SECRET_WORDS: [&str; 8] =
+    ["token", "secret", "passw", "passphrase", "key", "auth", "credential", "datastore-endpoint"];
+/// Fields of objects whose strings are all chosen by users and may be secrets.
+const FREE_TEXT_FIELDS: [&str; 5] =
+    ["annotations", "args", "command", "options", "volumeAttributes"];
+/// Lists of names with values.
+const NAMED_VALUE_FIELDS: [&str; 2] = ["env", "httpHeaders"];
+/// The reasons of events and states whose messages end with the command or output of a container.
+const CONTAINER_OUTPUT_REASONS: [&str; 5] =
+    ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook", "PostStartHookError"];
+/// The starts of probe results that the kubelet writes itself.
+const NETWORK_PROBE_RESULTS: [&str; 3] =
+    ["Get \"", "dial tcp", "HTTP probe failed with statuscode"];
+
+/// Credentials by their shape. The groups `keep` and `end` stay. No match includes a quote, so JSON
+/// stays valid.
+static CREDENTIALS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+    let patterns = [
+        r"(?-u:\b)[a-z0-9]{6}\.[a-z0-9]{16}(?-u:\b)",
+        r"eyJ[A-Za-z0-9_-]{8,}\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*",
+        r"(?:AKIA|ASIA)[A-Z0-9]{16}",
+        r#"-----BEGIN [A-Z ]*PRIVATE KEY-----[^"]*?-----END [A-Z ]*PRIVATE KEY-----"#,
+        r"(?<keep>(?:Bearer|Basic) )[A-Za-z0-9._~+/=-]{16,}",
+        r#"(?<keep>://)[^/\s"\\]+(?<end>@)"#,
+        r#"(?i)(?<keep>[?&][a-z_-]*(?:token|secret|password|key|signature|credential)[a-z_-]*=)[^&\s"\\]+"#,
+    ];
+    patterns.iter().map(|pattern| Regex::new(pattern).expect("the pattern is valid")).collect()
+});
+
+/// Redacts parts, and remembers the values that it has seen.
+#[derive(Default)]
+pub(super) struct Redactor {
+    /// Secrets of clusterd itself, which are removed everywhere.
+    secrets: BTreeSet<String>,
+    /// Values from pods. Most are ordinary words, so they are removed only from messages and logs.
+    pod_values: BTreeSet<String>,
+}
+
+impl Redactor {
+    /// Remembers the value of an environment variable if its name suggests a secret.
+    pub(super) fn learn_variable(&mut self, name: &str, value: &str) {
+        if is_secret_name(name) && !value.starts_with('/') {
+            remember(&mut self.secrets, value);
+        }
+    }
+
+    /// Redacts a configuration file.
+    pub(super) fn redact_settings(&mut self, settings: &mut Map<String, Value>) {
+        for (key, value) in settings {
+            match is_secret_name(key) {
+                true => replace_scalars(value, &mut self.secrets),
+                false => self.redact_nested_settings(value),
+            }
+        }
+    }
+
+    /// Redacts nested maps, and entries such as `name=value` in `kubelet-arg`.
+    fn redact_nested_settings(&mut self, value: &mut Value) {
+        match value {
+            Value::Object(settings) => self.redact_settings(settings),
+            Value::Array(items) => {
+                items.iter_mut().for_each(|item| self.redact_nested_settings(item));
+            }
+            Value::String(text) => {
+                if let Some((name, secret)) = text.split_once('=')
+                    && is_secret_name(name)
+                {
+                    remember(&mut self.secrets, secret);
+                    *text = format!("{name}={REDACTED}");
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Redacts a list of nodes, pods or events. Pods must be passed before events.
+    pub(super) fn redact_objects(&mut self, objects: &mut Value) {
+        visit_objects(objects, &mut |fields| redact_fields(fields, &mut self.pod_values));
+        visit_objects(objects, &mut |fields| {
+            let reason = fields.get("reason").and_then(Value::as_str).unwrap_or_default();
+            let has_output = CONTAINER_OUTPUT_REASONS.contains(&reason);
+            if let Some(Value::String(message)) = fields.get_mut("message") {
+                if has_output {
+                    *message = remove_container_output(message);
+                }
+                *message = remove_values(message, &self.pod_values);
+            }
+        });
+    }
+
+    /// Redacts a log. Audit events are left out, because they may contain whole objects.
+    pub(super) fn redact_log(&self, log: &str) -> String {
+        let lines = log.split_inclusive('\n').filter(|line| !line.contains("\"audit.k8s.io/"));
+        remove_values(&lines.collect::<String>(), &self.pod_values)
+    }
+
+    /// Removes clusterd's own secrets, and whatever has the shape of a credential.
+    pub(super) fn redact_text(&self, text: &str) -> String {
+        let replacement = format!("${{keep}}{REDACTED}${{end}}");
+        CREDENTIALS.iter().fold(remove_values(text, &self.secrets), |text, pattern| {
+            pattern.replace_all(&text, replacement.as_str()).into_owned()
+        })
+    }
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_lowercase();
+    !name.ends_with("file") && SECRET_WORDS.iter().any(|word| name.contains(word))
+}
+
+fn remember(values: &mut BTreeSet<String>, value: &str) {
+    if value.trim().len() >= VALUE_LENGTH_MIN && values.len() < VALUES_MAX {
+        values.insert(value.trim().to_owned());
+    }
+}
+
+fn remove_values(text: &str, values: &BTreeSet<String>) -> String {
+    let mut found: Vec<&String> = values.iter().filter(|value| text.contains(*value)).collect();
+    // A value may contain another one.
+    found.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    found.into_iter().fold(text.to_owned(), |text, value| text.replace(value, REDACTED))
+}
+
+/// Replaces the strings and numbers in `value`, and adds them to `seen`.
+fn replace_scalars(value: &mut Value, seen: &mut BTreeSet<String>) {
+    match value {
+        Value::Object(fields) => fields.values_mut().for_each(|item| replace_scalars(item, seen)),
+        Value::Array(items) => items.iter_mut().for_each(|item| replace_scalars(item, seen)),
+        Value::String(_) | Value::Number(_) => {
+            remember(seen, &value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+            *value = REDACTED.into();
+        }
+        Value::Null | Value::Bool(_) => {}
+    }
+}
+
+/// Calls `visit` for every JSON object in `value`, parents first.
+fn visit_objects(value: &mut Value, visit: &mut impl FnMut(&mut Map<String, Value>)) {
+    match value {
+        Value::Object(fields) => {
+            visit(fields);
+            fields.values_mut().for_each(|item| visit_objects(item, visit));
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| visit_objects(item, visit)),
+        _ => {}
+    }
+}
+
+fn redact_fields(fields: &mut Map<String, Value>, seen: &mut BTreeSet<String>) {
+    fields.remove("managedFields");
+    for (name, value) in fields {
+        if FREE_TEXT_FIELDS.contains(&name.as_str()) {
+            replace_scalars(value, seen);
+        } else if NAMED_VALUE_FIELDS.contains(&name.as_str()) {
+            let items = value.as_array_mut().into_iter().flatten();
+            let values = items.filter_map(|item| item.get_mut("value"));
+            values.for_each(|value| replace_scalars(value, seen));
+        } else if name == "terminated"
+            // A container writes its own termination message.
+            && let Some(message) = value.get_mut("message")
+        {
+            *message = REDACTED.into();
+        }
+    }
+}
+
+/// Cuts a message such as "Readiness probe failed: OUTPUT" before the output or the command.
+fn remove_container_output(message: &str) -> String {
+    match message.split_once([':', '(']) {
+        Some((_, rest))
+            if NETWORK_PROBE_RESULTS.iter().any(|start| rest.trim_start().starts_with(start)) =>
+        {
+            message.lines().next().unwrap_or_default().to_owned()
+        }
+        Some((start, _)) => format!("{}: {REDACTED}", start.trim_end()),
+        None => message.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn credentials_are_recognized_by_their_shape() {
+        for (text, expected) in [
+            ("K10ab::abcdef.0123456789abcdef!", "K10ab::REDACTED!"),
+            ("jwt eyJhbGciOiJSUzI1NiJ9.eyJhIjoxfQ.c2ln end", "jwt REDACTED end"),
+            ("https://me:p@ss@proxy:3128/a", "https://REDACTED@proxy:3128/a"),
+            ("/b?region=eu&X-Amz-Signature=0a1b&x=1", "/b?region=eu&X-Amz-Signature=REDACTED&x=1"),
+            (
+                "a -----BEGIN EC PRIVATE KEY-----\nMHc\n-----END EC PRIVATE KEY----- b",
+                "a REDACTED b",
+            ),
+            ("docker://0123 nginx@sha256:ab", "docker://0123 nginx@sha256:ab"),
+        ] {
+            assert_eq!(Redactor::default().redact_text(text), expected);
+        }
+    }
+
+    #[test]
+    fn what_containers_print_is_removed_but_network_errors_stay() {
+        let refused = "Readiness probe failed: dial tcp 10.42.0.2:80: connection refused";
+        let mut objects = json!([
+            {"reason": "Unhealthy", "message": "Liveness probe failed: password is 1234"},
+            {"reason": "Unhealthy", "message": refused},
+            {"state": {"terminated": {"reason": "Error", "message": "1234"}}},
+        ]);
+        Redactor::default().redact_objects(&mut objects);
+        assert_eq!(objects[0]["message"], "Liveness probe failed: REDACTED");
+        assert_eq!(objects[1]["message"], refused);
+        assert_eq!(
+            objects[2]["state"]["terminated"],
+            json!({"reason": "Error", "message": REDACTED})
+        );
+    }
+}
