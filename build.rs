@@ -36,8 +36,11 @@ fn compile(name: &str, options: &[&str]) {
     let source = format!("embedded/{name}/main.rs");
     println!("cargo::rerun-if-changed={source}");
     let output = Path::new(&variable("OUT_DIR")).join(name);
+    // Cargo sets this if a linker is configured for the target, as in a cross build.
+    let linker = std::env::var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}"));
     let status = Command::new(variable("RUSTC"))
         .args(options)
+        .args(linker)
         .args(["--target", &variable("TARGET"), "--crate-name", name, "-o"])
         .arg(&output)
         .arg(&source)

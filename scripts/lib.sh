@@ -38,14 +38,17 @@ need_build_tools() {
 
 # RocksDB is 9 to 12 minutes of C++ on two cores. It is built once into the cache and linked by
 # every profile and every clone (librocksdb-sys honours ROCKSDB_LIB_DIR).
+# need_rocksdb [TRIPLE] takes the target of a cross build.
+# shellcheck disable=SC2120
 need_rocksdb() {
-  local version dir out began=$SECONDS target=$CACHE/rocksdb-build
+  local triple=${1:-} version dir out began=$SECONDS target=$CACHE/rocksdb-build
   version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
-  dir=$CACHE/rocksdb/$version
+  dir=$CACHE/rocksdb/$version${triple:+-$triple}
   if [ ! -f "$dir/librocksdb.a" ]; then
     step "Building RocksDB $version once (about 10 minutes on two cores)"
-    (cd "$ROOT" && CARGO_TARGET_DIR=$target cargo build --locked --release -p librocksdb-sys)
-    out=$(ls -t "$target"/release/build/librocksdb-sys-*/out/librocksdb.a | head -1)
+    (cd "$ROOT" && unset ROCKSDB_LIB_DIR ROCKSDB_STATIC &&
+      CARGO_TARGET_DIR=$target cargo build --locked --release -p librocksdb-sys ${triple:+--target "$triple"})
+    out=$(ls -t "$target/$triple"/release/build/librocksdb-sys-*/out/librocksdb.a | head -1)
     mkdir -p "$dir"
     cp "$out" "$dir/librocksdb.a.new"
     mv "$dir/librocksdb.a.new" "$dir/librocksdb.a"
@@ -53,6 +56,12 @@ need_rocksdb() {
     step "RocksDB took $((SECONDS - began)) s"
   fi
   export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
+}
+
+# For clusters that tests start: they must not depend on how full this machine's disk is, or delay
+# its shutdown.
+use_test_node_settings() {
+  export CLUSTERD_EVICTION_HARD='memory.available<100Mi' CLUSTERD_SHUTDOWN_GRACE_PERIOD=0
 }
 
 # The engine and its client. Debian packs them apart since 13.
