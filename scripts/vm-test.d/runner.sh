@@ -1,0 +1,67 @@
+# Runs the scenarios of scripts/vm-test. Sourced, never run.
+#
+# A scenario is a file in scenarios/ whose first line describes it. Its function `scenario` runs in the
+# machine, with the helpers of guest.sh. If it also defines `after_reboot`, that runs after a reboot.
+# shellcheck shell=bash
+
+SCENARIOS=$PARTS/scenarios
+
+scenario_names() { basename -s .sh "$SCENARIOS"/*.sh; }
+
+# call_in_guest SCENARIO FUNCTION
+call_in_guest() {
+  guest "bash -c '. /opt/vm-test/guest.sh; . /opt/vm-test/scenarios/$1.sh; $2'" </dev/null
+}
+
+run_scenario() {
+  "$REUSE" || start_machine
+  tar -C "$PARTS" -c guest.sh scenarios | guest 'mkdir -p /opt/vm-test && tar -C /opt/vm-test -xm'
+  copy_in "$CLUSTERD_DEB" /opt/vm-test/clusterd.deb
+  [ "$1" != upgrade ] || copy_in "$CLUSTERD_OLD_BIN" /opt/vm-test/previous-release
+  call_in_guest "$1" scenario
+  if grep -q '^after_reboot()' "$SCENARIOS/$1.sh"; then
+    step "Rebooting"
+    reboot_machine
+    call_in_guest "$1" after_reboot
+  fi
+}
+
+run_scenarios() {
+  local names=("$@") scenario began status results=() failed=0
+  [ $# != 0 ] || mapfile -t names < <(scenario_names)
+  for scenario in "${names[@]}"; do
+    [ -f "$SCENARIOS/$scenario.sh" ] || fail "no scenario or subcommand $scenario; see scripts/vm-test list"
+  done
+  if ! "$REUSE"; then
+    ! is_running || fail "the machine $NAME is running: stop it, or pass --reuse or another --name"
+    trap stop_machine EXIT
+  fi
+  if [ -z "${CLUSTERD_DEB:-}" ]; then
+    CLUSTERD_DEB=$("$ROOT/scripts/package" --output "$CACHE/vm/packages-$NAME" \
+      ${CLUSTERD_BIN:+--executable "$CLUSTERD_BIN"} amd64 | grep '\.deb$')
+  fi
+  for scenario in "${names[@]}"; do
+    if [ "$scenario" = upgrade ] && [ -z "${CLUSTERD_OLD_BIN:-}" ]; then
+      results+=("skipped  $scenario: CLUSTERD_OLD_BIN is not set")
+      [ $# = 0 ] && [ "${CI:-}" != true ] || failed=1
+      continue
+    fi
+    step "Scenario $scenario"
+    began=$SECONDS
+    # Not a condition, in which the subshell would ignore errors.
+    set +e
+    (set -e && run_scenario "$scenario")
+    status=$?
+    set -e
+    if [ $status = 0 ]; then
+      results+=("ok       $scenario ($((SECONDS - began)) s)")
+    else
+      results+=("FAILED   $scenario ($((SECONDS - began)) s)")
+      failed=1
+      ! is_running || call_in_guest "$scenario" print_diagnostics || true
+    fi
+    "$REUSE" || stop_machine
+  done
+  printf '%s\n' "${results[@]}"
+  return $failed
+}
