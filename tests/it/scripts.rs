@@ -1,7 +1,7 @@
 //! Tests the shell scripts on simulated hosts, where the caller is a non-root user with sudo and the
 //! Docker CLI is a separate package.
 //!
-//! External commands are stubbed, so nothing is installed, built or started.
+//! Package managers and compilers are stubbed or not needed, so nothing is installed or built.
 
 use std::process::{Command, Stdio};
 
@@ -38,6 +38,41 @@ export XDG_CACHE_HOME=$PWD CARGO_TARGET_DIR=$PWD/target DEV_CLUSTER_DIR=$PWD/sta
 PATH=$PWD:$PATH "$0/$1" "$2"
 "#;
 
+/// Stops the recorded process, but not another one that has been given the same process ID.
+const UP_DOWN: &str = r#"
+set -e
+sudo() { "$@"; }
+export -f sudo
+export CLUSTERD_PID_FILE=$PWD/pid
+sleep 100 >/dev/null 2>&1 &
+pid=$!
+trap 'kill $pid 2>/dev/null || true' EXIT
+echo "$pid 1" >pid
+"$0/up" down
+kill -0 $pid
+echo "$pid $(cut -d ' ' -f 22 /proc/$pid/stat)" >pid
+"$0/up" down
+wait $pid || status=$?
+[ "$status" = 143 ]
+[ ! -e pid ]
+"$0/up" down
+"#;
+
+/// Packages the executable `$1`, and runs the copies in both packages.
+const PACKAGE: &str = r#"
+set -ex
+"$0/package" --executable "$1" --output .
+sha256sum --check SHA256SUMS
+dpkg-deb --field clusterd_*.deb Depends | grep -E '^libc6 \(>= 2\.[0-9]+\), .*libstdc\+\+6 \(>= [0-9.]+\)'
+dpkg-deb --extract clusterd_*.deb deb
+tar -xzf clusterd-*.tar.gz --strip-components=1
+cmp clusterd deb/usr/bin/clusterd
+./clusterd sample | cmp - "$0/sample.yaml"
+grep -q support-bundle deb/usr/share/bash-completion/completions/clusterd
+ls LICENSE deb/usr/share/doc/clusterd/copyright
+! "$0/package" --executable LICENSE --output .
+"#;
+
 /// Runs a bash snippet in a temporary directory and asserts success.
 fn succeeds(lines: &str, arguments: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
@@ -57,4 +92,16 @@ fn a_user_with_sudo_gets_docker_and_its_client() {
 fn scripts_build_before_they_switch_to_root() {
     succeeds(NOTHING_BUILT, &["dev-cluster", "1"]);
     succeeds(NOTHING_BUILT, &["bench", "startup"]);
+}
+
+#[test]
+fn up_down_stops_only_the_process_that_was_started() {
+    succeeds(UP_DOWN, &[]);
+}
+
+#[test]
+fn an_executable_is_packaged_as_a_tarball_and_a_deb() {
+    if ["dpkg-deb", "readelf"].into_iter().all(crate::support::installed) {
+        succeeds(PACKAGE, &[env!("CARGO_BIN_EXE_clusterd")]);
+    }
 }
