@@ -20,7 +20,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -107,6 +107,8 @@ pub(super) struct Connections {
     pub servers: Servers,
     /// The headers added to every request. `Host` is not among them, because it depends on the server.
     headers: HeaderMap,
+    /// The value of the `Authorization` header, if the client has a token.
+    authorization: RwLock<Option<HeaderValue>>,
     /// The TLS configuration and its generation, which increases when credentials are rotated.
     tls: RwLock<(TlsConnector, u64)>,
     idle: Mutex<Vec<PooledConnection>>,
@@ -122,7 +124,13 @@ impl Connections {
     pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
         let (tls, idle) = (RwLock::new((tls, 0)), Mutex::default());
         let (max_revision, warned) = (AtomicU64::new(0), Once::new());
-        Self { servers, headers, tls, idle, max_revision, warned, tasks }
+        let authorization = RwLock::default();
+        Self { servers, headers, authorization, tls, idle, max_revision, warned, tasks }
+    }
+
+    /// Sets the `Authorization` header of later requests.
+    pub fn set_authorization(&self, value: Option<HeaderValue>) {
+        *self.authorization.write() = value;
     }
 
     /// Switches new connections to the TLS configuration `tls`. Existing ones are closed after their
@@ -354,6 +362,9 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         headers.insert(header::HOST, server.authority.clone());
         for (name, value) in &self.headers {
             headers.append(name, value.clone());
+        }
+        if let Some(value) = &*self.authorization.read() {
+            headers.append(header::AUTHORIZATION, value.clone());
         }
         request
     }

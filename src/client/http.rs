@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
@@ -16,6 +17,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
 use super::connections::Connections;
+use super::credentials::{CredentialRefresher, CredentialSource};
 use super::error::transport_error;
 use super::kubeconfig::Access;
 use super::servers::{Server, Servers};
@@ -39,6 +41,7 @@ pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
 pub struct Http {
     inner: Arc<Connections>,
     on_warning: Option<fn(&str)>,
+    refresher: Option<Arc<CredentialRefresher>>,
 }
 
 impl Http {
@@ -54,23 +57,47 @@ impl Http {
         tasks: Tasks,
         on_warning: Option<fn(&str)>,
     ) -> anyhow::Result<Self> {
+        Self::with_roots(access, trusted_roots(access)?, user_agent, tasks, on_warning)
+    }
+
+    /// Creates the client of a command. It takes new credentials from `source`. As in kubectl, it trusts
+    /// the system's CAs if the kubeconfig names none.
+    pub(crate) fn for_command(
+        access: &Access,
+        source: Option<CredentialSource>,
+        user_agent: &str,
+        on_warning: Option<fn(&str)>,
+    ) -> anyhow::Result<Self> {
+        let mut roots = trusted_roots(access)?;
+        if access.authority.is_empty() {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let http = Self::with_roots(access, roots.clone(), user_agent, Tasks::new(), on_warning)?;
+        let refresher = source.map(|source| Arc::new(CredentialRefresher::new(source, roots)));
+        Ok(Self { refresher, ..http })
+    }
+
+    fn with_roots(
+        access: &Access,
+        roots: rustls::RootCertStore,
+        user_agent: &str,
+        tasks: Tasks,
+        on_warning: Option<fn(&str)>,
+    ) -> anyhow::Result<Self> {
         let mut servers = vec![Server::parse(&access.server, access.tls_server_name.as_deref())?];
         for url in &access.others {
             servers.push(Server::parse(url, None)?);
         }
         let mut headers = HeaderMap::new();
         headers.insert(header::USER_AGENT, HeaderValue::from_str(user_agent)?);
-        if let Some(token) = &access.token {
-            let mut bearer = HeaderValue::from_str(&format!("Bearer {token}"))?;
-            bearer.set_sensitive(true);
-            headers.insert(header::AUTHORIZATION, bearer);
-        }
         for (name, value) in &access.impersonate {
             headers.append(name.parse::<header::HeaderName>()?, HeaderValue::from_str(value)?);
         }
-        let tls = TlsConnector::from(Arc::new(tls_config(access)?));
+        let tls = tls_config_with_roots(roots, access.identity.as_ref())?;
+        let tls = TlsConnector::from(Arc::new(tls));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
-        Ok(Self { inner: Arc::new(inner), on_warning })
+        inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
+        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None })
     }
 
     /// Returns the list of API servers, which callers update when the masters change.
@@ -80,7 +107,8 @@ impl Http {
 
     /// Uses the certificates of `access` for new connections. In-flight requests are not affected.
     pub fn set_credentials(&self, access: &Access) -> anyhow::Result<()> {
-        self.inner.set_tls(TlsConnector::from(Arc::new(tls_config(access)?)));
+        let tls = tls_config_with_roots(trusted_roots(access)?, access.identity.as_ref())?;
+        self.inner.set_tls(TlsConnector::from(Arc::new(tls)));
         Ok(())
     }
 
@@ -91,11 +119,33 @@ impl Http {
 
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
-        let response = self.inner.send(request).await?;
+        let response = match &self.refresher {
+            // The box keeps this rare case out of the size of every request's future.
+            Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
+            None => self.inner.send(request).await?,
+        };
         if let Some(on_warning) = self.on_warning {
             parse_warning_headers(response.headers()).for_each(|text| on_warning(&text));
         }
         Ok(response)
+    }
+
+    /// Sends a request with valid credentials. A server has not executed a request that it answers with
+    /// 401, so that request is sent once more if new credentials differ.
+    async fn send_with_refresh(
+        &self,
+        refresher: &CredentialRefresher,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>> {
+        let failed =
+            |error: anyhow::Error| transport_error(format!("getting credentials: {error:#}"));
+        let used = refresher.refresh(&self.inner, None).await.map_err(failed)?;
+        let response = self.inner.send(request.clone()).await?;
+        if response.status() != http::StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let fresh = refresher.refresh(&self.inner, Some(&used)).await.map_err(failed)?;
+        if fresh.is_same_as(&used) { Ok(response) } else { self.inner.send(request).await }
     }
 
     /// Sends a request and returns the response body. A non-2xx response becomes an error.
@@ -128,20 +178,39 @@ impl Http {
     }
 }
 
-fn tls_config(access: &Access) -> anyhow::Result<rustls::ClientConfig> {
+/// Returns the value of the `Authorization` header for a token.
+pub(super) fn bearer_header(token: &str) -> anyhow::Result<HeaderValue> {
+    let header = HeaderValue::from_str(&format!("Bearer {token}"));
+    let mut header = header.context("the token has a line break or another control character")?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+fn trusted_roots(access: &Access) -> anyhow::Result<rustls::RootCertStore> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&access.authority) {
-        roots.add(certificate?)?;
+        roots.add(certificate?).context("invalid CA certificate")?;
     }
+    Ok(roots)
+}
+
+/// `identity` is the client's certificate chain and key in PEM.
+pub(super) fn tls_config_with_roots(
+    roots: rustls::RootCertStore,
+    identity: Option<&(Vec<u8>, Vec<u8>)>,
+) -> anyhow::Result<rustls::ClientConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
-    let mut config = match &access.identity {
+    let mut config = match identity {
         Some((chain, key)) => {
             let chain =
                 CertificateDer::pem_slice_iter(chain).collect::<std::result::Result<_, _>>();
-            builder.with_client_auth_cert(chain?, PrivateKeyDer::from_pem_slice(key)?)?
+            // The parser's error can quote the key.
+            let key = PrivateKeyDer::from_pem_slice(key).ok();
+            let key = key.context("the client key is not an unencrypted key in PEM format")?;
+            builder.with_client_auth_cert(chain?, key).context("invalid client certificate")?
         }
         None => builder.with_no_client_auth(),
     };

@@ -5,6 +5,7 @@
 //! serialized bytes, so a caller that needs typed objects decodes them only once.
 
 mod connections;
+pub(crate) mod credentials;
 pub(crate) mod error;
 pub mod fake;
 pub mod http;

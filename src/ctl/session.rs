@@ -5,19 +5,20 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
 use http::{Request, header};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
+use crate::client::credentials::CredentialSource;
 use crate::client::http::{Http, list_path};
-use crate::client::kubeconfig::Access;
+use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::ctl::resource::discovery::{self, Kind};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
-use crate::stdx::tasks::Tasks;
 
 /// Page size of list requests, as in kubectl.
 const PAGE_SIZE: u64 = 500;
@@ -25,7 +26,8 @@ const PAGE_SIZE: u64 = 500;
 /// Flags accepted by every subcommand.
 #[derive(Args, Clone, Debug)]
 pub struct GlobalFlags {
-    /// Path to the kubeconfig [default: $KUBECONFIG, /etc/clusterd/kubeconfig.yaml or ~/.kube/config]
+    /// Path to the kubeconfig [default: the files in $KUBECONFIG, /etc/clusterd/kubeconfig.yaml or
+    /// ~/.kube/config]
     #[arg(long, global = true, value_name = "PATH")]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use instead of the current one
@@ -55,40 +57,50 @@ pub struct Session {
     kinds: OnceCell<Vec<Kind>>,
 }
 
-/// Returns the kubeconfig path from `--kubeconfig`, `$KUBECONFIG` or the default locations.
-pub fn kubeconfig_path(global: &GlobalFlags) -> anyhow::Result<PathBuf> {
+/// Returns the kubeconfig files from `--kubeconfig`, `$KUBECONFIG` or the default locations.
+fn kubeconfig_paths(global: &GlobalFlags) -> anyhow::Result<Vec<PathBuf>> {
     if let Some(path) = &global.kubeconfig {
-        return Ok(path.clone());
+        return Ok(vec![path.clone()]);
     }
-    if let Some(path) = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty()) {
-        let paths: Vec<PathBuf> = std::env::split_paths(&path).collect();
-        anyhow::ensure!(
-            paths.len() == 1,
-            "KUBECONFIG names {} files; merging is not supported, select one with --kubeconfig",
-            paths.len()
-        );
-        return Ok(paths[0].clone());
+    let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    let listed: Vec<PathBuf> =
+        std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect();
+    if !listed.is_empty() {
+        return Ok(listed);
     }
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
     let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home];
-    let mut candidates = candidates.into_iter().flatten();
-    candidates
-        .find(|path| path.exists())
-        .ok_or_else(|| anyhow::anyhow!("no kubeconfig found: pass --kubeconfig or set KUBECONFIG"))
+    let found = candidates.into_iter().flatten().find(|path| path.exists());
+    Ok(vec![found.context("no kubeconfig found: pass --kubeconfig or set KUBECONFIG")?])
 }
 
 impl GlobalFlags {
-    /// Loads the server address and credentials from the kubeconfig, and applies impersonation flags.
+    /// Reads the kubeconfig files that the flags and the environment select.
+    pub(crate) fn read_kubeconfig(&self) -> anyhow::Result<KubeconfigFiles> {
+        Ok(KubeconfigFiles::read(&kubeconfig_paths(self)?)?)
+    }
+
+    /// Loads the server address and the fixed credentials. [`Self::client`] also runs exec plugins.
     pub fn load_cluster_access(&self) -> anyhow::Result<Access> {
-        let path = kubeconfig_path(self)?;
-        let mut access = kubeconfig::load(&path, self.context.as_deref())?;
+        Ok(self.resolve_context()?.0)
+    }
+
+    /// Creates an API client for the selected context, without sending any request.
+    pub(crate) fn client(&self, user_agent: &str) -> anyhow::Result<Http> {
+        let (access, source) = self.resolve_context()?;
+        Http::for_command(&access, source, user_agent, None)
+    }
+
+    /// Resolves the selected context. `--as` replaces the kubeconfig's impersonation.
+    fn resolve_context(&self) -> anyhow::Result<(Access, Option<CredentialSource>)> {
+        let (mut access, source) = self.read_kubeconfig()?.resolve(self.context.as_deref())?;
         if let Some(user) = &self.as_user {
-            access.impersonate.push(("impersonate-user".to_owned(), user.clone()));
+            access.impersonate = vec![("impersonate-user".to_owned(), user.clone())];
         }
         for group in &self.as_group {
             access.impersonate.push(("impersonate-group".to_owned(), group.clone()));
         }
-        Ok(access)
+        Ok((access, source))
     }
 }
 
@@ -99,17 +111,22 @@ fn warn(text: &str) {
 impl Session {
     /// Creates a session from the kubeconfig, without sending any request.
     pub fn open(global: &GlobalFlags) -> anyhow::Result<Self> {
-        Self::new(&global.load_cluster_access()?, global.namespace.as_deref())
+        let (access, source) = global.resolve_context()?;
+        Self::new(&access, source, global.namespace.as_deref())
     }
 
     /// Creates a session from loaded credentials. `namespace` is the value of `--namespace`.
-    pub fn new(access: &Access, namespace: Option<&str>) -> anyhow::Result<Self> {
+    pub fn new(
+        access: &Access,
+        source: Option<CredentialSource>,
+        namespace: Option<&str>,
+    ) -> anyhow::Result<Self> {
         // Treat an empty `--namespace` (`-n "$NS"` with NS unset) as absent. It must not mean all
         // namespaces.
         let explicit = namespace.filter(|name| !name.is_empty());
         let agent = concat!("clusterd-ctl/", env!("CARGO_PKG_VERSION"));
         Ok(Self {
-            http: Http::with_warnings(access, agent, Tasks::new(), Some(warn))?,
+            http: Http::for_command(access, source, agent, Some(warn))?,
             namespace: explicit.unwrap_or(&access.namespace).to_owned(),
             namespace_is_explicit: explicit.is_some(),
             kinds: OnceCell::new(),
@@ -232,7 +249,7 @@ mod tests {
         for (flag, namespace, explicit) in
             [(None, "team", false), (Some(""), "team", false), (Some("other"), "other", true)]
         {
-            let session = Session::new(&access, flag).unwrap();
+            let session = Session::new(&access, None, flag).unwrap();
             assert_eq!(
                 (session.namespace.as_str(), session.namespace_is_explicit),
                 (namespace, explicit)

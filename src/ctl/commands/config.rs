@@ -9,8 +9,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 
 use crate::ctl::output::{self, ColumnWidths, OutputFormat};
-use crate::ctl::session::{GlobalFlags, kubeconfig_path};
-use crate::object::schema::decode::{self, Validation};
+use crate::ctl::session::GlobalFlags;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 
@@ -58,12 +57,8 @@ enum ConfigSubcommand {
 
 impl Config {
     pub async fn run(&self, global: &GlobalFlags) -> anyhow::Result<i32> {
-        let path = kubeconfig_path(global)?;
-        let body = std::fs::read(&path)
-            .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
-        let read = decode::yaml(&body, None, Validation::Ignore);
-        let mut config =
-            read.map_err(|status| anyhow::anyhow!("{}: {}", path.display(), status.message))?.value;
+        let files = global.read_kubeconfig()?;
+        let mut config = files.merged();
         let current = match &global.context {
             Some(name) => name.clone(),
             None => meta::text(&config, &["current-context"]).to_owned(),
@@ -98,8 +93,9 @@ impl Config {
             ConfigSubcommand::UseContext { name } => {
                 let known = named_entries(&config, "contexts").any(|(known, _)| known == name);
                 anyhow::ensure!(known, "no context exists with the name: {name:?}");
-                meta::set(&mut config, &["current-context"], name.as_str());
-                replace_kubeconfig_file(&path, &encode::yaml(&config))?;
+                let (path, mut first) = files.first().clone();
+                meta::set(&mut first, &["current-context"], name.as_str());
+                replace_kubeconfig_file(&path, &encode::yaml(&first))?;
                 output::print(&format!("Switched to context {name:?}.\n"))?;
             }
         }

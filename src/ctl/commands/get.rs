@@ -61,10 +61,11 @@ pub struct Get {
     raw: Option<String>,
 }
 
-/// One resource type to get, and the requested object names. Without names, all objects are listed.
+/// One resource type to get, and the requested objects. Without names, all objects are listed.
 struct ResourceQuery<'s> {
     kind: &'s Kind,
-    names: Option<Vec<String>>,
+    /// The namespace and name of each object.
+    names: Option<Vec<(String, String)>>,
 }
 
 impl Get {
@@ -97,26 +98,28 @@ impl Get {
         &self,
         session: &'s Session,
     ) -> anyhow::Result<Vec<ResourceQuery<'s>>> {
-        let parts = if self.files.filename.is_empty() {
+        let parts: Vec<(String, ResourceRef)> = if self.files.filename.is_empty() {
             anyhow::ensure!(
                 !self.selection.args.is_empty(),
                 "you must specify the type of resource to get; `clusterd ctl api-resources` lists \
                  them"
             );
-            resource::parse_args(session, &self.selection.args).await?
+            let parts = resource::parse_args(session, &self.selection.args).await?;
+            parts.into_iter().map(|part| (session.namespace.clone(), part)).collect()
         } else {
             let found = resource::from_files(session, &self.files).await?;
-            found.into_iter().map(|entry| ResourceRef::One(entry.kind, entry.name)).collect()
+            found.into_iter().map(|it| (it.namespace, ResourceRef::One(it.kind, it.name))).collect()
         };
         let mut query: Vec<ResourceQuery> = Vec::new();
-        for part in parts {
+        for (namespace, part) in parts {
             match part {
                 ResourceRef::All(kind) => query.push(ResourceQuery { kind, names: None }),
                 ResourceRef::One(kind, name) => {
                     anyhow::ensure!(
-                        !self.all_namespaces,
+                        !self.all_namespaces || !self.files.filename.is_empty(),
                         "a resource cannot be retrieved by name across all namespaces"
                     );
+                    let name = (namespace, name);
                     match query.iter_mut().find(|entry| entry.kind == kind) {
                         Some(ResourceQuery { names: Some(names), .. }) => names.push(name),
                         _ => query.push(ResourceQuery { kind, names: Some(vec![name]) }),
@@ -127,9 +130,9 @@ impl Get {
         Ok(query)
     }
 
-    fn request_target(&self, session: &Session, kind: &Kind, name: &str) -> Target {
+    fn collection_target(&self, session: &Session, kind: &Kind) -> Target {
         let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
-        session.target(kind, namespace, name)
+        session.target(kind, namespace, "")
     }
 
     /// Fetches the requested objects of one resource type in the media type `accept`. On an error, prints
@@ -150,8 +153,8 @@ impl Get {
         };
         match &query.names {
             Some(names) => {
-                for name in names {
-                    let target = self.request_target(session, query.kind, name);
+                for (namespace, name) in names {
+                    let target = session.target(query.kind, namespace, name);
                     let include_object =
                         if self.sort_by.is_some() { "?includeObject=Object" } else { "" };
                     let response = match object_path(&target) {
@@ -165,7 +168,7 @@ impl Get {
                 }
             }
             None => {
-                let target = self.request_target(session, query.kind, "");
+                let target = self.collection_target(session, query.kind);
                 let include_object =
                     if self.sort_by.is_some() { "includeObject=Object" } else { "" };
                 match session
@@ -297,12 +300,14 @@ impl Get {
     async fn watch(&self, session: &Session, query: &ResourceQuery<'_>) -> anyhow::Result<i32> {
         let kind = query.kind;
         let mut options = self.selection.options();
-        match query.names.as_deref() {
-            None => {}
-            Some([name]) => options.field_selector = format!("metadata.name={name}"),
+        let target = match query.names.as_deref() {
+            None => self.collection_target(session, kind),
+            Some([(namespace, name)]) => {
+                options.field_selector = format!("metadata.name={name}");
+                session.target(kind, namespace, "")
+            }
             Some(_) => anyhow::bail!("--watch supports at most one object name"),
-        }
-        let target = self.request_target(session, kind, "");
+        };
         anyhow::ensure!(self.sort_by.is_none(), "--sort-by cannot be used with --watch");
         let format = match &self.output {
             Output::Standard(format) => *format,

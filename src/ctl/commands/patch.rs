@@ -50,8 +50,7 @@ impl Patch {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let text = match (&self.patch, &self.patch_file) {
             (Some(text), _) => text.clone(),
-            (None, Some(path)) => std::fs::File::open(path)
-                .and_then(crate::stdx::text::read_utf8_or_utf16)
+            (None, Some(path)) => crate::stdx::text::read(path)
                 .map_err(|error| anyhow::anyhow!("unable to read patch file: {error}"))?,
             (None, None) => anyhow::bail!(
                 "must specify --patch or --patch-file containing the contents of the patch"

@@ -34,7 +34,10 @@ impl FromStr for Output {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, rest) = text.split_once('=').unwrap_or((text, ""));
-        let file = || std::fs::read_to_string(rest).map_err(|error| format!("{rest}: {error}"));
+        let file = || match crate::stdx::text::read(rest) {
+            Ok(text) => Ok(text.replace("\r\n", "\n")),
+            Err(error) => Err(format!("{rest}: {error}")),
+        };
         match name {
             "jsonpath" if !rest.is_empty() => Ok(Self::Path(Template::parse(rest)?)),
             "jsonpath-file" => Ok(Self::Path(Template::parse(&file()?)?)),

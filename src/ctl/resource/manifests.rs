@@ -2,13 +2,13 @@
 //!
 //! All input is parsed before any request is sent, so that a syntax error cannot cause a partial apply.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 
 use crate::object::schema::decode;
 use crate::object::{Value, meta};
+use crate::stdx::text;
 
 /// The `--filename` and `--recursive` flags.
 #[derive(Args, Clone, Debug, Default)]
@@ -30,17 +30,16 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
             "{name}: URLs are not supported; fetch it and pass it with -f -"
         );
         if name == "-" {
-            let body = tokio::task::spawn_blocking(|| {
-                let mut body = Vec::new();
-                std::io::stdin().read_to_end(&mut body).map(|_| body)
-            });
-            append_parsed_objects("STDIN", &body.await??, &mut objects)?;
+            let body = tokio::task::spawn_blocking(|| text::read_utf8_or_utf16(std::io::stdin()));
+            let body =
+                body.await?.map_err(|error| anyhow::anyhow!("cannot read STDIN: {error}"))?;
+            append_parsed_objects("STDIN", body.as_bytes(), &mut objects)?;
             continue;
         }
         for path in manifest_paths(Path::new(name), files.recursive)? {
-            let body = std::fs::read(&path)
+            let body = text::read(&path)
                 .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
-            append_parsed_objects(&path.display().to_string(), &body, &mut objects)?;
+            append_parsed_objects(&path.display().to_string(), body.as_bytes(), &mut objects)?;
         }
     }
     anyhow::ensure!(!objects.is_empty(), "no objects passed");

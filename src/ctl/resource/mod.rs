@@ -235,7 +235,7 @@ mod tests {
     async fn empty_name_is_rejected() {
         // The arguments are rejected before any request, so no server is needed.
         let access = Access { server: "https://127.0.0.1:1".to_owned(), ..Access::default() };
-        let session = Session::new(&access, None).unwrap();
+        let session = Session::new(&access, None, None).unwrap();
         for args in [["pod", ""].as_slice(), &["nodes", "a", ""]] {
             let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
             let error = parse_args(&session, &args).await.err().unwrap();

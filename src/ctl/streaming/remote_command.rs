@@ -119,7 +119,10 @@ pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Res
 }
 
 /// Copies data in both directions until the server sends the final status of the process.
-pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Result<Status> {
+pub async fn relay_until_exit(
+    socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
+    streams: Streams,
+) -> anyhow::Result<Status> {
     let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
     let (mut sink, mut stream) = socket.split();
     let send = async move {
@@ -127,10 +130,10 @@ pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Resul
         let mut input = input.unwrap_or_else(|| Box::new(tokio::io::empty()));
         let mut resized = signal(SignalKind::window_change())?;
         if tty && redraw {
-            sink.send(resize_message(1)).await?;
+            send_or_wait(&mut sink, resize_message(1)).await;
         }
         if tty {
-            sink.send(resize_message(0)).await?;
+            send_or_wait(&mut sink, resize_message(0)).await;
         }
         let mut buffer = vec![0; INPUT_BYTES];
         loop {
@@ -142,9 +145,9 @@ pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Resul
                         true => channel_message(STDIN, &buffer[..read]),
                         false => Message::binary(vec![CLOSE, STDIN]),
                     };
-                    sink.send(message).await?;
+                    send_or_wait(&mut sink, message).await;
                 }
-                _ = resized.recv(), if tty => sink.send(resize_message(0)).await?,
+                _ = resized.recv(), if tty => send_or_wait(&mut sink, resize_message(0)).await,
                 else => std::future::pending::<()>().await,
             }
         }
@@ -173,12 +176,20 @@ pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Resul
     };
     tokio::select! {
         result = receive => result,
-        // The send loop ends only on an error, not when stdin is exhausted.
+        // The send loop ends only on a local error, not when stdin is exhausted.
         sent = send => {
             let sent: anyhow::Result<()> = sent;
             sent?;
             anyhow::bail!("the connection closed before the command exited")
         }
+    }
+}
+
+/// Sends a message, and never returns if that fails. A server closes the connection when the process exits,
+/// even if input is left, so the receiving side must still read the rest of the output and the status.
+async fn send_or_wait(sink: &mut (impl futures::Sink<Message> + Unpin), message: Message) {
+    if sink.send(message).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 
@@ -213,6 +224,26 @@ pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[tokio::test]
+    async fn the_status_is_read_although_the_server_has_closed_with_input_left() {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let mut server = WebSocketStream::from_raw_socket(far, Role::Server, None).await;
+        for _ in 0..1000 {
+            server.send(channel_message(STDOUT, &[b'x'; 500])).await.unwrap();
+        }
+        server.send(channel_message(RESULT, br#"{"status":"Success"}"#)).await.unwrap();
+        drop(server);
+        let (stdout, mut reader) = tokio::io::duplex(100);
+        let stdin: Option<Box<dyn AsyncRead + Send + Unpin>> = Some(Box::new(tokio::io::repeat(1)));
+        let (stdout, stderr) = (Box::new(stdout), Box::new(tokio::io::sink()));
+        let streams = Streams { stdin, stdout, stderr, tty: false, redraw: false };
+        let client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
+        let mut output = Vec::new();
+        let (status, _) =
+            tokio::join!(relay_until_exit(client, streams), reader.read_to_end(&mut output));
+        assert_eq!((exit_code(&status.unwrap()).unwrap(), output.len()), (0, 500_000));
+    }
 
     #[test]
     fn exit_code_is_extracted_from_the_status() {

@@ -216,7 +216,10 @@ fn role_flags(root: &clap::Command, role: &str) -> Flags {
 fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config::Error> {
     match command {
         Command::Server(server) => validate_server(server, warnings),
-        Command::Agent(agent) => agent.options.validate(),
+        Command::Agent(agent) => {
+            agent.options.validate()?;
+            agent.kubelet.validate().map_err(config::Error::Value)
+        }
         _ => Ok(()),
     }
 }
@@ -224,6 +227,7 @@ fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config:
 fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<(), config::Error> {
     let server = &flags.options;
     server.validate()?;
+    flags.additional.kubelet.validate().map_err(config::Error::Value)?;
     flags.additional.machine.validate(!server.disable_agent)?;
     let invalid =
         |flag: &str, error: anyhow::Error| config::Error::Value(format!("{flag}: {error:#}"));

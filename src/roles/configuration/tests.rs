@@ -1,1 +1,202 @@
-//! Tests of the configuration.
+//! Tests of what configuration files mean, with the real flags of servers and agents.
+
+use super::*;
+use crate::config::Server;
+
+const PIN: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+/// Loads a role with a configuration file. Errors name the file `FILE`.
+fn load_role(role: &str, file: &str, flags: &[&str]) -> Result<Configuration, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.yaml").display().to_string();
+    std::fs::write(&path, file).unwrap();
+    let flags: Vec<OsString> =
+        ["--config", &path].iter().chain(flags).map(OsString::from).collect();
+    load_for_install(role, &flags).map_err(|error| match error {
+        LoadError::Config(error) => error.to_string().replace(&path, "FILE"),
+        LoadError::Usage(error) => panic!("{error}"),
+    })
+}
+
+fn server_flags(file: &str, flags: &[&str]) -> ServerOptions {
+    match load_role("server", file, flags).unwrap().role {
+        RoleOptions::Server(server) => *server,
+        RoleOptions::Agent(_) => unreachable!(),
+    }
+}
+
+fn server(file: &str) -> Server {
+    server_flags(file, &[]).options
+}
+
+fn refusal(role: &str, file: &str) -> String {
+    load_role(role, file, &[]).err().unwrap_or_else(|| panic!("accepted: {file}"))
+}
+
+#[test]
+fn scalars_mean_what_was_typed() {
+    assert_eq!(server("node-name: 1.10").node_name.unwrap(), "1.10");
+    assert_eq!(server("node-name: no").node_name.unwrap(), "no");
+    assert_eq!(server("node-name: Web-1").node_name.unwrap(), "web-1");
+    for (value, expected) in
+        [("yes", true), ("\"true\"", true), ("On", true), ("no", false), ("", false)]
+    {
+        assert_eq!(server(&format!("disable-agent: {value}")).disable_agent, expected, "{value}");
+    }
+    for port in ["7443", "\"7443\"", "[7443]", "0x1d13", "\"7443 \""] {
+        assert_eq!(server(&format!("https-port: {port}")).https_port, 7443, "{port}");
+    }
+    assert_eq!(server("snapshot-schedule: false").snapshot_schedule, None);
+    assert_eq!(server("node-ip: \"\"\nadvertise-address: 0.0.0.0").advertise_address, None);
+    assert_eq!(server("log-format: JSON").log_format, config::LogFormat::Json);
+}
+
+#[test]
+fn names_urls_and_paths_are_completed() {
+    let names =
+        server("tls-san: [\"a.org, b.org.\", \"https://c.org:6443/\", \"[::1]\", '*.d']").tls_san;
+    assert_eq!(names, ["a.org", "b.org", "c.org", "::1", "*.d"]);
+    for (written, url) in [
+        ("m1", "https://m1:6443"),
+        ("10.0.0.1:7443", "https://10.0.0.1:7443"),
+        ("HTTPS://m1/", "https://m1/"),
+    ] {
+        assert_eq!(server(&format!("join: {written}")).join.unwrap(), url);
+    }
+    assert_eq!(server("cluster-domain: Example.Org.").cluster_domain, "example.org");
+    let (home, cwd) = (std::env::var("HOME").unwrap(), std::env::current_dir().unwrap());
+    assert_eq!(server("data-dir: ~/data").data_dir, PathBuf::from(home).join("data"));
+    assert_eq!(server("data-dir: data").data_dir, cwd.join("data"));
+    let docker = server_flags("", &["--docker-host=/run/d.sock"]).options.docker_host;
+    assert_eq!(docker, "unix:///run/d.sock");
+}
+
+#[test]
+fn the_dns_address_follows_the_service_range() {
+    assert_eq!(server("service-cidr: 10.96.0.0/12").cluster_dns.to_string(), "10.96.0.10");
+    let wide = server("service-cidr: 10.0.0.0/8\ncluster-cidr: 172.20.0.0/16");
+    assert_eq!(wide.cluster_dns.to_string(), "10.43.0.10");
+    let warnings = load_role("server", "cluster-cidr: 10.42.1.0/16", &[]).unwrap().warnings;
+    assert_eq!(warnings, ["cluster-cidr 10.42.1.0/16 has host bits set; using 10.42.0.0/16"]);
+}
+
+#[test]
+fn refusals_name_the_file_the_key_and_the_cause() {
+    for (file, cause) in [
+        ("https-port: 0", "port 0"),
+        ("https-port: 70000", "65535"),
+        ("https-port: 10250", "both use port 10250"),
+        ("https-port: [1, 2]", "takes one value"),
+        ("https-port: true", "not a switch"),
+        ("https-port: 1\nhttps-port: 2", "set twice"),
+        ("etcd-listen: 127.0.0.1:6443", "both use port 6443"),
+        ("disable-agent: maybe", "true or false"),
+        ("data-dir: \"\"", "must not be empty"),
+        ("data-dir: {a: b}", "not a map"),
+        ("data-dir: ~nobody/x", "full path"),
+        ("data-dir: /dev/null", "not a directory"),
+        ("write-kubeconfig: /", "is a directory"),
+        ("write-kubeconfig-mode: rw", "octal"),
+        ("node-ip: 224.0.0.1", "single machine"),
+        ("node-ip: 10.0.0.1,2001:db8::1", "IPv4"),
+        ("node-name: a_b", "RFC 1123"),
+        ("node-label: a b", "key=value"),
+        ("cluster-dns: 10.43.0.0", "network address"),
+        ("cluster-dns: 10.43.0.1", "API's address"),
+        ("cluster-dns: 10.43.255.255", "broadcast"),
+        ("cluster-cidr: 127.0.0.0/16", "loopback"),
+        ("cluster-domain: a b", "DNS name"),
+        ("tls-san: 10.0.0.256", "host name or an IP"),
+        ("tls-san: 10.0.0.0/24", "host name or an IP"),
+        ("join: http://m1:6443", "https://HOST:6443"),
+        ("join: m1:99999", "https://HOST:6443"),
+        ("snapshot-dir: gs://bucket", "s3://"),
+        ("flannel-backend: wireguard-native", "one of vxlan, host-gw"),
+        ("https_port: 1", "did you mean \"https-port\""),
+        ("nodeName: a", "did you mean \"node-name\""),
+        ("https-port: 1\nhttps-listen-port: 2", "keep one"),
+        ("etcd-s3-bucket: b", "etcd-s3: true"),
+    ] {
+        let (error, key) = (refusal("server", file), file.split(':').next().unwrap());
+        assert!(error.contains("FILE") && error.contains(key) && error.contains(cause), "{error}");
+    }
+    assert!(refusal("agent", "server: m1\ntls-san: a").contains("only servers"));
+}
+
+#[test]
+fn the_command_line_overrides_the_file_and_becomes_keys() {
+    let file = "https-listen-port: nonsense\ntls-san: [a]\nnode-name: file";
+    let flags =
+        ["--https-port=1", "--tls-san=b,c", "--disable-agent", "--service-cidr=10.9.0.0/16", "-v"];
+    let server = server_flags(file, &flags).options;
+    assert_eq!((server.https_port, server.node_name.as_deref()), (1, Some("file")));
+    assert_eq!(server.tls_san, ["b", "c"]);
+    let mut given = load_role("server", file, &flags).unwrap().given;
+    given.remove("docker-host");
+    let expected = serde_json::json!({"https-port": "1", "tls-san": ["b", "c"], "debug": true,
+        "disable-agent": true, "service-cidr": "10.9.0.0/16"});
+    assert_eq!(Value::Object(given), expected);
+}
+
+#[test]
+fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
+    let token = format!("K10{PIN}::abcdef.0123456789abcdef");
+    let file = format!(
+        "server: https://m1:6443\ntoken: {token}\ncluster-init: true\ndocker: true\ndebug: true\n\
+         selinux: false\nsecrets-encryption: true\nflannel-backend: host-gw\n\
+         write-kubeconfig-mode: 0644\nnode-label: {{tier: edge}}\nnode-taint: [\"a=b:NoSchedule\"]\n\
+         kubelet-arg: [\"node-labels=x=1,y=2\", --port=10260, fail-swap-on=false]\n\
+         kube-apiserver-arg: [secure-port=7443]\netcd-snapshot-retention: 3\netcd-s3: true\n\
+         etcd-s3-bucket: b\netcd-s3-folder: f\netcd-s3-endpoint: 127.0.0.1:9\n\
+         etcd-s3-access-key: id\netcd-s3-secret-key: hidden\n"
+    );
+    let flags = server_flags(&file, &[]);
+    let described = format!("{flags:?}");
+    assert!(!described.contains("hidden") && !described.contains(&token), "{described}");
+    let ServerOptions { options: server, additional } = flags;
+    assert_eq!(server.join.unwrap(), "https://m1:6443");
+    assert_eq!(std::fs::read_to_string(server.token_file.unwrap()).unwrap(), token);
+    assert_eq!((server.https_port, server.kubelet_port, server.verbose), (7443, 10260, 1));
+    assert_eq!(server.pod_network, crate::net::PodNetworkMode::HostGw);
+    assert!(additional.machine.labels().unwrap().into_keys().eq(["tier", "x", "y"]));
+    assert_eq!(additional.machine.taints().unwrap()[0].key, "a");
+    assert_eq!(
+        (server.snapshot_schedule.unwrap().as_str(), server.snapshot_retention),
+        ("0 */12 * * *", 3)
+    );
+    let location = url::Url::parse(&server.snapshot_dir.unwrap()).unwrap();
+    let query: std::collections::BTreeMap<_, _> = location.query_pairs().collect();
+    assert_eq!((location.host_str(), location.path()), (Some("b"), "/f"));
+    assert_eq!(query["endpoint"], "https://127.0.0.1:9");
+    assert!(std::fs::read_to_string(&*query["credentials"]).unwrap().contains("=hidden\n"));
+}
+
+#[test]
+fn one_message_lists_every_unsupported_key_without_its_value() {
+    let file = "token: hidden\ndatastore-endpoint: mysql://a:hidden@b\nflannel-iface: eth1\n\
+                kubelet-arg: [config=hidden, feature-gates=A=true]\nhttps-port: none\nwhatever: hidden";
+    let error = refusal("server", file);
+    assert!(error.starts_with("the configuration has 7 problems\nin FILE:"), "{error}");
+    for words in [
+        "token: the first server",
+        "datastore-endpoint",
+        "set node-ip",
+        "feature-gates",
+        "whatever",
+    ] {
+        assert!(error.contains(words), "{error}");
+    }
+    assert!(!error.contains("hidden"), "{error}");
+}
+
+#[test]
+fn uninstall_uses_the_file_of_either_role() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.yaml");
+    std::fs::write(&path, "join: [a, b]\nnode-name: n\nvolumes: true\nservice-cidr: 10.9.0.0/16")
+        .unwrap();
+    let arguments = ["clusterd".into(), "uninstall".into(), "--config".into(), path.into()];
+    let Command::Uninstall(options) = load(&arguments).unwrap().cli.command else { panic!() };
+    assert_eq!((options.host.node_name.as_str(), options.volumes), ("n", false));
+    assert_eq!(options.host.cluster_dns.to_string(), "10.9.0.10");
+}

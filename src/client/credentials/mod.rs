@@ -1,0 +1,96 @@
+//! Credentials that change while a client runs: those of exec plugins, and token files.
+
+mod exec;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use http::HeaderValue;
+use jiff::{SignedDuration, Timestamp};
+use tokio_rustls::TlsConnector;
+
+use super::connections::Connections;
+use super::http::{bearer_header, tls_config_with_roots};
+
+pub(crate) use exec::ExecPlugin;
+
+/// How long the content of a token file is used, as in client-go.
+const TOKEN_FILE_LIFETIME: SignedDuration = SignedDuration::from_mins(1);
+
+/// Where a client gets new credentials.
+#[derive(Clone)]
+pub(crate) enum CredentialSource {
+    Exec(ExecPlugin),
+    TokenFile(PathBuf),
+}
+
+/// A token, a client certificate or both. It has no `Debug`, because it holds secrets.
+#[derive(PartialEq, Eq)]
+pub(super) struct Credential {
+    token: Option<String>,
+    /// The PEM certificate chain and key.
+    identity: Option<(Vec<u8>, Vec<u8>)>,
+    expires_at: Option<Timestamp>,
+}
+
+impl Credential {
+    /// Returns whether a server sees the same user in both credentials.
+    pub(super) fn is_same_as(&self, other: &Self) -> bool {
+        self.token == other.token && self.identity == other.identity
+    }
+}
+
+impl CredentialSource {
+    async fn fetch(&self) -> anyhow::Result<Credential> {
+        let path = match self {
+            Self::Exec(plugin) => return plugin.run().await,
+            Self::TokenFile(path) => path,
+        };
+        let context = || format!("cannot read the token file {}", path.display());
+        let bytes = tokio::fs::read(path).await.with_context(context)?;
+        let token =
+            crate::stdx::text::read_utf8_or_utf16(bytes.as_slice()).with_context(context)?;
+        let expires_at = Some(Timestamp::now() + TOKEN_FILE_LIFETIME);
+        Ok(Credential { token: Some(token.trim().to_owned()), identity: None, expires_at })
+    }
+}
+
+/// Keeps the credentials of a connection pool valid.
+pub(super) struct CredentialRefresher {
+    source: CredentialSource,
+    roots: rustls::RootCertStore,
+    /// The lock is held while a plugin runs, so that concurrent requests start it only once.
+    current: tokio::sync::Mutex<Option<Arc<Credential>>>,
+}
+
+impl CredentialRefresher {
+    pub(super) fn new(source: CredentialSource, roots: rustls::RootCertStore) -> Self {
+        Self { source, roots, current: tokio::sync::Mutex::default() }
+    }
+
+    /// Gives `connections` new credentials if the current ones are missing, expired or `rejected`. Returns
+    /// the credentials in use.
+    pub(super) async fn refresh(
+        &self,
+        connections: &Connections,
+        rejected: Option<&Arc<Credential>>,
+    ) -> anyhow::Result<Arc<Credential>> {
+        let mut current = self.current.lock().await;
+        if let Some(credential) = &*current
+            && credential.expires_at.is_none_or(|end| Timestamp::now() < end)
+            && !rejected.is_some_and(|rejected| Arc::ptr_eq(rejected, credential))
+        {
+            return Ok(credential.clone());
+        }
+        let fresh = Arc::new(self.source.fetch().await?);
+        let header: Option<HeaderValue> = fresh.token.as_deref().map(bearer_header).transpose()?;
+        if fresh.identity.as_ref() != current.as_ref().and_then(|old| old.identity.as_ref()) {
+            let tls = tls_config_with_roots(self.roots.clone(), fresh.identity.as_ref())?;
+            connections.set_tls(TlsConnector::from(Arc::new(tls)));
+        }
+        connections.set_authorization(header);
+        *current = Some(fresh.clone());
+        Ok(fresh)
+    }
+}
