@@ -1,7 +1,7 @@
 //! Admission webhooks and aggregated APIs: a real master without a node, and backends on loopback.
 
 mod aggregation;
-mod backend;
+pub mod backend;
 mod connections;
 mod webhooks;
 
@@ -22,9 +22,9 @@ use crate::support::api::ApiResponse;
 use crate::support::wait::{PAUSE, print_log_on_failure};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
@@ -33,47 +33,54 @@ async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 }
 
 /// `clusterd server --disable-agent`, and the administrator's client.
-struct Master {
+pub struct Master {
+    /// The flags of the next start.
+    pub flags: Vec<String>,
     process: Option<Child>,
     client: Option<Http>,
     dir: tempfile::TempDir,
 }
 
 impl Master {
+    /// Creates the directory and chooses the port of a master that is not running yet.
+    pub fn stopped(name: &str, ip: &str) -> Self {
+        let port = std::net::TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().port();
+        let line = format!(
+            "--disable-agent --bind-address {ip} --node-ip {ip} --node-name {name} --https-port {port}"
+        );
+        let flags = line.split(' ').map(str::to_owned).collect();
+        Self { flags, process: None, client: None, dir: tempfile::tempdir().unwrap() }
+    }
+
     async fn start() -> Self {
-        let mut master = Self { process: None, client: None, dir: tempfile::tempdir().unwrap() };
+        let mut master = Self::stopped("m", "127.0.0.1");
         master.restart().await;
         let account = "/api/v1/namespaces/default/serviceaccounts/default";
         master.wait_for_code(account, 200).await;
         master
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    fn access(&self) -> Access {
+    pub fn access(&self) -> Access {
         kubeconfig::load(&self.path("kubeconfig"), None).unwrap()
     }
 
-    fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().unwrap();
             process.wait().unwrap();
         }
     }
 
-    async fn restart(&mut self) {
+    pub async fn restart(&mut self) {
         self.kill();
         let kubeconfig = self.path("kubeconfig");
         let _ = std::fs::remove_file(&kubeconfig);
-        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let line = format!(
-            "server --disable-agent --bind-address 127.0.0.1 --node-ip 127.0.0.1 --node-name m \
-             --https-port {port}"
-        );
         let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
-        command.args(line.split(' ')).arg("--data-dir").arg(self.path("data"));
+        command.arg("server").args(&self.flags).arg("--data-dir").arg(self.path("data"));
         command.arg("--write-kubeconfig").arg(&kubeconfig);
         command.stderr(File::create(self.path("log")).unwrap());
         let process = self.process.insert(command.spawn().unwrap());
@@ -86,7 +93,12 @@ impl Master {
     }
 
     /// Sends a request for `line` ("METHOD path"). A null `body` is sent as an empty body.
-    async fn open(&self, line: &str, headers: &[(&str, &str)], body: Value) -> Response<Incoming> {
+    pub async fn open(
+        &self,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: Value,
+    ) -> Response<Incoming> {
         let (method, path) = line.split_once(' ').unwrap();
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let mut request = Request::builder().method(method).uri(path);
@@ -99,26 +111,26 @@ impl Master {
         self.client.as_ref().unwrap().send(request).await.unwrap()
     }
 
-    async fn send(&self, method: &str, path: &str, body: Value) -> ApiResponse {
+    pub async fn send(&self, method: &str, path: &str, body: Value) -> ApiResponse {
         read(self.open(&format!("{method} {path}"), &[], body).await).await
     }
 
-    async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> ApiResponse {
+    pub async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> ApiResponse {
         read(self.open(&format!("GET {path}"), headers, Value::Null).await).await
     }
 
-    async fn get(&self, path: &str) -> ApiResponse {
+    pub async fn get(&self, path: &str) -> ApiResponse {
         self.get_with(path, &[]).await
     }
 
     /// Sends a request, asserts success and returns the JSON body.
-    async fn must(&self, method: &str, path: &str, body: Value) -> Value {
+    pub async fn must(&self, method: &str, path: &str, body: Value) -> Value {
         let response = self.send(method, path, body).await;
         assert!(response.code.is_success(), "{method} {path}: {}", response.text);
         response.value
     }
 
-    async fn wait_for_code(&self, path: &str, code: u16) {
+    pub async fn wait_for_code(&self, path: &str, code: u16) {
         let what = format!("{path} returns {code}");
         eventually(&what, async || self.get(path).await.code == code).await;
     }
