@@ -105,6 +105,7 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let path = path.unwrap_or_else(|| options.data_dir.join(static_pods::DIRECTORY));
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
     node.set_options(flags);
+    node.enable_graceful_shutdown();
     let streams = node.streams();
     if let Some(listener) = options.kubelet {
         node.listen(listener);

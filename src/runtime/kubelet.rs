@@ -131,6 +131,11 @@ impl Node {
         Self { log_links: Some(links), ..self }
     }
 
+    /// Delays shutdowns of the host until the pods have stopped. Call it after [`Node::set_options`].
+    pub(crate) fn enable_graceful_shutdown(&self) {
+        super::shutdown::start(&self.host);
+    }
+
     /// Enables static pods.
     pub(crate) fn with_static_pods(self, source: ManifestSource) -> Self {
         Self { manifests: Some(source), ..self }
@@ -155,6 +160,7 @@ impl Node {
         let tasks = self.host.tasks.clone();
         super::cgroups::start(&self.host);
         super::images::start(&self.host);
+        super::eviction::start(&self.host);
         volumes::manager::start(&self.host);
         let kubelet = SyncLoop {
             host: self.host,
@@ -189,6 +195,7 @@ async fn watch_engine(
     let result = async {
         let info = host.engine.info().await?;
         *host.engine_info.write() = info;
+        *host.runtime_handlers().lock() = host.engine.features().await?.runtimes;
         embedded::ensure_pause_image(host.engine.as_ref()).await?;
         let name = &host.config.name;
         let mut events = host.engine.events(labels::NODE, name).await?;
@@ -344,7 +351,7 @@ impl SyncLoop {
         }
     }
 
-    /// Removes the containers, networks and directories of pods that no longer exist.
+    /// Removes the containers, networks, directories and cgroups of pods that no longer exist.
     fn remove_orphans(&self, by_pod: &BTreeMap<String, Vec<Container>>) {
         let mut alive: BTreeSet<String> =
             self.host.pods.list("").iter().map(|pod| pod.uid().to_owned()).collect();
@@ -393,6 +400,8 @@ struct CleanupCandidates {
     networks: Vec<String>,
     /// Uids of pods that have a directory.
     directories: Vec<String>,
+    /// Uids of pods that have a cgroup.
+    cgroups: Vec<String>,
 }
 
 impl CleanupCandidates {
@@ -403,7 +412,7 @@ impl CleanupCandidates {
                 tracing::warn!(%error, "failed to list pod directories");
                 Vec::new()
             });
-        Self { containers, networks, directories }
+        Self { containers, networks, directories, cgroups: host.cgroups().pod_uids().await }
     }
 
     /// Removes the resources of the pods in `alive` from the cleanup candidates.
@@ -412,6 +421,7 @@ impl CleanupCandidates {
         self.containers.retain(|one| one.labels.get(labels::POD_UID).is_none_or(gone));
         self.networks.retain(gone);
         self.directories.retain(gone);
+        self.cgroups.retain(gone);
     }
 
     async fn remove(self, host: &Host) {
@@ -426,6 +436,9 @@ impl CleanupCandidates {
         }
         for uid in &self.directories {
             remove_orphaned_directory(host, uid).instrument(orphan_span(uid)).await;
+        }
+        for uid in &self.cgroups {
+            host.cgroups().remove_pod(uid).instrument(orphan_span(uid)).await;
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cgroups::CgroupManager;
@@ -22,6 +23,7 @@ pub(crate) struct Managers {
     eviction: EvictionManager,
     shutdown: ShutdownState,
     static_pods: StaticPods,
+    runtime_handlers: Mutex<Vec<String>>,
     node_status_changed: Notify,
 }
 
@@ -48,6 +50,11 @@ impl Host {
 
     pub(crate) fn static_pods(&self) -> &StaticPods {
         &self.sources.managers.static_pods
+    }
+
+    /// The names of the engine's OCI runtimes, read when the kubelet last connected to it.
+    pub(super) fn runtime_handlers(&self) -> &Mutex<Vec<String>> {
+        &self.sources.managers.runtime_handlers
     }
 
     /// Makes the node's status be computed now instead of at the next heartbeat.

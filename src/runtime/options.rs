@@ -53,9 +53,10 @@ impl KubeletOptions {
     /// Checks the rules that involve several flags or the host's files.
     pub fn validate(&self) -> Result<(), String> {
         if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
-            let read = std::fs::File::open(path).and_then(crate::stdx::text::read_utf8_or_utf16);
+            let read = crate::stdx::text::read(path);
             read.map_err(|error| format!("--resolv-conf {}: {error}", path.display()))?;
         }
+        self.images.validate()?;
         self.eviction.validate()?;
         self.shutdown.validate()
     }

@@ -4,6 +4,8 @@
 //! at a time, and the node is observed again before the next. [`limits`] enforces the storage limits of
 //! single pods.
 
+mod limits;
+mod measure;
 mod options;
 mod plan;
 
@@ -14,8 +16,17 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
+use self::plan::{Assessment, PressureTracker, Shortage};
+use super::pod::model::PodModel;
+use super::pod::preemption::is_critical;
+use super::worker::Termination;
+use super::{Host, SharedHost, images, labels};
+use crate::reconcile::predicates::is_terminal;
+use crate::reconcile::{EventType, Object};
+use crate::stdx::tasks::RESTART;
+
 pub(crate) use self::options::{EvictionOptions, Signal};
-pub(crate) use self::plan::{Observations, Pressure, is_critical};
+pub(crate) use self::plan::{Observations, Pressure};
 
 #[cfg(test)]
 pub(crate) use self::plan::Observation;
@@ -49,5 +60,182 @@ impl EvictionManager {
     pub(super) fn check_admission(&self, pod: &core::Pod) -> Option<(String, String)> {
         let message = plan::rejection_message(&self.conditions.lock(), pod)?;
         Some((REASON.to_owned(), message))
+    }
+
+    #[cfg(test)]
+    fn fake_observations(&self) -> Option<Observations> {
+        Some(self.fake_signals.lock().clone())
+    }
+}
+
+/// Starts the eviction manager's tasks.
+pub(super) fn start(host: &SharedHost) {
+    let shared = host.clone();
+    host.tasks.spawn_loop("eviction", RESTART, move || PressureMonitor::new(shared.clone()).run());
+    let shared = host.clone();
+    host.tasks.spawn_loop("storage limits", RESTART, move || {
+        limits::enforce_storage_limits(shared.clone())
+    });
+}
+
+/// Observes the node and relieves its pressure.
+struct PressureMonitor {
+    host: SharedHost,
+    tracker: PressureTracker,
+    /// When disk space was last reclaimed, on the monotonic clock.
+    reclaimed_at: Option<Duration>,
+}
+
+impl PressureMonitor {
+    fn new(host: SharedHost) -> Self {
+        let options = &host.options().eviction;
+        let period = options.eviction_pressure_transition_period;
+        let tracker = PressureTracker::new(options.thresholds(), period);
+        Self { host, tracker, reclaimed_at: None }
+    }
+
+    async fn run(mut self) -> anyhow::Result<()> {
+        loop {
+            let Assessment { shortage, mut interval, .. } = self.assess();
+            if let Some(shortage) = shortage
+                && self.relieve(shortage).await
+            {
+                interval = RELEASE_DELAY;
+            }
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    /// Observes the node and publishes its conditions.
+    fn assess(&mut self) -> Assessment {
+        let host = &self.host;
+        let observations: Observations = measure::observe_signals(host);
+        let assessment = self.tracker.assess(&observations, host.clock.monotonic());
+        let new = assessment.conditions.clone();
+        let old = std::mem::replace(&mut *host.eviction().conditions.lock(), new);
+        for condition in assessment.conditions.difference(&old) {
+            let signals = observations.iter().filter(|(signal, _)| signal.pressure() == *condition);
+            let signals: Vec<String> = signals
+                .map(|(signal, it)| {
+                    format!("{} {} of {}", signal.name(), it.available, it.capacity)
+                })
+                .collect();
+            let (condition, signals) = (condition.condition_type(), signals.join(", "));
+            tracing::warn!(condition, %signals, "an eviction threshold is met");
+        }
+        if old != assessment.conditions {
+            host.request_node_status_update();
+        }
+        assessment
+    }
+
+    /// Reclaims a resource, if necessary by evicting a pod. Returns whether the node should be observed
+    /// again soon.
+    async fn relieve(&mut self, mut shortage: Shortage) -> bool {
+        let (host, signal) = (self.host.clone(), shortage.threshold.signal);
+        let is_disk = signal.pressure() == Pressure::Disk;
+        let mut pods = host.active_pods();
+        pods.retain(|pod| !is_critical(pod));
+        let now = host.clock.monotonic();
+        let is_recent = |at: Duration| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL;
+        if pods.is_empty() && (!is_disk || self.reclaimed_at.is_some_and(is_recent)) {
+            return false;
+        }
+        let message = format!("Attempting to reclaim {}", signal.resource());
+        host.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
+        if is_disk {
+            self.reclaimed_at = Some(now);
+            reclaim_disk_space(&host, signal).await;
+        }
+        let usage = measure::measure_pods(&host, signal, pods).await;
+        // Reclaiming and measuring take time, in which the shortage may have ended.
+        match self.assess().shortage {
+            Some(current) if current.threshold.signal == signal => shortage = current,
+            _ => return true,
+        }
+        let Some(victim) = plan::select_victim(signal, &usage) else { return false };
+        let grace = match shortage.threshold.grace_period {
+            None => Some(HARD_GRACE_SECONDS),
+            Some(_) => {
+                let limit = host.options().eviction.eviction_max_pod_grace_period;
+                limit.map(|limit| i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1))
+            }
+        };
+        let message = plan::eviction_message(&shortage, victim);
+        tokio::select! {
+            () = evict_pod(&host, &victim.pod, message, grace, true) => {}
+            () = self.wait_for_hard_shortage(), if shortage.threshold.grace_period.is_some() => {
+                return true;
+            }
+        }
+        if is_disk {
+            remove_stopped_containers(&host, &victim.pod).await;
+        }
+        true
+    }
+
+    /// Returns once a hard threshold is met, which must not wait for the end of a soft eviction.
+    async fn wait_for_hard_shortage(&mut self) {
+        loop {
+            tokio::time::sleep(RELEASE_DELAY).await;
+            if self.assess().shortage.is_some_and(|one| one.threshold.grace_period.is_none()) {
+                return;
+            }
+        }
+    }
+}
+
+/// Fails a pod and waits until it has stopped. `is_disruption` is false if the pod broke its own limit.
+async fn evict_pod(
+    host: &Host,
+    pod: &Arc<core::Pod>,
+    message: String,
+    grace_seconds: Option<i64>,
+    is_disruption: bool,
+) {
+    let model = PodModel::new(pod.clone());
+    tracing::warn!(pod = %pod.key(), "evicting pod: {}", message.trim_end());
+    host.pod_event(&model, EventType::Warning, REASON, message.clone());
+    let termination = Termination {
+        reason: REASON.to_owned(),
+        message,
+        disruption_reason: is_disruption.then(|| "TerminationByKubelet".to_owned()),
+        grace_seconds,
+    };
+    let grace = model.grace_seconds().min(grace_seconds.unwrap_or(i64::MAX));
+    let timeout = CLEANUP_TIMEOUT.saturating_add(Duration::from_secs(grace.unsigned_abs()));
+    if tokio::time::timeout(timeout, host.terminate_pod(pod.uid(), termination)).await.is_err() {
+        tracing::warn!(pod = %pod.key(), "the evicted pod has not stopped after {timeout:?}");
+    }
+}
+
+/// Removes what no running pod needs: the containers of terminated pods, then unused images.
+async fn reclaim_disk_space(host: &SharedHost, signal: Signal) {
+    let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
+    if !is_image_fs && measure::has_separate_image_filesystem(host) {
+        return;
+    }
+    for pod in host.pods.list("") {
+        if is_terminal(&pod) {
+            remove_stopped_containers(host, &pod).await;
+        }
+    }
+    images::gc::remove_unused_images(host).await;
+}
+
+/// Removes the containers of a pod that has stopped, with their writable layers and logs.
+async fn remove_stopped_containers(host: &Host, pod: &core::Pod) {
+    let removal = async {
+        let containers = host.engine.list(labels::POD_UID, pod.uid()).await?;
+        if containers.iter().any(|one| super::worker::plan::is_running(Some(one))) {
+            return Ok(());
+        }
+        for container in containers {
+            host.engine.remove(&container.id).await?;
+        }
+        anyhow::Ok(())
+    };
+    if let Err(error) = removal.await {
+        tracing::warn!(pod = %pod.key(), "failed to remove a stopped pod's containers: {error:#}");
     }
 }

@@ -8,6 +8,7 @@ use clap::Args;
 use crate::object::quantity::Quantity;
 use crate::stdx::duration;
 
+const HARD_VARIABLE: &str = "CLUSTERD_EVICTION_HARD";
 const DEFAULT_HARD: &str = "memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%,\
                             imagefs.available<5%,imagefs.inodesFree<5%,pid.available<5%";
 const DEFAULT_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
@@ -80,7 +81,7 @@ type GracePeriods = BTreeMap<Signal, Duration>;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EvictionOptions {
     /// Thresholds at which pods are evicted at once; signals that are not listed have none
-    #[arg(long, value_name = "LIST", env = "CLUSTERD_EVICTION_HARD", default_value = DEFAULT_HARD)]
+    #[arg(long, value_name = "LIST", env = HARD_VARIABLE, default_value = DEFAULT_HARD)]
     #[arg(value_parser = parse_thresholds)]
     eviction_hard: Amounts,
     /// Thresholds at which pods are evicted after a grace period, such as memory.available<1Gi
@@ -102,8 +103,9 @@ pub(crate) struct EvictionOptions {
 
 impl Default for EvictionOptions {
     fn default() -> Self {
+        let hard = std::env::var(HARD_VARIABLE).unwrap_or_else(|_| DEFAULT_HARD.to_owned());
         Self {
-            eviction_hard: parse_thresholds(DEFAULT_HARD).unwrap_or_default(),
+            eviction_hard: parse_thresholds(&hard).unwrap_or_default(),
             eviction_soft: None,
             eviction_soft_grace_period: None,
             eviction_max_pod_grace_period: None,
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn the_defaults_cover_every_signal() {
-        let options = EvictionOptions::default();
+        let eviction_hard = parse_thresholds(DEFAULT_HARD).unwrap();
+        let options = EvictionOptions { eviction_hard, ..Default::default() };
         assert_eq!(options.thresholds().len(), 7);
         assert_eq!(options.hard_threshold(Signal::Memory, 1 << 40), 100 << 20);
         assert_eq!(options.hard_threshold(Signal::ImageFs, 2000), 100);

@@ -11,8 +11,8 @@ use super::options::{Signal, Threshold};
 use crate::object::quantity::Quantity;
 use crate::reconcile::predicates::{amounts, pod_requests, tolerates};
 use crate::runtime::pod::model::PodModel;
+use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;
-use crate::runtime::static_pods;
 
 /// The longest interval between observations (upstream's fixed interval).
 pub(super) const INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -20,8 +20,6 @@ const INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The assumed top rate at which pods consume memory or disk space. The next observation is due before
 /// that rate could reach a hard threshold.
 const CONSUMED_BYTES_PER_MILLISECOND: i64 = 400_000;
-/// The lowest priority of a system-critical pod.
-const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// A node condition that reports resource pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,12 +144,6 @@ impl PressureTracker {
         let conditions = self.last_met.keys().copied().collect();
         Assessment { conditions, shortage, interval: interval.max(INTERVAL_MIN) }
     }
-}
-
-/// Whether a pod is static or has a system-critical priority. Such a pod is never evicted, is admitted
-/// under pressure, and is stopped last at a node shutdown.
-pub(crate) fn is_critical(pod: &core::Pod) -> bool {
-    static_pods::is_static(pod) || priority(pod) >= SYSTEM_CRITICAL_PRIORITY
 }
 
 fn priority(pod: &core::Pod) -> i32 {
@@ -330,7 +322,7 @@ mod tests {
             memory_usage(0, "0", 0).pod,
             memory_usage(0, "1Mi", 0).pod,
             pod_model_from_spec(tolerant).pod,
-            memory_usage(SYSTEM_CRITICAL_PRIORITY, "0", 0).pod,
+            memory_usage(2_000_000_000, "0", 0).pod,
         ];
         let admitted = |condition: Pressure| {
             pods.each_ref().map(|pod| rejection_message(&[condition].into(), pod).is_none())

@@ -288,6 +288,10 @@ impl StatusUpdater {
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
             allocatable.extend(extended_resources);
         }
+        let handlers = host.runtime_handlers().lock().clone();
+        if !handlers.is_empty() {
+            status["runtimeHandlers"] = runtime_handler_list(handlers);
+        }
         if let Ok(images) = host.engine.images().await {
             status["images"] = image_list(images);
         }
@@ -355,6 +359,12 @@ fn node_info(host: &Host) -> Value {
         "osImage": engine.os_image,
         "systemUUID": if uuid.is_empty() { machine_id.clone() } else { uuid },
     })
+}
+
+fn runtime_handler_list(mut names: Vec<String>) -> Value {
+    names.sort();
+    let features = json!({"recursiveReadOnlyMounts": false, "userNamespaces": false});
+    names.iter().map(|name| json!({"name": name, "features": features})).collect()
 }
 
 fn image_list(mut images: Vec<Image>) -> Value {

@@ -26,7 +26,7 @@ pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
 
 /// Returns the capacity minus the reserved resources and the hard eviction thresholds.
 fn allocatable_with_options(machine: &Machine, options: &KubeletOptions) -> ResourceList {
-    let reserved = crate::reconcile::predicates::Amounts::new();
+    let reserved = options.cgroups.reserved();
     let unreserved = |name: &str, all: i64| all - reserved.get(name).copied().unwrap_or(0);
     let usable = |name: &str, signal, all: i64| {
         unreserved(name, all).saturating_sub(options.eviction.hard_threshold(signal, all))
@@ -59,4 +59,22 @@ pub(super) fn status_lists(host: &Host) -> (BTreeMap<String, String>, BTreeMap<S
         allocatable.insert(name, Quantity::from_units(healthy as i64));
     }
     (texts(capacity), texts(allocatable))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::options::tests::parse_flags;
+
+    #[test]
+    fn allocatable_excludes_reservations_and_hard_thresholds() {
+        let options = parse_flags(
+            "--kube-reserved cpu=250m,memory=1Gi --system-reserved ephemeral-storage=1Gi \
+             --max-pods 7 --eviction-hard memory.available<512Mi,nodefs.available<10%",
+        );
+        let machine = Machine { cpus: 2, memory: 4 << 30, disk: 10 << 30, oom_floor: 0 };
+        let list = allocatable_with_options(&machine, &options.unwrap());
+        let texts: Vec<String> = list.iter().map(|(name, it)| format!("{name}={it}")).collect();
+        assert_eq!(texts, ["cpu=1750m", "ephemeral-storage=8Gi", "memory=2560Mi", "pods=7"]);
+    }
 }

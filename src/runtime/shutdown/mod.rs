@@ -4,14 +4,24 @@
 //! only leave failed pods behind and lose those without a controller. A pod that cannot move is therefore
 //! stopped without being failed, and its containers restart after the boot.
 
+mod logind;
+mod systemd;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::stdx::duration;
 use clap::Args;
+use k8s_openapi::api::core::v1 as core;
 
-pub(crate) const LOGIND_DROP_IN: &str = "/run/systemd/logind.conf.d/zz-clusterd.conf";
+use super::pod::model::PodModel;
+use super::pod::preemption::is_critical;
+use super::worker::Termination;
+use super::{Host, static_pods};
+use crate::reconcile::Object;
+use crate::stdx::duration;
+
+pub(crate) use logind::{LOGIND_DROP_IN, start};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(150);
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -84,5 +94,120 @@ impl ShutdownState {
     pub(super) fn check_admission(&self) -> Option<(String, String)> {
         let message = "Pod was rejected as the node is shutting down.";
         self.is_shutting_down().then(|| ("NodeShutdown".to_owned(), message.to_owned()))
+    }
+}
+
+/// Marks the node as not ready and stops all pods within `total`, the critical ones last.
+pub(super) async fn stop_pods(host: &Host, total: Duration) {
+    host.shutdown().0.store(true, Ordering::SeqCst);
+    host.request_node_status_update();
+    let started = tokio::time::Instant::now();
+    let (critical, regular): (Vec<_>, Vec<_>) =
+        host.active_pods().into_iter().partition(|pod| is_critical(pod));
+    let pods = critical.len() + regular.len();
+    tracing::info!(pods, "the host is shutting down; stopping pods");
+    let has_other_node = host.nodes.list("").iter().any(|node| accepts_pods(host, node));
+    let period = host.options().shutdown.regular_period(total);
+    stop_pod_group(host, &regular, period, has_other_node).await;
+    let period = total.saturating_sub(started.elapsed().min(period));
+    stop_pod_group(host, &critical, period, has_other_node).await;
+    let mut changes = host.pods.changes();
+    let wait_for_statuses = async {
+        while host.pods.list("").iter().any(|pod| reports_running(pod)) {
+            if changes.changed().await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(STATUS_TIMEOUT, wait_for_statuses).await.ok();
+    tracing::info!(elapsed = ?started.elapsed(), "pods are stopped; the shutdown continues");
+}
+
+/// Restarts the stopped pods after a shutdown was cancelled.
+pub(super) fn resume_pods(host: &Host) {
+    if host.shutdown().0.swap(false, Ordering::SeqCst) {
+        tracing::info!("the shutdown was cancelled; restarting pods");
+        host.pods.list("").iter().for_each(|pod| host.resume_pod(pod.uid()));
+        host.request_node_status_update();
+    }
+}
+
+async fn stop_pod_group(
+    host: &Host,
+    pods: &[Arc<core::Pod>],
+    period: Duration,
+    has_other_node: bool,
+) {
+    let grace = i64::try_from(period.as_secs()).unwrap_or(i64::MAX).max(1);
+    let mut stops = Vec::new();
+    for pod in pods {
+        stops.push(async move {
+            if restarts_after_boot(&PodModel::new(pod.clone()), has_other_node) {
+                return host.suspend_pod(pod.uid(), grace).await;
+            }
+            let termination = Termination {
+                reason: "Terminated".to_owned(),
+                message: "Pod was terminated in response to imminent node shutdown.".to_owned(),
+                disruption_reason: Some("TerminationByKubelet".to_owned()),
+                grace_seconds: Some(grace),
+            };
+            host.terminate_pod(pod.uid(), termination).await;
+        });
+    }
+    let stopped = futures::future::join_all(stops);
+    if tokio::time::timeout(period + KILL_TIMEOUT, stopped).await.is_err() {
+        tracing::warn!("some pods have not stopped within the shutdown grace period");
+    }
+}
+
+/// Whether a pod stays on this node through a shutdown. A pod that runs to completion is always failed,
+/// because its exit code after SIGTERM could be mistaken for success.
+fn restarts_after_boot(model: &PodModel, has_other_node: bool) -> bool {
+    let can_move = model.pod.controller().is_some_and(|owner| owner.kind != "DaemonSet");
+    static_pods::is_static(&model.pod)
+        || (model.restart_policy() == "Always" && !(can_move && has_other_node))
+}
+
+/// Whether `node` is another node that is ready and schedulable.
+fn accepts_pods(host: &Host, node: &core::Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    node.name() != host.config.name
+        && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
+        && conditions.any(|one| one.type_ == "Ready" && one.status == "True")
+}
+
+fn reports_running(pod: &core::Pod) -> bool {
+    let mut all = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    all.any(|one| one.state.as_ref().is_some_and(|state| state.running.is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_pods_that_can_move_or_that_run_to_completion_are_failed() {
+        for (owner, policy, alone, in_cluster) in [
+            (None, "Always", true, true),
+            (Some("DaemonSet"), "Always", true, true),
+            (Some("ReplicaSet"), "Always", true, false),
+            (Some("Job"), "OnFailure", false, false),
+            (None, "Never", false, false),
+        ] {
+            let reference = |kind: &str| json!([{"apiVersion": "v1", "kind": kind, "name": "o", "uid": "u", "controller": true}]);
+            let pod = json!({"metadata": {"ownerReferences": owner.map(reference)},
+                "spec": {"restartPolicy": policy, "containers": []}});
+            let model = PodModel::new(Arc::new(serde_json::from_value(pod).unwrap()));
+            let found = [false, true].map(|other| restarts_after_boot(&model, other));
+            assert_eq!(found, [alone, in_cluster], "{owner:?} {policy}");
+        }
+    }
+
+    #[test]
+    fn a_shorter_delay_shortens_both_periods() {
+        let period = |total| ShutdownOptions::default().regular_period(Duration::from_secs(total));
+        assert_eq!([150, 30].map(|total| period(total).as_secs_f64().round()), [120.0, 24.0]);
     }
 }

@@ -1,8 +1,8 @@
 //! Reads static pod manifests, and turns their documents into pods for this node.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ fn read_manifest(path: &Path) -> io::Result<String> {
     if !found.is_file() || found.len() > FILE_BYTES_MAX {
         return Err(io::Error::other("not a regular file of at most 1 MiB"));
     }
-    text::read_utf8_or_utf16(File::open(path)?.take(FILE_BYTES_MAX))
+    text::read(path)
 }
 
 /// Parses the pods in a manifest.

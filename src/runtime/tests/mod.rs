@@ -27,6 +27,7 @@ use crate::stdx::clock::{SharedClock, SystemClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
 mod mock_driver;
+mod node_features;
 mod volumes;
 
 /// The kubelet's dependencies, as in-memory fakes.

@@ -1,0 +1,190 @@
+//! Device plugins, with a mock plugin on a Unix socket.
+
+use std::convert::Infallible;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use http_body_util::StreamBody;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::{Frame, Incoming};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::watch;
+use tokio_stream::wrappers::WatchStream;
+
+use super::*;
+use crate::runtime::csi::grpc::{self, encode_frame};
+use crate::runtime::devices::messages::*;
+
+const RESOURCE: &str = "example.com/widget";
+
+/// A plugin with the devices "a", "b" and "c". It prefers "c" and asks for `PreStartContainer`.
+struct MockPlugin {
+    tasks: Tasks,
+    unhealthy: watch::Sender<&'static str>,
+    calls: Mutex<Vec<String>>,
+}
+
+impl MockPlugin {
+    async fn start(node_dir: &Path) -> Arc<Self> {
+        // The kubelet removes the plugins' sockets before it accepts registrations.
+        while register(node_dir, "v0").await.is_err_and(|error| !error.contains("not supported")) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        let socket = node_dir.join("device-plugins/mock.sock");
+        std::fs::remove_file(&socket).ok();
+        let listener = tokio::net::UnixListener::bind(socket).unwrap();
+        let (tasks, unhealthy) = (Tasks::new(), watch::Sender::new(""));
+        let plugin = Arc::new(Self { tasks: tasks.clone(), unhealthy, calls: Mutex::default() });
+        let (shared, stop) = (plugin.clone(), tasks.stop_token());
+        tasks.spawn_once("mock plugin", async move {
+            while let Some(Ok((stream, _))) = stop.run_until_cancelled(listener.accept()).await {
+                let (plugin, stop) = (shared.clone(), stop.clone());
+                let service = hyper::service::service_fn(move |call| plugin.clone().respond(call));
+                let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+                let connection = server.serve_connection(TokioIo::new(stream), service);
+                let serve = async move { drop(stop.run_until_cancelled(connection).await) };
+                shared.tasks.spawn_once("mock call", serve);
+            }
+        });
+        register(node_dir, "v1beta1").await.unwrap();
+        plugin
+    }
+
+    fn count_calls(&self, method: &str) -> usize {
+        self.calls.lock().iter().filter(|name| *name == method).count()
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<http::Response<UnsyncBoxBody<Bytes, Infallible>>, hyper::Error> {
+        let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+        let bytes = request.into_body().collect().await?.to_bytes().slice(5..);
+        self.calls.lock().push(method.clone());
+        let messages = match method.as_str() {
+            "ListAndWatch" => WatchStream::new(self.unhealthy.subscribe()).map(device_list).boxed(),
+            _ => futures::stream::iter([unary_response(&method, bytes)]).boxed(),
+        };
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", 0.into());
+        let frames =
+            messages.map(Frame::data).chain(futures::stream::iter([Frame::trailers(trailers)]));
+        Ok(http::Response::new(StreamBody::new(frames.map(Ok)).boxed_unsync()))
+    }
+}
+
+fn device_list(unhealthy: &'static str) -> Bytes {
+    let device = |id: &str| {
+        let health = if id == unhealthy { "Unhealthy" } else { "Healthy" };
+        DeviceHealth { id: id.into(), health: health.into() }
+    };
+    encode_frame(&DeviceList { devices: ["a", "b", "c"].map(device).into() })
+}
+
+fn unary_response(method: &str, request: Bytes) -> Bytes {
+    match method {
+        "GetDevicePluginOptions" => encode_frame(&PluginOptions {
+            pre_start_required: true,
+            get_preferred_allocation_available: true,
+        }),
+        "GetPreferredAllocation" => {
+            let containers = vec![DeviceIds { ids: vec!["c".into()] }];
+            encode_frame(&DeviceIdsByContainer { containers })
+        }
+        "Allocate" => {
+            let ids = DeviceIdsByContainer::decode(request).unwrap().containers[0].ids.join(",");
+            let node = DeviceNode { host_path: "/dev/null".into(), ..Default::default() };
+            let env = [("WIDGETS".to_owned(), ids)].into();
+            let access = DeviceAccess { env, devices: vec![node], ..Default::default() };
+            encode_frame(&AllocateResponse { containers: vec![access] })
+        }
+        _ => encode_frame(&()),
+    }
+}
+
+async fn register(node_dir: &Path, version: &str) -> Result<(), String> {
+    let (endpoint, resource_name) = ("mock.sock".to_owned(), RESOURCE.to_owned());
+    let request = RegisterRequest { version: version.to_owned(), endpoint, resource_name };
+    let (socket, timeout) = (node_dir.join("device-plugins/kubelet.sock"), Duration::from_secs(20));
+    let response = grpc::call(&socket, "v1beta1.Registration/Register", &request, timeout).await;
+    response.map_err(|error| format!("{error:#}"))
+}
+
+impl Fixture {
+    async fn wait_for_widgets(&self, host: &SharedHost, capacity: &str, allocatable: &str) {
+        // Admission reads the kubelet's cached copy of the Node.
+        self.wait_until(|_| {
+            let node = host.nodes.get("", "n1").map(|node| node.to_value()).unwrap_or_default();
+            node["status"]["capacity"][RESOURCE] == capacity
+                && node["status"]["allocatable"][RESOURCE] == allocatable
+        })
+        .await;
+    }
+
+    /// Returns the devices of the newest container with this name.
+    fn widgets_of(&self, name: &str) -> String {
+        let prefix = format!("k8s_{name}_");
+        let mut containers = self.engine.containers().into_iter();
+        let (_, (spec, _)) = containers.rfind(|(name, _)| name.starts_with(&prefix)).unwrap();
+        spec.env.iter().find_map(|one| one.strip_prefix("WIDGETS=")).unwrap().to_owned()
+    }
+}
+
+fn request_widget(spec: &mut Value) {
+    spec["containers"][0]["resources"] =
+        json!({"limits": {RESOURCE: "1"}, "requests": {RESOURCE: "1"}});
+}
+
+#[tokio::test]
+async fn devices_stay_exclusive_across_restarts_of_containers_the_plugin_and_the_kubelet() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    fixture.wait_for_widgets(&host, "3", "3").await;
+    fixture.run_pod("first", request_widget).await;
+    assert_eq!(fixture.widgets_of("first"), "c");
+    let id = fixture.container_of("first").unwrap();
+    assert_eq!(fixture.engine.container_options(&id).unwrap().devices[0].target, "/dev/null");
+    fixture.engine.exit(&id, 1);
+    fixture.wait_until(|it| it.container_of("first").is_some_and(|new| new != id)).await;
+    assert_eq!(fixture.widgets_of("first"), "c");
+    assert_eq!(["Allocate", "PreStartContainer"].map(|name| plugin.count_calls(name)), [1, 2]);
+    plugin.tasks.shutdown().await;
+    fixture.wait_for_widgets(&host, "3", "0").await;
+    host.tasks.shutdown().await;
+
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    plugin.unhealthy.send_replace("a");
+    fixture.wait_for_widgets(&host, "3", "2").await;
+    fixture.run_pod("second", request_widget).await;
+    assert_eq!(fixture.widgets_of("second"), "b");
+    let rejected = fixture.run_pod("third", request_widget).await;
+    assert_eq!(rejected["status"]["reason"], "UnexpectedAdmissionError");
+    fixture.delete_pod("first", None).await;
+    fixture.wait_until(|_| host.pods.get("default", "first").is_none()).await;
+    fixture.run_pod("fourth", request_widget).await;
+    assert_eq!(fixture.widgets_of("fourth"), "c");
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_container_reuses_the_device_of_its_init_container() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    let _plugin = MockPlugin::start(fixture.dir.path()).await;
+    fixture.wait_for_widgets(&host, "3", "3").await;
+    let (mut spec, mut init) = (pod_spec("main"), pod_spec("init"));
+    request_widget(&mut spec);
+    request_widget(&mut init);
+    spec["initContainers"] = init["containers"].take();
+    fixture.create_pod("web", spec).await;
+    fixture.wait_until(|it| it.container_of("init").is_some()).await;
+    fixture.engine.exit(&fixture.container_of("init").unwrap(), 0);
+    fixture.wait_until(|it| it.container_of("main").is_some()).await;
+    assert_eq!([fixture.widgets_of("init"), fixture.widgets_of("main")], ["c", "c"]);
+    host.tasks.shutdown().await;
+}

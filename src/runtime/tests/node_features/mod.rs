@@ -1,0 +1,49 @@
+//! Tests of eviction, node shutdown, static pods and device plugins in the whole kubelet.
+
+mod devices;
+mod eviction;
+mod shutdown;
+mod static_pods;
+
+use super::*;
+use crate::runtime::options::tests::parse_flags;
+
+impl Fixture {
+    fn with_simulated_clock() -> Self {
+        Self::with_clock(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
+    }
+
+    fn start_node_with_flags(&self, flags: &str) -> SharedHost {
+        let node = self.build_node(&Tasks::new(), self.client.clone());
+        node.set_options(parse_flags(flags).unwrap());
+        let host = node.host.clone();
+        node.start();
+        host
+    }
+
+    /// Creates a pod whose container has the pod's name, and waits until it runs or has failed.
+    async fn run_pod(&self, name: &str, change: impl FnOnce(&mut Value)) -> Value {
+        let mut spec = pod_spec(name);
+        change(&mut spec);
+        self.create_pod(name, spec).await;
+        self.wait_for_pod(name, |pod| matches!(pod_phase(pod), "Running" | "Failed")).await
+    }
+
+    fn container_of(&self, name: &str) -> Option<String> {
+        self.engine.running(&format!("k8s_{name}_"))
+    }
+
+    fn node_status(&self) -> Value {
+        let mut nodes = self.server.all(&core::Node::gvr());
+        nodes.pop().map(|mut node| node["status"].take()).unwrap_or_default()
+    }
+}
+
+fn condition<'a>(status: &'a Value, name: &str) -> &'a Value {
+    let mut conditions = status["conditions"].as_array().into_iter().flatten();
+    conditions.find(|one| one["type"] == name).unwrap_or(&Value::Null)
+}
+
+async fn sleep_seconds(seconds: u64) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+}
