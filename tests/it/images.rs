@@ -190,7 +190,8 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop();
         print_log_on_failure(&self.name, &self.path("log"));
-        self.run(&format!("uninstall --yes --data-dir data --node-name {}", self.name));
+        let flags = "--yes --data-dir data --write-kubeconfig kubeconfig";
+        self.run(&format!("uninstall {flags} --node-name {}", self.name));
         let names = text(&try_docker("images --format {{.Repository}}:{{.Tag}}"));
         let prefix = format!("{}/", self.registry);
         for name in names.lines().filter(|name| name.starts_with(&prefix)) {

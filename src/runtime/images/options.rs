@@ -15,7 +15,7 @@ const LOW_THRESHOLD: u8 = 80;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ImageOptions {
     /// Registry mirrors and credentials, in the format of k3s [default: /etc/clusterd/registries.yaml].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "CLUSTERD_PRIVATE_REGISTRY", value_name = "FILE")]
     pub private_registry: Option<PathBuf>,
     /// Do not fall back to an image's own registry when its mirrors fail.
     #[arg(long)]
