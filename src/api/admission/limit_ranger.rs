@@ -7,6 +7,7 @@ use async_trait::async_trait;
 
 use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::objects::SharedObjects;
+use crate::object::pod_resources::{ResourceField, effective_without_overhead};
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -176,48 +177,6 @@ impl RequestsAndLimits<'_> {
     }
 }
 
-/// Returns a pod's effective requests or limits: the sum of its containers, or the peak during
-/// initialization if that is higher.
-fn pod_resources(pod: &Value, field: &str) -> Amounts {
-    let add = |into: &mut Amounts, more: &Amounts| {
-        for (name, amount) in more {
-            let sum = into.get(name).map_or(*amount, |own| own.plus(amount));
-            into.insert(name.clone(), sum);
-        }
-    };
-    let merge_max = |into: &mut Amounts, other: &Amounts| {
-        for (name, amount) in other {
-            if into.get(name).is_none_or(|own| own < amount) {
-                into.insert(name.clone(), *amount);
-            }
-        }
-    };
-    let mut sum = Amounts::new();
-    for container in list_at_path(pod, &["spec", "containers"]) {
-        add(&mut sum, &quantities_at(container, &["resources", field]));
-    }
-    let (mut sidecars, mut init_peak) = (Amounts::new(), Amounts::new());
-    for container in list_at_path(pod, &["spec", "initContainers"]) {
-        let own = quantities_at(container, &["resources", field]);
-        if meta::text(container, &["restartPolicy"]) == "Always" {
-            add(&mut sum, &own);
-            add(&mut sidecars, &own);
-            merge_max(&mut init_peak, &sidecars);
-        } else {
-            let mut with_sidecars = own;
-            add(&mut with_sidecars, &sidecars);
-            merge_max(&mut init_peak, &with_sidecars);
-        }
-    }
-    merge_max(&mut sum, &init_peak);
-    for (name, amount) in quantities_at(pod, &["spec", "resources", field]) {
-        if name == "cpu" || name == "memory" {
-            sum.insert(name, amount);
-        }
-    }
-    sum
-}
-
 fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<String> {
     let mut errors = Vec::new();
     for item in items {
@@ -245,8 +204,8 @@ fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<Stri
                 }
             }
             "Pod" if !is_claim => {
-                let (requests, limits) =
-                    (pod_resources(object, "requests"), pod_resources(object, "limits"));
+                let [requests, limits] = [ResourceField::Requests, ResourceField::Limits]
+                    .map(|field| effective_without_overhead(&object["spec"], field));
                 RequestsAndLimits { kind, requests, limits }.check_against_limit(item, &mut errors);
             }
             _ => {}
@@ -385,6 +344,9 @@ mod tests {
         sidecar["restartPolicy"] = json!("Always");
         let pod = json!({"spec": {"containers": [container("1"), container("2")],
             "initContainers": [sidecar, container("5")]}});
-        assert_eq!(pod_resources(&pod, "requests")["cpu"], Quantity::from_units(6));
+        assert_eq!(
+            effective_without_overhead(&pod["spec"], ResourceField::Requests)["cpu"],
+            Quantity::from_units(6)
+        );
     }
 }

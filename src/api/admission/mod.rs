@@ -11,6 +11,7 @@ pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
 mod node_taint;
+mod pod_resize;
 mod pod_security;
 pub(crate) mod policy;
 mod priority;
@@ -121,6 +122,7 @@ pub fn plugins(
         Arc::new(certificates::CertificateSigning(authorizer.clone())),
         Arc::new(certificates::CertificateSubjectRestriction),
         Arc::new(ingress_class::DefaultIngressClass::new(objects())),
+        Arc::new(pod_resize::PodResizeValidator(objects())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
 }

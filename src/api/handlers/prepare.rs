@@ -4,7 +4,7 @@
 //! Clients depend on the details of these rules, so they are functions of the old and new object that can
 //! be tested without a store.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use crate::api::kind::Kind;
 use crate::api::metadata;
@@ -206,7 +206,12 @@ fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: 
                 None => drop(meta::remove(new, &["spec", "ephemeralContainers"])),
             }
         }
-        "resize" => keep_only_resize_changes(new, old),
+        // The Pod strategy discards the spec changes that a resize may not make.
+        "resize" => {
+            let spec = new.get("spec").cloned();
+            new.clone_from(old);
+            set_or_remove_field(new, "spec", spec);
+        }
         _ => {}
     }
 }
@@ -228,28 +233,6 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
         "Deployment" => &["labels"],
         "Pod" => &["ownerReferences"],
         _ => &[],
-    }
-}
-
-/// For the pod `resize` subresource, discards all changes except container resources and resize policies.
-fn keep_only_resize_changes(new: &mut Value, old: &Value) {
-    let wanted = std::mem::replace(new, old.clone());
-    for list in ["containers", "initContainers"] {
-        let by_name = |container: &Value| meta::text(container, &["name"]).to_owned();
-        let requested = meta::at(&wanted, &["spec", list]).and_then(Value::as_array);
-        let requested: HashMap<_, _> =
-            requested.into_iter().flatten().map(|one| (by_name(one), one)).collect();
-        let Some(have) = meta::at_mut(new, &["spec"]).and_then(|spec| spec.get_mut(list)) else {
-            continue;
-        };
-        for container in have.as_array_mut().into_iter().flatten() {
-            let requested = requested.get(&by_name(container));
-            for field in ["resources", "resizePolicy"] {
-                if let Some(requested) = requested.and_then(|requested| requested.get(field)) {
-                    container[field] = requested.clone();
-                }
-            }
-        }
     }
 }
 
@@ -355,16 +338,5 @@ mod tests {
         let mut new = json!({"metadata": {"managedFields": [entry("b", "2"), entry("a", "3")]}});
         keep_times_of_unchanged(&mut new, &old);
         assert_eq!(new, old);
-    }
-
-    #[test]
-    fn a_resize_takes_resources_only() {
-        let pod = |image: &str, cpu: &str| {
-            json!({"spec": {"containers": [{"name": "a", "image": image,
-                "resources": {"limits": {"cpu": cpu}}}]}})
-        };
-        let mut new = pod("new", "2");
-        keep_only_resize_changes(&mut new, &pod("old", "1"));
-        assert_eq!(new, pod("old", "2"));
     }
 }

@@ -68,7 +68,6 @@ const NO_INGRESS: &str =
 const NO_NETPOL: &str = "network policies are not enforced yet";
 const NO_CIDR: &str = "cluster IPs are not allocated from additional ServiceCIDRs yet";
 const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
-const NO_RUNTIME: &str = "runtime classes are not honoured yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
 /// Returns the table of built-in kinds, with one row for each kind that is persisted.
@@ -330,8 +329,7 @@ fn scheduling_and_storage() -> Vec<BuiltInKindRow> {
         BuiltInKindRow::new("node.k8s.io", "v1", "RuntimeClass", "runtimeclasses", || {
             Arc::new(node::runtimeclass::RUNTIME_CLASS)
         })
-        .cluster_scoped()
-        .with_no_effect_warning(NO_RUNTIME),
+        .cluster_scoped(),
         dra("DeviceClass", "deviceclasses", || Arc::new(resource::deviceclass::DEVICE_CLASS))
             .cluster_scoped(),
         dra("ResourceClaim", "resourceclaims", || {

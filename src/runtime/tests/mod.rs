@@ -1,6 +1,7 @@
 //! Pod lifecycle tests of the whole kubelet, against the fake engine, network and API server.
 
 mod crash_recovery;
+mod pod_resources;
 mod steady_state;
 
 use std::sync::Arc;

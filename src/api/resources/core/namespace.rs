@@ -90,17 +90,6 @@ impl Strategy for Namespace {
         out
     }
 
-    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        const AUDIT: &str = "pod-security.kubernetes.io/audit";
-        if matches!(meta::text(new, &["metadata", "labels", AUDIT]), "" | "privileged") {
-            return Vec::new();
-        }
-        vec![format!(
-            "metadata.labels[{AUDIT}] has no effect yet: there is no audit log; use \
-             pod-security.kubernetes.io/warn or pod-security.kubernetes.io/enforce"
-        )]
-    }
-
     fn check_name(&self, name: &str) -> Option<String> {
         names::first_validation_error(names::validate_dns_label, name)
     }

@@ -1,7 +1,8 @@
 //! The Pod strategy: defaulting, validation, graceful deletion and field selectors.
 //!
-//! Update and subresource rules are in `update`, and the `kubectl get` columns in `table`.
+//! Update and subresource rules are in `update` and `resize`, and the `kubectl get` columns in `table`.
 
+mod resize;
 mod table;
 mod update;
 
@@ -52,7 +53,7 @@ impl Strategy for Pod {
     fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
         match write.subresource {
             "ephemeralcontainers" => update::prepare_ephemeral_containers(new, old),
-            "resize" => update::prepare_resize(new, old),
+            "resize" => resize::prepare(new, old),
             _ => {}
         }
     }
@@ -86,7 +87,7 @@ impl Strategy for Pod {
         match write.subresource {
             "status" => update::validate_status(new, old),
             "ephemeralcontainers" => update::validate_ephemeral_update(new, old),
-            "resize" => update::validate_resize(new, old),
+            "resize" => resize::validate(new, old),
             _ => update::validate(new, old),
         }
     }

@@ -1,11 +1,13 @@
 //! Resource requests and limits: validation, pod-level defaulting and the QoS class.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 
 use super::super::defaulting::get_or_create_map;
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
+use crate::object::pod_resources::{ResourceField, aggregate_containers};
 use crate::object::quantity::Quantity;
+use crate::object::quota::Amounts;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
@@ -58,7 +60,7 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     }
     validate_requirements(&field, validate_pod_resource_name, out);
     let (requests, limits) = (field.get("requests"), field.get("limits"));
-    let (sums, _) = total_requests_and_limits(spec.value());
+    let sums = aggregate_containers(spec.value(), ResourceField::Requests);
     for (name, amount) in requests.entries() {
         let value = validate::parse_quantity(amount.value());
         if let (Some(sum), Some(value)) = (sums.get(name), value)
@@ -234,60 +236,14 @@ fn validate_pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
     }
 }
 
-type Amounts = BTreeMap<String, Quantity>;
-
-/// Returns a pod's aggregate requests and limits: the sum over regular and sidecar containers, or the
-/// peak while init containers run if that is higher.
-fn total_requests_and_limits(spec: &Value) -> (Amounts, Amounts) {
-    (sum_container_resources(spec, "requests"), sum_container_resources(spec, "limits"))
-}
-
-fn sum_container_resources(spec: &Value, which: &str) -> Amounts {
-    let amounts = |container: &Value| -> Vec<(String, Quantity)> {
-        let map = container.get("resources").and_then(|resources| resources.get(which));
-        map.and_then(Value::as_object)
-            .into_iter()
-            .flatten()
-            .filter_map(|(name, value)| Some((name.clone(), validate::parse_quantity(value)?)))
-            .collect()
-    };
-    let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
-    let add = |sum: &mut Amounts, name: String, amount: Quantity| {
-        let entry = sum.entry(name).or_insert(Quantity::ZERO);
-        *entry = entry.plus(&amount);
-    };
-    let mut sum = Amounts::new();
-    for container in list("containers") {
-        amounts(container).into_iter().for_each(|(name, amount)| add(&mut sum, name, amount));
-    }
-    let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
-    for container in list("initContainers") {
-        let restarts = container.get("restartPolicy").and_then(Value::as_str) == Some("Always");
-        for (name, amount) in amounts(container) {
-            let running = sidecars.get(&name).copied().unwrap_or(Quantity::ZERO);
-            if restarts {
-                add(&mut sum, name.clone(), amount);
-                add(&mut sidecars, name.clone(), amount);
-            }
-            let current = running.plus(&amount);
-            let entry = peak.entry(name).or_insert(current);
-            *entry = (*entry).max(current);
-        }
-    }
-    for (name, amount) in peak {
-        let entry = sum.entry(name).or_insert(amount);
-        *entry = (*entry).max(amount);
-    }
-    sum
-}
-
 /// Defaults pod-level requests from the containers' requests, or else from pod-level limits.
 pub(super) fn default_pod_level(spec: &mut Map) {
     if !spec.get("resources").is_some_and(Value::is_object) {
         return;
     }
     let snapshot = Value::Object(spec.clone());
-    let (container_requests, container_limits) = total_requests_and_limits(&snapshot);
+    let [container_requests, container_limits] = [ResourceField::Requests, ResourceField::Limits]
+        .map(|field| aggregate_containers(&snapshot, field));
     let Some(resources) = get_or_create_map(spec, "resources") else { return };
     let empty = |map: Option<&Value>| map.and_then(Value::as_object).is_none_or(Map::is_empty);
     if empty(resources.get("limits")) && empty(resources.get("requests")) {

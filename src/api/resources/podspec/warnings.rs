@@ -113,6 +113,11 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
     each_container(&spec, |container| {
         warn_resources(container, out);
         warn_duplicate_env(container, out);
+        for rule in container.get("restartPolicyRules").items() {
+            if rule.get("action").str_or_empty() == "RestartAllContainers" {
+                add_field_warning(&rule, "RestartAllContainers has no effect yet", out);
+            }
+        }
     });
     warn_port_conflicts(&spec, out);
     let grace = spec.get("terminationGracePeriodSeconds");

@@ -184,6 +184,11 @@ async fn every_subresource_writes_only_its_own_fields() {
             for path in [own, &["kind"], &["apiVersion"]] {
                 meta::remove(&mut patch, path);
             }
+            if subresource == "resize" {
+                // A resize that adds containers is refused, not ignored.
+                meta::remove(&mut patch, &["spec", "containers"]);
+                meta::remove(&mut patch, &["spec", "initContainers"]);
+            }
             patch["metadata"] = parse_yaml(
                 "{labels: {a: b}, annotations: {a: b}, finalizers: [a.b/c], generation: 9,
                 ownerReferences: [{apiVersion: v1, kind: Pod, name: a, uid: a}],

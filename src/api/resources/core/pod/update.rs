@@ -1,4 +1,4 @@
-//! Validation of Pod updates, including the status, resize and ephemeralcontainers subresources.
+//! Validation of Pod updates, including the status and ephemeralcontainers subresources.
 //!
 //! Like upstream, this reverts the mutable fields to their old values and reports any remaining
 //! difference as a diff.
@@ -8,16 +8,16 @@ use std::collections::{HashMap, HashSet};
 use super::super::super::columns::list_at;
 use super::super::super::diff::unified_diff;
 use super::super::super::field::{Errors, Field};
-use super::super::super::{names, podspec, validate as checks};
+use super::super::super::{names, validate as checks};
 use crate::object::{Value, meta};
 
-const MIRROR: &str = "kubernetes.io/config.mirror";
+pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,\
                          `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to \
                          existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to \
                          be set to 1 if it was previously negative)";
-const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
+pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
 /// Validates an update of the Pod itself, not of a subresource.
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
@@ -229,7 +229,9 @@ pub(super) fn validate_ephemeral_update(new: &Value, old: &Value) -> Errors {
     let root = Field::root(new);
     let spec = root.get("spec");
     let field = spec.get("ephemeralContainers");
-    if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR)) {
+    let is_mirror =
+        meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR));
+    if is_mirror && !field.is_empty() {
         return vec![root.forbidden("static pods do not support ephemeral containers")];
     }
     let by_name: HashMap<_, _> =
@@ -252,103 +254,6 @@ pub(super) fn validate_ephemeral_update(new: &Value, old: &Value) -> Errors {
         }
     }
     out
-}
-
-/// Prepares a `resize` update: discards all spec changes except container resources and resize policies.
-/// If the container names changed, leaves the spec for validation to reject.
-pub(super) fn prepare_resize(new: &mut Value, old: &Value) {
-    let names = |object: &Value, member: &str| -> Vec<String> {
-        let containers = list_at(object, &["spec", member]).iter();
-        containers.map(|container| meta::text(container, &["name"]).to_owned()).collect()
-    };
-    if CONTAINER_LISTS.iter().any(|member| names(new, member) != names(old, member)) {
-        return;
-    }
-    let mut spec = old.get("spec").cloned().unwrap_or_default();
-    for member in CONTAINER_LISTS {
-        let requested = list_at(new, &["spec", member]);
-        let containers = spec.get_mut(member).and_then(Value::as_array_mut);
-        for (container, requested) in containers.into_iter().flatten().zip(requested) {
-            for field in ["resources", "resizePolicy"] {
-                match requested.get(field) {
-                    Some(value) => meta::set(container, &[field], value.clone()),
-                    None => drop(meta::remove(container, &[field])),
-                }
-            }
-        }
-    }
-    meta::set(new, &["spec"], spec);
-}
-
-/// Validates an in-place resize: only CPU and memory may change, and the QoS class must not.
-pub(super) fn validate_resize(new: &Value, old: &Value) -> Errors {
-    let mut out = super::validate(new);
-    let root = Field::root(new);
-    let spec = root.get("spec");
-    if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR)) {
-        return vec![root.forbidden("static pods cannot be resized")];
-    }
-    let class = |object: &Value| {
-        let spec = object.get("spec").unwrap_or(&Value::Null);
-        podspec::resources::quality_of_service(spec)
-    };
-    if class(old) != class(new) {
-        let displayed = meta::text(new, &["status", "qosClass"]);
-        out.push(
-            spec.invalid_with_value(
-                displayed,
-                "Pod QOS Class may not change as a result of resizing",
-            ),
-        );
-    }
-    // A node that supports resizing reports the resources of each running container.
-    let running = list_at(old, &["status", "containerStatuses"]).iter();
-    if running.into_iter().any(|status| {
-        meta::at(status, &["state", "running"]).is_some() && status.get("resources").is_none()
-    }) {
-        out.push(spec.forbidden("Pod running on node without support for resize"));
-    }
-    for member in CONTAINER_LISTS {
-        let (current, before) = (spec.get(member), list_at(old, &["spec", member]));
-        if current.len() != before.len() {
-            out.push(current.forbidden("containers may not be added or removed on resize"));
-            return out;
-        }
-        for (container, before) in current.items().zip(before) {
-            if container.get("name").str_or_empty() != meta::text(before, &["name"]) {
-                out.push(current.forbidden("containers may not be renamed or reordered on resize"));
-                return out;
-            }
-            validate_container_resize(&spec, &container, before, &mut out);
-        }
-    }
-    out
-}
-
-fn validate_container_resize(spec: &Field, container: &Field, before: &Value, out: &mut Errors) {
-    let resources = container.get("resources");
-    for which in ["requests", "limits"] {
-        let current = resources.get(which);
-        let before = meta::at(before, &["resources", which]).and_then(Value::as_object);
-        let removed =
-            before.is_some_and(|before| before.keys().any(|key| !current.map_entry(key).is_set()));
-        if removed {
-            out.push(current.forbidden(format!("resource {which} cannot be removed")));
-        }
-    }
-    let other_than_compute = |container: &Value| {
-        let mut container = container.clone();
-        for which in ["requests", "limits"] {
-            for name in ["cpu", "memory"] {
-                meta::remove(&mut container, &["resources", which, name]);
-            }
-        }
-        meta::remove(&mut container, &["resizePolicy"]);
-        container
-    };
-    if !checks::semantic_eq(&other_than_compute(container.value()), &other_than_compute(before)) {
-        out.push(spec.forbidden("only cpu and memory resources are mutable"));
-    }
 }
 
 /// Prepares a status update. Fields that an older or lagging kubelet omits keep their stored values.
