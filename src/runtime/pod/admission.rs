@@ -13,6 +13,7 @@ use crate::reconcile::predicates::{
     Amounts, amounts, host_ports, node_affinity_matches, pod_requests, untolerated,
 };
 use crate::runtime::Host;
+use crate::runtime::static_pods::is_static;
 
 /// The resources that every node has, in the order in which upstream checks them.
 const STANDARD_RESOURCES: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
@@ -73,7 +74,7 @@ pub(in crate::runtime) fn has_allocatable(node: &core::Node) -> bool {
 pub(in crate::runtime) fn cached_node(host: &Host) -> Arc<core::Node> {
     let known = host.nodes.get("", &host.config.name);
     known.filter(|node| has_allocatable(node)).unwrap_or_else(|| {
-        let allocatable = host.downward_api_node_info().allocatable.into_iter();
+        let allocatable = host.allocatable().into_iter();
         let allocatable = allocatable.map(|(name, amount)| (name, Quantity(amount.to_string())));
         let mut node = core::Node::default();
         node.metadata.name = Some(host.config.name.clone());
@@ -81,11 +82,6 @@ pub(in crate::runtime) fn cached_node(host: &Host) -> Arc<core::Node> {
         node.status.get_or_insert_default().allocatable = Some(allocatable.collect());
         Arc::new(node)
     })
-}
-
-/// Whether a pod comes from a manifest file on this node.
-pub(in crate::runtime) fn is_static(pod: &core::Pod) -> bool {
-    pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
 }
 
 /// Runs upstream's admission predicates, in upstream's order.

@@ -72,6 +72,7 @@ fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Str
         || volume.downward_api.is_some()
         || volume.empty_dir.is_some()
         || volume.host_path.is_some()
+        || volume.image.is_some()
         || crate::runtime::volumes::manager::is_managed(volume);
     if known {
         return None;

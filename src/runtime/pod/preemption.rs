@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::admission::{Shortage, is_static, requests_with_count};
+use super::admission::{Shortage, requests_with_count};
 use super::resources::{SYSTEM_CRITICAL_PRIORITY, qos_class};
 use crate::reconcile::predicates::Amounts;
+use crate::runtime::static_pods::is_static;
 
 fn priority(pod: &core::Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)

@@ -39,7 +39,7 @@ impl Fixture {
         let host = node.host.clone();
         node.start();
         self.wait_until(|_| !host.nodes.is_empty()).await;
-        let memory = host.downward_api_node_info().allocatable["memory"].units() >> 20;
+        let memory = host.allocatable()["memory"].units() >> 20;
         (tasks, host, memory)
     }
 

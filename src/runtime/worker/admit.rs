@@ -74,6 +74,9 @@ impl Worker {
             let message = format!("{field} is not supported by this node");
             return Err(Rejection::new("UnsupportedField", message));
         }
+        if let Some((reason, message)) = self.host.check_node_admission(pod) {
+            return Err(Rejection::new(reason, message));
+        }
         self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
     }
 }

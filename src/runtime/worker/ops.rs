@@ -23,14 +23,16 @@ use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::engine::{Container, ContainerSpec, EngineError, LogQuery, Output, State};
+use crate::runtime::engine::{
+    Container, ContainerOptions, ContainerSpec, EngineError, LogQuery, Output, State,
+};
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::volumes::{self, Volumes};
-use crate::runtime::{Host, SharedHost, cgroups, images, labels};
+use crate::runtime::{Host, SharedHost, cgroups, devices, images, labels, static_pods};
 
 /// Maximum size of a termination message (as upstream).
 const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -184,38 +186,16 @@ impl StartContainerOperation {
             let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
             tokio::fs::remove_file(file).await.ok();
         }
-        let prepare = async {
-            let snapshot =
-                self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
-            let image =
-                images::ensure(&self.host, &self.model, &self.unit, &snapshot.secrets).await;
-            let image = image.map_err(|error| StartError {
-                waiting: error.waiting,
-                retry: error.retry,
-                container: None,
-            })?;
-            Ok((snapshot, image))
-        };
-        let (snapshot, image) = tokio::select! {
-            prepared = prepare => prepared?,
+        let (spec, options) = tokio::select! {
+            built = Box::pin(self.build_container_spec()) => built?,
             // The pod is terminating, so the container is no longer needed.
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        let parts = ContainerInputs {
-            attempt: self.attempt,
-            sandbox: &self.sandbox,
-            image: &image,
-            snapshot: &snapshot,
-            volumes: &self.volumes,
-            target: self.target.as_deref(),
-        };
-        let spec = container_spec::container(&self.host, &self.model, &self.unit, &parts);
-        let spec = spec.map_err(|error| self.config_error(error))?;
         let permit = tokio::select! {
             permit = self.host.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        let id = permit.run(self.create_and_start(&spec)).await?;
+        let id = permit.run(self.create_and_start(&spec, &options)).await?;
         let container = self.inspect_container(&id).await?;
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
         if cgroups::needs_memory_options(&self.host, memory_limit) {
@@ -229,6 +209,43 @@ impl StartContainerOperation {
         self.inspect_container(&id).await
     }
 
+    /// Gets the container's environment, images and devices, and combines them for the engine.
+    async fn build_container_spec(&self) -> Result<(ContainerSpec, ContainerOptions), StartError> {
+        let (host, model, unit) = (&self.host, &self.model, &self.unit);
+        let snapshot =
+            self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
+        let image_error = |error: images::ImageError| StartError {
+            waiting: error.waiting,
+            retry: error.retry,
+            container: None,
+        };
+        let image =
+            images::ensure(host, model, unit, &snapshot.secrets).await.map_err(image_error)?;
+        let image_volumes = images::volumes::ensure(host, model, unit, &snapshot.secrets).await;
+        let mut volumes = image_volumes.map_err(image_error)?;
+        volumes.extend(self.volumes.clone());
+        let inputs = ContainerInputs {
+            attempt: self.attempt,
+            sandbox: &self.sandbox,
+            image: &image,
+            snapshot: &snapshot,
+            volumes: &volumes,
+            target: self.target.as_deref(),
+        };
+        let spec = container_spec::container(host, model, unit, &inputs);
+        let mut spec = spec.map_err(|error| self.config_error(error))?;
+        let plugins = devices::prepare_container(host, model, unit).await;
+        let mut plugins = plugins.map_err(|error| self.create_error(&error))?;
+        // The pod's own variables and mounts take precedence over those of device plugins.
+        plugins.env.append(&mut spec.env);
+        spec.env = plugins.env;
+        plugins.mounts.retain(|mount| spec.mounts.iter().all(|own| own.target != mount.target));
+        spec.mounts.append(&mut plugins.mounts);
+        let devices = host.volume_manager().container_volume_devices(model, unit);
+        plugins.devices.extend(devices.map_err(|error| self.create_error(&error))?);
+        Ok((spec, self.placement.container_options(host, model, plugins.devices)))
+    }
+
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
         self.host.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
@@ -236,14 +253,13 @@ impl StartContainerOperation {
     }
 
     /// Creates and starts the container, and returns its id.
-    async fn create_and_start(&self, spec: &ContainerSpec) -> Result<String, StartError> {
-        let id = match self.create_container(spec).await {
-            Ok(id) => id,
-            Err(error) => {
-                self.record_failure(&error.to_string());
-                return Err(self.retryable_start_error("CreateContainerError", &error.to_string()));
-            }
-        };
+    async fn create_and_start(
+        &self,
+        spec: &ContainerSpec,
+        options: &ContainerOptions,
+    ) -> Result<String, StartError> {
+        let created = self.create_container(spec, options).await;
+        let id = created.map_err(|error| self.create_error(&error.to_string()))?;
         self.record_event("Created", "Container created");
         if let Err(error) = self.host.engine.start(&id).await {
             self.record_failure(&error.to_string());
@@ -257,15 +273,16 @@ impl StartContainerOperation {
         Ok(id)
     }
 
-    async fn create_container(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
-        let devices = self.host.volume_manager().container_volume_devices(&self.model, &self.unit);
-        let devices = devices.map_err(EngineError::Failed)?;
-        let options = self.placement.container_options(&self.host, &self.model, devices);
-        match self.host.engine.create_with_options(spec, &options).await {
+    async fn create_container(
+        &self,
+        spec: &ContainerSpec,
+        options: &ContainerOptions,
+    ) -> Result<String, EngineError> {
+        match self.host.engine.create_with_options(spec, options).await {
             Err(EngineError::Conflict(_)) => {
                 remove_container_attempt(&self.host, &self.model, self.unit.name(), self.attempt)
                     .await?;
-                self.host.engine.create_with_options(spec, &options).await
+                self.host.engine.create_with_options(spec, options).await
             }
             other => other,
         }
@@ -273,10 +290,13 @@ impl StartContainerOperation {
 
     async fn read_container_inputs(&self) -> Result<Snapshot, String> {
         let services = &self.host.services;
-        let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
-        synced.map_err(|_| {
-            "services have not yet been read at least once, cannot construct envvars".to_owned()
-        })?;
+        // A static pod must start without a master.
+        if !static_pods::is_static(&self.model.pod) {
+            let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
+            synced.map_err(|_| {
+                "services have not yet been read at least once, cannot construct envvars".to_owned()
+            })?;
+        }
         let mut found =
             read_env_and_volume_inputs(&self.host, &self.model, &self.addresses).await?;
         found.services = services.list(self.model.pod.namespace());
@@ -336,6 +356,11 @@ impl StartContainerOperation {
             "Failed",
             message,
         );
+    }
+
+    fn create_error(&self, error: &str) -> StartError {
+        self.record_failure(error);
+        self.retryable_start_error("CreateContainerError", error)
     }
 
     fn config_error(&self, error: String) -> StartError {

@@ -70,6 +70,10 @@ impl Worker {
         let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
+        if let Some(pod) = self.host.static_pods().set_status(uid, &new) {
+            self.handle_pod_update(CacheEntry::changed(pod));
+            return true;
+        }
         // Skip a status patch that was already sent for this revision of the pod and changed nothing;
         // resending it would loop forever.
         let last_patch = (self.revision, patch.clone());

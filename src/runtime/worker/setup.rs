@@ -19,11 +19,15 @@ use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
 use crate::runtime::pod::env::Snapshot;
+use crate::runtime::pod::etc_files::Resolver;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::{config_cache, container_spec, etc_files};
 use crate::runtime::volumes::{self, Tokens, Volumes};
 use crate::runtime::{Host, SharedHost, labels};
+
+/// The file in which systemd-resolved lists the name servers that it forwards to.
+const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Reads the current inputs of a pod's environment and volumes, except Services.
 pub(super) async fn read_env_and_volume_inputs(
@@ -192,15 +196,43 @@ async fn write_pod_network_files(
     let domain = &host.config.cluster_domain;
     tokio::fs::create_dir_all(pod_dir).await?;
     let own_hosts = match model.host_network() {
-        true => tokio::fs::read_to_string("/etc/hosts").await.unwrap_or_default(),
+        true => read_host_file("/etc/hosts".into()).await.unwrap_or_default(),
         false => String::new(),
     };
     let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
-    let resolver = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
+    let resolver = read_host_resolv_conf(host, model).await?;
     let resolver = etc_files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
     tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
+}
+
+async fn read_host_file(path: PathBuf) -> std::io::Result<String> {
+    tokio::task::spawn_blocking(move || crate::stdx::text::read(path)).await?
+}
+
+/// Returns the resolver configuration that a pod inherits from the node. A name server on the node's
+/// loopback address is unreachable from the pod network, so the servers behind systemd-resolved replace it,
+/// or else the cluster's DNS server, which forwards to it.
+async fn read_host_resolv_conf(host: &Host, model: &PodModel) -> std::io::Result<String> {
+    match &host.options().resolv_conf {
+        Some(path) if path.as_os_str().is_empty() => return Ok(String::new()),
+        Some(path) => {
+            let describe = |error| std::io::Error::other(format!("{}: {error}", path.display()));
+            return read_host_file(path.clone()).await.map_err(describe);
+        }
+        None => {}
+    }
+    let own = read_host_file("/etc/resolv.conf".into()).await.unwrap_or_default();
+    let resolver = Resolver::parse(&own);
+    if model.host_network() || resolver.is_reachable_from_pods() {
+        return Ok(own);
+    }
+    let resolved = read_host_file(RESOLVED_SERVERS.into()).await.unwrap_or_default();
+    if Resolver::parse(&resolved).is_reachable_from_pods() {
+        return Ok(resolved);
+    }
+    Ok(host.config.cluster_dns.map_or(own, |server| resolver.resolv_conf_with_server(server)))
 }
 
 async fn prepare_volumes(
