@@ -8,11 +8,9 @@ use http::{Method, Request};
 use http_body_util::Full;
 
 use super::output::Output;
-use crate::client::http::Http;
 use crate::ctl::GlobalFlags;
 use crate::membership::encryption::{MasterEncryptionStatus, PATH};
 use crate::object::Value;
-use crate::stdx::tasks::Tasks;
 use serde_json::json;
 
 /// The arguments of `clusterd encryption`.
@@ -37,7 +35,7 @@ enum EncryptionSubcommand {
 /// Runs the subcommand and returns the exit code.
 pub async fn run(options: Command) -> anyhow::Result<i32> {
     let agent = concat!("clusterd-encryption/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&options.global.load_cluster_access()?, agent, Tasks::new())?;
+    let http = options.global.client(agent)?;
     let method =
         if options.action == EncryptionSubcommand::Rotate { Method::POST } else { Method::GET };
     let request = Request::builder().method(method).uri(PATH).body(Full::new(Bytes::new()))?;

@@ -12,12 +12,10 @@ use serde_json::json;
 
 use super::output::Output;
 use crate::api::masters::files::{self, STORE};
-use crate::client::http::Http;
 use crate::ctl::GlobalFlags;
 use crate::membership::endpoints::members::MEMBERS;
 use crate::membership::endpoints::version;
 use crate::object::{Value, meta};
-use crate::stdx::tasks::Tasks;
 use crate::{config, store};
 
 /// The arguments of `clusterd member`.
@@ -99,7 +97,7 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
     };
     let is_version = matches!(options.action, MemberSubcommand::Version { .. });
     let agent = concat!("clusterd-member/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&options.global.load_cluster_access()?, agent, Tasks::new())?;
+    let http = options.global.client(agent)?;
     let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(&body)?.into() };
     let request = Request::builder()
         .method(method)
@@ -274,6 +272,7 @@ fn version_table(response: &Value) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::tasks::Tasks;
 
     /// Returns the data directory of a stopped master.
     async fn stopped_master_data_dir() -> tempfile::TempDir {

@@ -19,7 +19,7 @@ use crate::api::kind::human_duration;
 use crate::backup::format::{Header, Reader, Writer, read_passphrase_file};
 use crate::backup::storage::{Name, OpenedSnapshot, Producer, Storage, open_file};
 use crate::backup::{self, restore};
-use crate::client::http::{Http, status_from_response};
+use crate::client::http::status_from_response;
 use crate::config::LocalPaths;
 use crate::ctl::GlobalFlags;
 use crate::object::Value;
@@ -28,7 +28,6 @@ use crate::roles::process::ShutdownSignals;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
-use crate::stdx::tasks::Tasks;
 use serde_json::json;
 
 /// The arguments of `clusterd snapshot`.
@@ -153,7 +152,7 @@ async fn save(
 ) -> anyhow::Result<()> {
     let passphrase = read_passphrase_file(passphrase_file)?;
     let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
-    let http = Http::new(&global.load_cluster_access()?, agent, Tasks::new())?;
+    let http = global.client(agent)?;
     let path = format!("{}{}", backup::PATH, if stale { "?stale=true" } else { "" });
     let response = http.send(Request::builder().uri(path).body(Full::default())?).await?;
     let code = response.status();

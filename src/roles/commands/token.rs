@@ -21,7 +21,6 @@ use crate::membership::token::{
 };
 use crate::object::{Value, meta, time};
 use crate::stdx::duration;
-use crate::stdx::tasks::Tasks;
 
 /// Default lifetimes of node tokens and master tokens.
 const NODE_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -99,7 +98,7 @@ pub async fn run(options: TokenCommand) -> anyhow::Result<i32> {
         .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
     let cluster = TokenClient {
-        http: Http::new(&access, agent, Tasks::new())?,
+        http: options.global.client(agent)?,
         pin: ca_cert_hash(&authority),
         output: options.output,
     };
