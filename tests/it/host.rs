@@ -176,6 +176,10 @@ fn install_and_uninstall(host: &Host) {
     let check = host.on_host("check", &[]);
     let message = output_text(&check);
     assert!(check.status.success() && message.contains("a server is running"), "{message}");
+    assert!(message.contains("ok    firewall"), "{message}");
+    let pod_cgroups = message.lines().filter_map(|line| line.strip_prefix("  cgroup "));
+    let pod_cgroups: Vec<&Path> = pod_cgroups.map(Path::new).collect();
+    assert!(!pod_cgroups.is_empty(), "{message}");
     let rejected = host.on_host("uninstall", &["--yes"]);
     assert!(!rejected.status.success() && output_text(&rejected).contains("stop it first"));
 
@@ -190,6 +194,7 @@ fn install_and_uninstall(host: &Host) {
     assert!(done.status.success(), "{}", output_text(&done));
     assert_eq!(host.state(), before);
     assert_eq!(cgroups(&containers), Vec::<String>::new());
+    assert!(!pod_cgroups.iter().any(|path| path.exists()), "{pod_cgroups:?}");
     let again = host.on_host("uninstall", &["--yes"]);
     assert!(again.status.success(), "{}", output_text(&again));
 }

@@ -4,11 +4,15 @@
 
 use std::path::{Path, PathBuf};
 
+use super::install;
 use crate::roles::cli::HostOptions;
+use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::images::gc::list_pulled_images;
 use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
+use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
@@ -44,14 +48,12 @@ impl HostInventory {
     /// Inspects the host. The directories in `preserved` are reported as preserved.
     pub(super) async fn inspect_host(options: &HostOptions, preserved: &[PathBuf]) -> Self {
         let mut found = Self::default();
-        let resources = match DockerEngine::new(&options.docker_host) {
-            Ok(engine) => CreatedContainersAndImages::find(&engine, &options.node_name).await,
-            Err(error) => Err(error),
-        };
-        match resources {
-            Ok(resources) => found.lines.extend(resources.lines()),
-            Err(error) => found.unknown.push(format!("containers and images: {error}")),
+        match list_containers_and_images(options).await {
+            Ok(lines) => found.lines.extend(lines),
+            Err(error) => found.unknown.push(format!("containers and images: {error:#}")),
         }
+        let cgroups = cgroups::list_hierarchy(&node_dir(options));
+        found.lines.extend(cgroups.iter().map(|path| format!("cgroup {}", path.display())));
         match cleanup::mounts_below(&options.data_dir) {
             Ok(mounts) => {
                 let preserved: Vec<PathBuf> =
@@ -80,12 +82,13 @@ impl HostInventory {
                 found.lines.push(line);
             }
         }
-        if kubelet_dir::is_mounted(&options.data_dir.join("node")) {
+        if kubelet_dir::is_mounted(&node_dir(options)) {
             found.lines.push(format!("mount {}", kubelet_dir::PATH));
         }
-        if options.write_kubeconfig.exists() {
-            found.lines.push(format!("file {}", options.write_kubeconfig.display()));
-        }
+        let mut files = vec![options.write_kubeconfig.clone(), LOGIND_DROP_IN.into()];
+        files.retain(|file| file.exists());
+        files.extend(install::installed_files(&options.data_dir));
+        found.lines.extend(files.iter().map(|file| format!("file {}", file.display())));
         found
     }
 
@@ -94,6 +97,18 @@ impl HostInventory {
         let unknown = self.unknown.iter().map(|line| format!("  cannot inspect {line}\n"));
         known.chain(unknown).collect()
     }
+}
+
+/// Returns the kubelet's root directory.
+pub(super) fn node_dir(options: &HostOptions) -> PathBuf {
+    options.data_dir.join("node")
+}
+
+async fn list_containers_and_images(options: &HostOptions) -> anyhow::Result<Vec<String>> {
+    let engine = DockerEngine::new(&options.docker_host)?;
+    let mut lines = CreatedContainersAndImages::find(&engine, &options.node_name).await?.lines();
+    lines.extend(list_pulled_images(&engine, &node_dir(options)).await?);
+    Ok(lines)
 }
 
 /// Returns the entries of `dir`, except those in `preserved`.

@@ -7,29 +7,31 @@
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use rustix::mount::UnmountFlags;
 
 use super::host::running_role;
-use super::inventory::{HostInventory, entries_except, preserved_dirs};
+use super::install;
+use super::inventory::{HostInventory, entries_except, node_dir, preserved_dirs};
 use crate::membership::agent;
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{HostOptions, UninstallOptions};
+use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::images::gc::remove_pulled_images;
 use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
+use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
 /// Runs `clusterd uninstall` and returns the exit code.
 pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     let host = &options.host;
-    if let Some(role) = running_role(&host.data_dir)? {
-        anyhow::bail!(
-            "{} is running on {}: stop it first",
-            role.description(),
-            host.data_dir.display()
-        );
+    let has_service = !install::installed_files(&host.data_dir).is_empty();
+    if !has_service {
+        ensure_stopped(&host.data_dir)?;
     }
     check_is_data_dir(&host.data_dir)?;
     let preserved = preserved_dirs(&host.data_dir, options.snapshots, options.volumes);
@@ -39,11 +41,16 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
         return Ok(0);
     }
     println!("To be removed:\n{}{}", before.to_text(), before.preserved_note);
+    if has_service {
+        println!("The systemd service is stopped and disabled first.");
+    }
     if !options.yes && !confirm()? {
         eprintln!("nothing was removed");
         return Ok(EXIT_FAILURE);
     }
-    remove(host, &preserved).await;
+    install::stop_service(&host.data_dir)?;
+    ensure_stopped(&host.data_dir)?;
+    remove(host, &preserved).await?;
     let after = HostInventory::inspect_host(host, &preserved).await;
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
@@ -53,36 +60,51 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     Ok(EXIT_FAILURE)
 }
 
-/// Removes what clusterd has created on the host, printing each error and continuing. The caller lists
-/// what remains.
-async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
-    report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
-    let engine = match DockerEngine::new(&host.docker_host) {
-        Ok(engine) => CreatedContainersAndImages::find(&engine, &host.node_name)
-            .await
-            .map(|resources| (engine, resources)),
-        Err(error) => Err(error),
-    };
-    match engine {
-        Ok((engine, resources)) => {
-            if let Err(error) = resources.remove(&engine).await {
-                eprintln!("containers and images: {error}");
-            }
+fn ensure_stopped(data: &Path) -> anyhow::Result<()> {
+    match running_role(data)? {
+        Some(role) => {
+            anyhow::bail!("{} is running on {}: stop it first", role.description(), data.display())
         }
-        Err(error) => eprintln!("containers and images: {error}"),
+        None => Ok(()),
     }
-    report_error(kubelet_dir::PATH, kubelet_dir::remove(&host.data_dir.join("node")));
+}
+
+async fn remove_containers_and_images(host: &HostOptions) -> anyhow::Result<()> {
+    let engine = DockerEngine::new(&host.docker_host)?;
+    CreatedContainersAndImages::find(&engine, &host.node_name).await?.remove(&engine).await?;
+    remove_pulled_images(&engine, &node_dir(host)).await?;
+    Ok(())
+}
+
+/// Removes what clusterd has created on the host, printing each error and continuing. The caller lists
+/// what remains. Fails only if pods are still running, because the data directory identifies their
+/// cgroups for another attempt.
+async fn remove(host: &HostOptions, preserved: &[PathBuf]) -> anyhow::Result<()> {
+    report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
+    if let Err(error) = remove_containers_and_images(host).await {
+        eprintln!("containers and images: {error:#}");
+    }
+    cgroups::remove_hierarchy(&node_dir(host)).await.context(
+        "cannot remove the pods' cgroups, so the data is kept; check that Docker is running, and \
+         repeat the command",
+    )?;
+    report_error(kubelet_dir::PATH, kubelet_dir::remove(&node_dir(host)));
     report_error("data", remove_data(&host.data_dir, preserved));
     if let Err(error) = net::uninstall() {
         eprintln!("network: {error:#}");
     }
     report_error("kubeconfig", std::fs::remove_file(&host.write_kubeconfig));
+    report_error(LOGIND_DROP_IN, std::fs::remove_file(LOGIND_DROP_IN));
+    if let Err(error) = install::remove_service(&host.data_dir) {
+        eprintln!("systemd service: {error:#}");
+    }
     // Remove the default configuration directory only if it is empty.
     if let Some(parent) = host.write_kubeconfig.parent()
         && parent == Path::new("/etc/clusterd")
     {
         let _ = std::fs::remove_dir(parent);
     }
+    Ok(())
 }
 
 /// Removes the data directory, except the `preserved` subdirectories. If it is a symlink, the link is
