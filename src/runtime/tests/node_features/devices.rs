@@ -144,7 +144,7 @@ async fn devices_stay_exclusive_across_restarts_of_containers_the_plugin_and_the
     let host = fixture.start_node_with_flags("");
     let plugin = MockPlugin::start(fixture.dir.path()).await;
     fixture.wait_for_widgets(&host, "3", "3").await;
-    fixture.run_pod("first", request_widget).await;
+    fixture.start_pod("first", request_widget).await;
     assert_eq!(fixture.widgets_of("first"), "c");
     let id = fixture.container_of("first").unwrap();
     assert_eq!(fixture.engine.container_options(&id).unwrap().devices[0].target, "/dev/null");
@@ -160,13 +160,13 @@ async fn devices_stay_exclusive_across_restarts_of_containers_the_plugin_and_the
     let plugin = MockPlugin::start(fixture.dir.path()).await;
     plugin.unhealthy.send_replace("a");
     fixture.wait_for_widgets(&host, "3", "2").await;
-    fixture.run_pod("second", request_widget).await;
+    fixture.start_pod("second", request_widget).await;
     assert_eq!(fixture.widgets_of("second"), "b");
-    let rejected = fixture.run_pod("third", request_widget).await;
+    let rejected = fixture.start_pod("third", request_widget).await;
     assert_eq!(rejected["status"]["reason"], "UnexpectedAdmissionError");
     fixture.delete_pod("first", None).await;
     fixture.wait_until(|_| host.pods.get("default", "first").is_none()).await;
-    fixture.run_pod("fourth", request_widget).await;
+    fixture.start_pod("fourth", request_widget).await;
     assert_eq!(fixture.widgets_of("fourth"), "c");
     host.tasks.shutdown().await;
 }

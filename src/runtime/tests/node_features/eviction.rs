@@ -15,7 +15,7 @@ async fn disk_pressure_evicts_only_the_largest_pod_and_keeps_new_pods_out() {
     for (name, priority, bytes) in
         [("small", 0, 1), ("big", 0, 2048), ("vital", 2_000_000_000, 4096)]
     {
-        fixture.run_pod(name, |spec| spec["priority"] = json!(priority)).await;
+        fixture.start_pod(name, |spec| spec["priority"] = json!(priority)).await;
         fixture.engine.set_disk_usage(&fixture.container_of(name).unwrap(), bytes);
     }
     set_available(&host, Signal::ImageFs, 49);
@@ -30,7 +30,7 @@ async fn disk_pressure_evicts_only_the_largest_pod_and_keeps_new_pods_out() {
     assert!(fixture.container_of("small").is_some() && fixture.container_of("vital").is_some());
     assert_eq!(fixture.engine.containers().len(), 4, "the evicted pod's containers are removed");
     assert_eq!(condition(&fixture.node_status(), "DiskPressure")["status"], "True");
-    let rejected = fixture.run_pod("late", |_| {}).await;
+    let rejected = fixture.start_pod("late", |_| {}).await;
     assert_eq!(rejected["status"]["reason"], "Evicted");
     assert_eq!(
         rejected["status"]["message"],
@@ -38,7 +38,7 @@ async fn disk_pressure_evicts_only_the_largest_pod_and_keeps_new_pods_out() {
     );
     sleep_seconds(260).await;
     assert_eq!(condition(&fixture.node_status(), "DiskPressure")["status"], "False");
-    assert_eq!(pod_phase(&fixture.run_pod("later", |_| {}).await), "Running");
+    assert_eq!(pod_phase(&fixture.start_pod("later", |_| {}).await), "Running");
     let events = fixture.event_messages();
     for expected in [
         format!("Evicted: {message}"),
@@ -56,7 +56,7 @@ async fn a_soft_threshold_evicts_only_after_its_grace_period() {
     let host = fixture.start_node_with_flags(
         "--eviction-soft pid.available<500 --eviction-soft-grace-period pid.available=1m",
     );
-    fixture.run_pod("web", |_| {}).await;
+    fixture.start_pod("web", |_| {}).await;
     set_available(&host, Signal::Pids, 499);
     sleep_seconds(55).await;
     assert_eq!(condition(&fixture.node_status(), "PIDPressure")["status"], "True");
@@ -74,11 +74,11 @@ async fn only_pods_over_their_storage_limits_are_evicted() {
     let host = fixture.start_node_with_flags("");
     let limit = json!({"limits": {"ephemeral-storage": "1Mi"}});
     for (name, bytes) in [("within", 1 << 20), ("over", (1 << 20) + 1)] {
-        fixture.run_pod(name, |spec| spec["containers"][0]["resources"] = limit.clone()).await;
+        fixture.start_pod(name, |spec| spec["containers"][0]["resources"] = limit.clone()).await;
         fixture.engine.set_disk_usage(&fixture.container_of(name).unwrap(), bytes);
     }
     let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "64Ki"}}]);
-    let pod = fixture.run_pod("volume", |spec| spec["volumes"] = volumes).await;
+    let pod = fixture.start_pod("volume", |spec| spec["volumes"] = volumes).await;
     let file = host.config.pod_dir(meta::uid(&pod)).join("volumes/kubernetes.io~empty-dir/v/data");
     let content: Vec<u8> = (0..128 << 10).map(|_| rand::random()).collect();
     std::fs::write(&file, content).unwrap();

@@ -22,7 +22,7 @@ impl Fixture {
     }
 
     /// Creates a pod whose container has the pod's name, and waits until it runs or has failed.
-    async fn run_pod(&self, name: &str, change: impl FnOnce(&mut Value)) -> Value {
+    async fn start_pod(&self, name: &str, change: impl FnOnce(&mut Value)) -> Value {
         let mut spec = pod_spec(name);
         change(&mut spec);
         self.create_pod(name, spec).await;

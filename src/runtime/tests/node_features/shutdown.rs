@@ -9,10 +9,10 @@ const PERIOD: Duration = Duration::from_secs(150);
 async fn a_bare_pod_survives_a_reboot_and_a_pod_that_runs_to_completion_fails() {
     let fixture = Fixture::with_simulated_clock();
     let host = fixture.start_node_with_flags("");
-    fixture.run_pod("web", |_| {}).await;
-    fixture.run_pod("job", |spec| spec["restartPolicy"] = json!("Never")).await;
+    fixture.start_pod("web", |_| {}).await;
+    fixture.start_pod("job", |spec| spec["restartPolicy"] = json!("Never")).await;
     stop_pods(&host, PERIOD).await;
-    assert_eq!(fixture.run_pod("late", |_| {}).await["status"]["reason"], "NodeShutdown");
+    assert_eq!(fixture.start_pod("late", |_| {}).await["status"]["reason"], "NodeShutdown");
     sleep_seconds(60).await;
     assert_eq!((fixture.container_of("web"), fixture.container_of("job")), (None, None));
     assert_eq!(condition(&fixture.node_status(), "Ready")["message"], "node is shutting down");
@@ -31,7 +31,7 @@ async fn a_bare_pod_survives_a_reboot_and_a_pod_that_runs_to_completion_fails() 
 async fn a_cancelled_shutdown_restarts_the_pods() {
     let fixture = Fixture::with_simulated_clock();
     let host = fixture.start_node_with_flags("");
-    fixture.run_pod("web", |_| {}).await;
+    fixture.start_pod("web", |_| {}).await;
     stop_pods(&host, PERIOD).await;
     assert_eq!(fixture.container_of("web"), None);
     resume_pods(&host);
