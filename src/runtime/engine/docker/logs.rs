@@ -62,9 +62,8 @@ async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64
     while lines > 0 && window <= TAIL_SEARCH_ENTRIES_MAX {
         let options = LogsOptionsBuilder::default().stdout(true).stderr(true).timestamps(true);
         let entries = client.logs(id, Some(options.tail(&window.to_string()).build()));
-        let line_ends = entries.map_ok(|entry| entry.into_bytes().ends_with(b"\n"));
-        let line_ends: Vec<bool> =
-            line_ends.try_collect().await.map_err(convert::to_engine_error)?;
+        let line_ends = entries.map_ok(line_end_flags).map_err(convert::to_engine_error);
+        let line_ends: Vec<bool> = line_ends.try_concat().await?;
         if let Some(entries) = entries_of_last_lines(&line_ends, lines) {
             return Ok(entries);
         }
@@ -74,6 +73,15 @@ async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64
         window *= 4;
     }
     Ok(lines)
+}
+
+/// Returns whether each entry in a chunk ends a line. Only a TTY's chunk can hold several entries.
+fn line_end_flags(chunk: LogOutput) -> Vec<bool> {
+    let chunk = chunk.into_bytes();
+    let inner_bytes = chunk.len() - remove_inner_timestamps(chunk.clone()).len();
+    let mut flags = vec![false; inner_bytes / TIMESTAMP_BYTES];
+    flags.push(chunk.ends_with(b"\n"));
+    flags
 }
 
 /// Counts the entries of the last `lines` lines; `None` if the first of them may start before `line_ends`.
@@ -174,5 +182,8 @@ mod tests {
         let counts = [1, 2, 3].map(|lines| entries_of_last_lines(&line_ends, lines));
         assert_eq!(counts, [Some(1), Some(4), None]);
         assert_eq!(entries_of_last_lines(&[true, false], 1), Some(1));
+        let (first, part) = (timestamp(1), "x".repeat(ENTRY_BYTES_MAX));
+        let message = format!("{first}{part}{first}y\n").into();
+        assert_eq!(line_end_flags(LogOutput::Console { message }), [false, true]);
     }
 }
