@@ -25,8 +25,8 @@ use crate::stdx::tasks::RESTART;
 
 /// Interval between collections (as upstream), while the node has pulled images or image volumes.
 const INTERVAL: Duration = Duration::from_secs(300);
-/// Minimum interval between collections, which pulls and pod deletions also request.
-const INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// The time from a request to the collection. It batches requests, and lets a deleted pod's containers go.
+const DELAY: Duration = Duration::from_secs(10);
 
 /// A pulled image that may be removed.
 struct UnusedImage {
@@ -51,13 +51,13 @@ async fn collect_forever(host: SharedHost) -> Result<()> {
         for result in [has_volumes, has_images] {
             is_idle &= !result.inspect_err(log_failure).unwrap_or(true);
         }
-        if is_idle {
-            host.images.collect.notified().await;
-            continue;
-        }
-        tokio::time::sleep(INTERVAL_MIN).await;
         let requested = host.images.collect.notified();
-        tokio::time::timeout(interval.saturating_sub(INTERVAL_MIN), requested).await.ok();
+        if is_idle {
+            requested.await;
+        } else {
+            tokio::time::timeout(interval.saturating_sub(DELAY), requested).await.ok();
+        }
+        tokio::time::sleep(DELAY).await;
     }
 }
 
