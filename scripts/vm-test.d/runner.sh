@@ -13,10 +13,13 @@ call_in_guest() {
   guest "bash -c '. /opt/vm-test/guest.sh; . /opt/vm-test/scenarios/$1.sh; $2'" </dev/null
 }
 
+# run_scenario SCENARIO INDEX
 run_scenario() {
   "$REUSE" || start_machine
-  tar -C "$PARTS" -c guest.sh scenarios | guest 'mkdir -p /opt/vm-test && tar -C /opt/vm-test -xm'
-  copy_in "$CLUSTERD_DEB" /opt/vm-test/clusterd.deb
+  if ! "$REUSE" || [ "$2" = 0 ]; then
+    tar -C "$PARTS" -c guest.sh scenarios | guest 'mkdir -p /opt/vm-test && tar -C /opt/vm-test -xm'
+    copy_in "$CLUSTERD_DEB" /opt/vm-test/clusterd.deb
+  fi
   [ "$1" != upgrade ] || copy_in "$CLUSTERD_OLD_BIN" /opt/vm-test/previous-release
   call_in_guest "$1" scenario
   if grep -q '^after_reboot()' "$SCENARIOS/$1.sh"; then
@@ -27,7 +30,7 @@ run_scenario() {
 }
 
 run_scenarios() {
-  local names=("$@") scenario began status results=() failed=0
+  local names=("$@") scenario began status results=() failed=0 index=0
   [ $# != 0 ] || mapfile -t names < <(scenario_names)
   for scenario in "${names[@]}"; do
     [ -f "$SCENARIOS/$scenario.sh" ] || fail "no scenario or subcommand $scenario; see scripts/vm-test list"
@@ -50,8 +53,8 @@ run_scenarios() {
     began=$SECONDS
     # Not a condition, in which the subshell would ignore errors.
     set +e
-    (set -e && run_scenario "$scenario")
-    status=$?
+    (set -e && run_scenario "$scenario" "$index")
+    status=$? index=$((index + 1))
     set -e
     if [ $status = 0 ]; then
       results+=("ok       $scenario ($((SECONDS - began)) s)")
