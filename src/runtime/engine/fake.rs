@@ -491,7 +491,12 @@ impl Engine for FakeEngine {
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
-        Ok(self.lock_state_if_reachable()?.images.values().cloned().collect())
+        let mut by_id = BTreeMap::<String, Image>::new();
+        for (tag, image) in &self.lock_state_if_reachable()?.images {
+            let untagged = Image { tags: Vec::new(), ..image.clone() };
+            by_id.entry(image.id.clone()).or_insert(untagged).tags.push(tag.clone());
+        }
+        Ok(by_id.into_values().collect())
     }
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
