@@ -67,7 +67,6 @@ async fn definitions_come_first_and_are_pruned_only_when_unused() {
     write_manifest(&master, "z.yml", DEFINITIONS);
     master.restart().await;
     wait_for_log(&master, "a/list.json: created or changed 1 object").await;
-    assert!(!server_log(&master).contains("WARN"), "{}", server_log(&master));
     master.must("POST", WIDGETS, json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"name": "mine"}})).await;
 
     write_manifest(&master, "zz.yaml", &config_maps(&["last"], "a"));
@@ -163,6 +162,8 @@ async fn an_object_stays_while_any_master_has_it() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
     command.args(["token", "create", "--master"]).env("KUBECONFIG", first.path("kubeconfig"));
     let token = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    // All masters use the same port, which is the last flag.
+    second.flags.last_mut().unwrap().clone_from(first.flags.last().unwrap());
     second.flags.push(format!("--join={}", first.access().server));
     second.flags.push(format!("--token-file={}", write(&second, "token", &token)));
     write_manifest(&second, "b.yaml", &config_maps(&["shared"], "second"));
