@@ -106,3 +106,20 @@ fn ufw_gets_its_own_commands_and_closed_ports_are_a_warning() {
     assert!(finding.starts_with("warn  firewall    ufw blocks 6443/tcp"), "{finding}");
     assert_eq!(commands, ports);
 }
+
+#[test]
+fn firewalld_ports_are_opened_in_the_zone_of_the_uplink() {
+    let Some(node) = Node::new() else { return };
+    let (host, outside) = (&node.host.space, Namespace::new().unwrap());
+    link(host, &outside);
+    let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/net/firewalld.nft");
+    assert!(host.run(move || Command::new("nft").args(["-f", rules]).status()).unwrap().success());
+    let expected = [
+        "firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16",
+        "firewall-cmd --permanent --zone=trusted --add-source=10.43.0.0/16",
+        "firewall-cmd --permanent --zone=work --add-port=6443/tcp",
+        "firewall-cmd --permanent --zone=work --add-port=10250/tcp",
+        "firewall-cmd --reload",
+    ];
+    assert_eq!(check(host).1, expected);
+}
