@@ -69,19 +69,20 @@ pub fn write(path: &Path, kubeconfig: &Kubeconfig) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::pki::{Leaf, tests::temporary_pki};
     use crate::object::schema::decode::yaml_documents;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn the_file_is_yaml_that_names_server_and_user() {
-        let dir = tempfile::tempdir().unwrap();
+        let (dir, _, pki) = temporary_pki();
         let path = dir.path().join("etc/kubeconfig.yaml");
         let kubeconfig = Kubeconfig {
             server: "https://127.0.0.1:6443".to_owned(),
             masters: ["https://10.0.0.1:6443", "https://10.0.0.2:6443"].map(str::to_owned).into(),
-            ca_pem: "CA".to_owned(),
+            ca_pem: pki.ca().pem().to_owned(),
             user: "admin".to_owned(),
-            identity: Identity { certificate_pem: "C".to_owned(), key_pem: "K".to_owned() },
+            identity: pki.identity(Leaf::Admin).unwrap(),
         };
         write(&path, &kubeconfig).unwrap();
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -89,7 +90,8 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap();
         let value = yaml_documents(text.as_bytes()).unwrap().remove(0);
         assert_eq!(value["clusters"][0]["cluster"]["server"], "https://127.0.0.1:6443");
-        assert_eq!(value["users"][0]["user"]["client-key-data"], "Sw==");
+        let key = STANDARD.encode(&kubeconfig.identity.key_pem);
+        assert_eq!(value["users"][0]["user"]["client-key-data"], key);
         assert_eq!(value["current-context"], "clusterd");
         let access = crate::client::kubeconfig::load(&path, None).unwrap();
         assert_eq!(access.server, kubeconfig.server);
