@@ -1,6 +1,6 @@
 //! Pulls an image: from each mirror and then from its own registry, with each login that applies.
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use super::credentials::{self, Login};
 use super::records::CompletedPull;
@@ -74,6 +74,8 @@ pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
 }
 
 async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Vec<PullSource>> {
+    // Docker would look for the repository "sha256" on Docker Hub.
+    ensure!(!name.starts_with("sha256:"), "an image id cannot be pulled: use a tag or a digest");
     let registries = read_registries(host).await?;
     let node_dir = host.config.data_dir.clone();
     let node_logins =
