@@ -110,7 +110,10 @@ impl AuditRecord {
         if records_body && let Ok(format) = negotiate::content(reply.headers()) {
             self.details.lock().response_body = Some((format, Vec::new()));
         }
-        if records_body || self.request.long_running {
+        if reply.status() == http::StatusCode::SWITCHING_PROTOCOLS {
+            // The listener keeps the record until the upgraded connection closes.
+            reply.extensions_mut().insert(self);
+        } else if records_body || self.request.long_running {
             let body = std::mem::take(reply.body_mut());
             *reply.body_mut() = AuditedBody { body, record: self }.boxed_unsync();
         }
@@ -235,7 +238,7 @@ pub(crate) async fn with_record<T>(
     }
 }
 
-/// Returns the record of the current request. The request's last event waits until it is dropped.
+/// Returns the record of the current request, if the server has an audit log.
 pub(crate) fn current_record() -> Option<Arc<AuditRecord>> {
     CURRENT.try_with(Arc::clone).ok()
 }

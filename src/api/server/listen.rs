@@ -5,7 +5,7 @@
 //! key and the authenticators verify the issuer, so a bad certificate gets a 401 Status.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,9 +17,11 @@ use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::io::InspectReader;
 
 use super::Api;
 use super::drain::RequestBodyDrainer;
+use crate::api::audit::AuditRecord;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
@@ -109,13 +111,22 @@ pub async fn connection(
 ) {
     let peer = Arc::new(Peer { address, certificates });
     let stop = api.tasks.stop_token();
+    // An upgraded request, such as exec, is complete when whoever took over the stream drops it.
+    let upgraded = Arc::new(OnceLock::<Arc<AuditRecord>>::new());
+    let owned_by_stream = upgraded.clone();
+    let stream = InspectReader::new(stream, move |_: &[u8]| {
+        let _record = &owned_by_stream;
+    });
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (api, peer) = (api.clone(), peer.clone());
+        let (api, peer, upgraded) = (api.clone(), peer.clone(), upgraded.clone());
         async move {
             let mut request =
                 request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
             let drain = RequestBodyDrainer::track(&mut request);
             let mut reply = chain::handle(api, peer, request).await;
+            if let Some(record) = reply.extensions_mut().remove::<Arc<AuditRecord>>() {
+                upgraded.get_or_init(|| record);
+            }
             if let Some(drain) = drain {
                 drain.discard_unread_body(&mut reply).await;
             }

@@ -316,10 +316,7 @@ async fn send_upstream_request(
 /// Copies bytes in both directions between two upgraded connections until they close.
 pub(crate) fn copy_upgraded_streams(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     let stop = api.tasks.stop_token();
-    let audit_record = crate::api::audit::current_record();
     let copy = async move {
-        // The request is complete when its streams close.
-        let _audit_record = audit_record;
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
         let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
         tokio::select! {
