@@ -44,8 +44,9 @@ const KEYS: &[(&str, &str)] = &[
         "datastore-endpoint datastore-cafile datastore-certfile datastore-keyfile kine-tls etcd-arg",
         "remove it: the store is built in; add masters with join",
     ),
+    ("enable-pprof", "remove it: there is no profiling endpoint"),
     (
-        "etcd-expose-metrics supervisor-metrics enable-pprof",
+        "etcd-expose-metrics supervisor-metrics",
         "remove it: the metrics are at /metrics on the API port",
     ),
     ("cluster-reset", "run `clusterd member recover`"),
@@ -67,7 +68,7 @@ const KEYS: &[(&str, &str)] = &[
     ),
     ("pause-image system-default-registry", "remove it: clusterd pulls no images of its own"),
     (
-        "embedded-registry disable-default-registry-endpoint airgap-extra-registry \
+        "embedded-registry airgap-extra-registry \
          image-credential-provider-bin-dir image-credential-provider-config",
         "use private-registry for mirrors and credentials, or images/ in the data directory",
     ),
