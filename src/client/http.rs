@@ -71,6 +71,8 @@ impl Http {
         let mut roots = trusted_roots(access)?;
         if access.authority.is_empty() {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        } else if roots.is_empty() {
+            anyhow::bail!("the kubeconfig's certificate-authority is not in PEM format");
         }
         let http = Self::with_roots(access, roots.clone(), user_agent, Tasks::new(), on_warning)?;
         let refresher = source.map(|source| Arc::new(CredentialRefresher::new(source, roots)));

@@ -231,11 +231,7 @@ impl NamedEntry<'_> {
         } else {
             return Ok(None);
         };
-        let pem = to_utf8(&bytes).into_owned();
-        match pem.windows(10).any(|window| window == b"-----BEGIN") {
-            true => Ok(Some(pem)),
-            false => Err(self.error(format!("{field} is not in PEM format"))),
-        }
+        Ok(Some(to_utf8(&bytes).into_owned()))
     }
 }
 
@@ -341,7 +337,7 @@ mod tests {
             (json!({"proxy-url": "http://proxy"}), json!({}), "proxy-url is not supported"),
             (json!({"insecure-skip-tls-verify": true}), json!({}), "insecure-skip-tls-verify"),
             (json!({"server": "https://a/k8s/clusters/c"}), json!({}), "with a path"),
-            (json!({"certificate-authority-data": "AAAA"}), json!({}), "not in PEM"),
+            (json!({"certificate-authority-data": "?"}), json!({}), "not valid base64"),
             (json!({}), json!({"auth-provider": {"name": "oidc"}}), "use an exec plugin"),
             (json!({}), json!({"client-key-data": STANDARD.encode("-----BEGIN")}), "needs both"),
             (json!({}), json!({"exec": {"command": "a"}}), "user \"u\": exec: apiVersion"),

@@ -144,10 +144,12 @@ impl Node {
                 Self::Map(pairs) => {
                     form = Form::Pairs;
                     for (key, value) in pairs {
+                        // YAML reads an unquoted `prefix=oidc:` as a map, but the colon is part of it.
+                        let separator = if key.contains('=') { ':' } else { '=' };
                         items.push(match value {
-                            Self::Null => format!("{key}="),
-                            Self::Boolean(value) => format!("{key}={value}"),
-                            Self::Scalar(text) => format!("{key}={text}"),
+                            Self::Null => format!("{key}{separator}"),
+                            Self::Boolean(value) => format!("{key}{separator}{value}"),
+                            Self::Scalar(text) => format!("{key}{separator}{text}"),
                             Self::List(_) | Self::Map(_) => return (Vec::new(), Form::Nested),
                         });
                     }
@@ -272,6 +274,8 @@ mod tests {
             read(&path),
             ["a: 0644", &format!("b: {list}"), "c: ", "d: e=1.0", &format!("f: {list}")]
         );
+        std::fs::write(&path, "a:\n- prefix=oidc:\n- b=c: NoSchedule\n").unwrap();
+        assert_eq!(read(&path), ["a: prefix=oidc: b=c:NoSchedule"]);
         for empty in ["", "# nothing\n", "---\n"] {
             std::fs::write(&path, empty).unwrap();
             assert!(read(&path).is_empty());

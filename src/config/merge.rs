@@ -121,7 +121,8 @@ impl Merged {
                 return;
             };
             // Upstream's flags for lists of pairs, such as `eviction-hard`, accumulate when repeated.
-            let repeats_pairs = earlier_key == key && values.iter().all(|it| it.contains(['=', '<']));
+            let repeats_pairs =
+                earlier_key == key && values.iter().all(|it| it.contains(['=', '<']));
             if repeats_pairs || flags.get(name).is_some_and(flags::is_repeatable) {
                 earlier.values.extend(values);
                 return;

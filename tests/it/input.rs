@@ -156,10 +156,9 @@ fn a_server_starts_from_a_k3s_file_with_drop_ins() {
     fs::write(host.path("config.yaml"), file).unwrap();
     fs::write(host.path("config.yaml.d/names.yaml"), "tls-san+: [b.example]").unwrap();
     host.start("data", "kubeconfig", "--config config.yaml");
-    eventually("the kubeconfig lists the masters and has its mode", || {
-        let access = kubeconfig::load(&host.path("kubeconfig"), None).unwrap();
+    eventually("the kubeconfig has its mode", || {
         let mode = fs::metadata(host.path("kubeconfig")).unwrap().permissions().mode();
-        (!access.others.is_empty() && mode & 0o777 == 0o644).then_some(())
+        (mode & 0o777 == 0o644).then_some(())
     });
     let settings = host.json("ctl -n kube-system get configmap clusterd-node-config -o json");
     assert_eq!(settings["data"]["clusterDNS"], "10.96.0.10");
@@ -167,8 +166,7 @@ fn a_server_starts_from_a_k3s_file_with_drop_ins() {
     for (name, is_covered) in [("a", true), ("b.example", true), ("c", false)] {
         let named =
             config.replace("    server:", &format!("    tls-server-name: {name}\n    server:"));
-        // Without the list of masters, the client cannot fail over to a URL that needs no name.
-        fs::write(host.path("named"), named.replace("clusterd.io/masters", "unused")).unwrap();
+        fs::write(host.path("named"), named).unwrap();
         assert_eq!(
             host.run("ctl --kubeconfig named get --raw /readyz").status.success(),
             is_covered

@@ -130,18 +130,32 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         Err(error) if name == "agent" && !merged.settings.contains_key("join") => {
             return Err(error.into());
         }
-        Err(error) => return Err(merged.with_origins(flag_conflict(&error)).into()),
+        Err(error) => {
+            let error = flag_conflict(&error, name, &merged.to_arguments(&flags));
+            return Err(merged.with_origins(error).into());
+        }
     };
     let cli = Cli::from_arg_matches(&matches)?;
     validate(&cli.command, &mut merged.warnings).map_err(|error| merged.with_origins(error))?;
     Ok(ParsedCommand { cli, merged: Some(merged) })
 }
 
-/// Converts the parser's message about flags that require or exclude each other.
-fn flag_conflict(error: &clap::Error) -> config::Error {
-    let text = error.to_string();
-    let cause = text.split("\n\n").next().unwrap_or_default();
-    config::Error::Value(cause.trim_start_matches("error: ").to_owned())
+/// Converts the parser's message about flags that require or exclude each other. That message does not say
+/// which flag has the requirement, so each of `arguments` is parsed alone to find it.
+fn flag_conflict(error: &clap::Error, command: &str, arguments: &[String]) -> config::Error {
+    let cause = |error: &clap::Error| {
+        let text = error.to_string();
+        text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+    };
+    let (mut root, mut message) = (Cli::command(), cause(error));
+    let requiring = arguments.iter().find(|argument| {
+        let alone = root.try_get_matches_from_mut(["clusterd", command, argument.as_str()]);
+        alone.is_err_and(|error| cause(&error) == message)
+    });
+    if let Some(flag) = requiring.and_then(|argument| argument.split('=').next()) {
+        message += &format!("\n  (required by {flag})");
+    }
+    config::Error::Value(message)
 }
 
 /// Collects the flags from the command line and the environment as text. `arguments` starts with the

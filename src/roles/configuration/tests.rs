@@ -115,6 +115,7 @@ fn refusals_name_the_file_the_key_and_the_cause() {
         ("https_port: 1", "did you mean \"https-port\""),
         ("nodeName: a", "did you mean \"node-name\""),
         ("https-port: 1\nhttps-listen-port: 2", "keep one"),
+        ("kube-apiserver-arg: [audit-log-path=-]", "--audit-policy-file"),
         ("etcd-s3-bucket: b", "etcd-s3: true"),
     ] {
         let (error, key) = (refusal("server", file), file.split(':').next().unwrap());
