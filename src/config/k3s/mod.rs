@@ -160,7 +160,11 @@ fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
         .own
         .names()
         .filter(|name| !general.contains(name) && kubelet.contains(name) == is_kubelet);
-    let mut known: Vec<(&str, &str)> = same_name.map(|name| (name, name)).collect();
+    let mut known: Vec<(&str, &str)> = Vec::new();
+    for name in same_name {
+        let aliases = role.own.get(name).and_then(clap::Arg::get_all_aliases).unwrap_or_default();
+        known.extend(aliases.into_iter().chain([name]).map(|upstream| (upstream, name)));
+    }
     known.extend_from_slice(renamed);
     for argument in entry.items.iter().filter(|argument| !argument.is_empty()) {
         let argument = argument.trim().trim_start_matches('-');

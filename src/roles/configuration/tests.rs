@@ -173,6 +173,15 @@ fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
 }
 
 #[test]
+fn kubelet_arguments_set_the_flags_with_that_name_or_alias() {
+    let file =
+        "kubelet-arg: [max-pods=1, minimum-image-ttl-duration=1h]\nkubelet-arg+: max-pods=200";
+    let kubelet = server_flags(file, &[]).additional.kubelet;
+    assert_eq!((kubelet.max_pods, kubelet.images.image_minimum_gc_age.as_secs()), (200, 3600));
+    assert!(refusal("server", "kube-apiserver-arg: max-pods=1").contains("not supported"));
+}
+
+#[test]
 fn one_message_lists_every_unsupported_key_without_its_value() {
     let file = "token: hidden\ndatastore-endpoint: mysql://a:hidden@b\nflannel-iface: eth1\n\
                 kubelet-arg: [config=hidden, feature-gates=A=true]\nhttps-port: none\nwhatever: hidden";
