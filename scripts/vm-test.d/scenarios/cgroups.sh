@@ -9,7 +9,7 @@ container_cgroup() {
 }
 
 scenario() {
-  local cgroup allocatable
+  local cgroup allocatable pods best_effort
   install_server
   create_pod guaranteed "$IDLE" '' 'resources: {limits: {cpu: 500m, memory: 64Mi}}'
   create_pod best-effort "$IDLE"
@@ -18,14 +18,15 @@ scenario() {
   wait_for_pod guaranteed
   wait_for_pod best-effort
 
+  pods=$(echo /sys/fs/cgroup/kubepods*.slice)
+  best_effort=$(echo "$pods"/*-besteffort.slice)
   cgroup=$(container_cgroup guaranteed)
   expect "the container's limits" "$(cat "$cgroup"/{memory.max,cpu.max,memory.oom.group} | xargs)" '67108864 50000 100000 1'
   expect "the pod's limits" "$(cat "$cgroup"/../{memory.max,cpu.max} | xargs)" '67108864 50000 100000'
-  expect "a Guaranteed pod's parent" "$(realpath "$cgroup/../..")" /sys/fs/cgroup/kubepods.slice
-  expect "a BestEffort pod's parent" "$(realpath "$(container_cgroup best-effort)/../..")" \
-    /sys/fs/cgroup/kubepods.slice/kubepods-besteffort.slice
-  expect "the weight of BestEffort pods" "$(cat /sys/fs/cgroup/kubepods.slice/kubepods-besteffort.slice/cpu.weight)" 1
-  allocatable=$(cat /sys/fs/cgroup/kubepods.slice/memory.max)
+  expect "a Guaranteed pod's parent" "$(realpath "$cgroup/../..")" "$pods"
+  expect "a BestEffort pod's parent" "$(realpath "$(container_cgroup best-effort)/../..")" "$best_effort"
+  expect "the weight of BestEffort pods" "$(cat "$best_effort/cpu.weight")" 1
+  allocatable=$(cat "$pods/memory.max")
   [[ $allocatable =~ ^[0-9]+$ ]] || fail "all pods together have no memory limit"
 
   eventually "an OOM kill fails the pod" has_pod_field oom .status.phase Failed
@@ -36,7 +37,7 @@ scenario() {
   eventually "a resize reaches the cgroup" grep -x 100663296 "$cgroup/memory.max"
   systemctl daemon-reload
   expect "the limits survive a reload of systemd" \
-    "$(cat "$cgroup"/{,../}memory.max /sys/fs/cgroup/kubepods.slice/memory.max | xargs)" "100663296 100663296 $allocatable"
+    "$(cat "$cgroup"/{,../}memory.max "$pods/memory.max" | xargs)" "100663296 100663296 $allocatable"
   ctl delete pod guaranteed best-effort oom >/dev/null
   eventually "the pod's cgroup is removed" test ! -e "$(dirname "$cgroup")"
 }

@@ -6,6 +6,7 @@ scenario() {
   systemctl start firewalld
   install_server
   clusterd check >check.out || true
+  grep firewall check.out
   printed_commands '^firewall-cmd ' check.out | tee /dev/stderr | bash -e
   firewall-cmd --reload
   expect_open_network

@@ -2,6 +2,8 @@
 # shellcheck shell=bash
 
 scenario() {
+  # The rules of ufw itself cannot be loaded by nft.
+  ufw disable >/dev/null
   install_server
   deploy_sample
   { echo 'flush ruleset' && nft list ruleset 2>/dev/null; } >saved.nft

@@ -240,7 +240,7 @@ fn next_steps(role: &RoleOptions) -> String {
          export KUBECONFIG={}\n    \
          clusterd sample | clusterd ctl apply -f -\n    \
          clusterd ctl rollout status deployment/sample\n    \
-         curl http://$(clusterd ctl get service sample -o 'jsonpath={{.spec.clusterIP}}')/\n\
+         curl -sS http://$(clusterd ctl get service sample -o 'jsonpath={{.spec.clusterIP}}')/\n\
          To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
          clusterd install agent --join {url} --token-file token\n\
          {logs}",
