@@ -102,6 +102,9 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let (client, informers, clock) = (options.client, &options.informers, options.clock);
     let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
     let path = flags.pod_manifest_path.clone();
+    if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
+        tracing::warn!(path = %path.display(), "--pod-manifest-path does not exist yet");
+    }
     let path = path.unwrap_or_else(|| options.data_dir.join(static_pods::DIRECTORY));
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
     node.set_options(flags);
