@@ -119,18 +119,17 @@ impl CgroupManager {
 
     async fn detect_hierarchy(&self, host: &Host, root: &Root) -> anyhow::Result<()> {
         let features = host.engine.features().await?;
-        *self.hierarchy.write() = None;
         self.is_driver_known.store(true, Ordering::SeqCst);
-        let driver = match features.cgroup_driver.as_str() {
-            "" => return Ok(()),
-            "cgroupfs" => Driver::Cgroupfs,
-            "systemd" => Driver::Systemd,
-            other => anyhow::bail!("Docker's cgroup driver is {other:?}"),
-        };
         let name = root.name.clone();
-        let found = tokio::task::spawn_blocking(move || Hierarchy::new(&name, driver)).await??;
-        *self.hierarchy.write() = Some(found);
-        Ok(())
+        let detect = move || match features.cgroup_driver.as_str() {
+            "" => Ok(None),
+            "cgroupfs" => Hierarchy::new(&name, Driver::Cgroupfs).map(Some),
+            "systemd" => Hierarchy::new(&name, Driver::Systemd).map(Some),
+            other => Err(anyhow::anyhow!("Docker's cgroup driver is {other:?}")),
+        };
+        let found = tokio::task::spawn_blocking(detect).await?;
+        *self.hierarchy.write() = found.as_ref().ok().cloned().flatten();
+        found.map(drop)
     }
 
     /// Creates or updates a pod's cgroup. Returns the cgroup parent for the pod's containers, or `None`
