@@ -107,13 +107,6 @@ fn validate_init_container(container: &Field, before: &Value, out: &mut Errors) 
         let detail = "only cpu and memory resources for init or sidecar containers are mutable";
         out.push(container.forbidden(detail));
     }
-    let policies = list_at(container.value(), &["resizePolicy"]);
-    let restarts = policies.iter().any(|policy| policy["restartPolicy"] == "RestartContainer");
-    if restarts && before["restartPolicy"] != "Always" && container.value() != before {
-        out.push(container.forbidden(
-            "non-sidecar init containers with a resize policy of RestartContainer cannot be resized",
-        ));
-    }
 }
 
 fn validate_none_removed(owner: &Field, before: &Value, subject: &str, out: &mut Errors) {
@@ -148,10 +141,7 @@ mod tests {
     fn stored_pod() -> Value {
         let resources = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}});
         let container = |name| json!({"name": name, "image": "i:1", "resources": resources});
-        let mut init = container("init");
-        init["resizePolicy"] =
-            json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
-        let spec = json!({"containers": [container("a")], "initContainers": [init],
+        let spec = json!({"containers": [container("a")], "initContainers": [container("init")],
             "resources": {"requests": {"cpu": "3"}, "limits": {"cpu": "4"}}});
         prepared_for_create(
             &Pod,
@@ -180,12 +170,12 @@ mod tests {
         for (pointer, value, error) in [
             (
                 "/containers/0/resources/limits",
-                storage,
+                storage.clone(),
                 "only cpu and memory resources are mutable",
             ),
             ("/containers/0/resources/limits", json!({}), "resource limits cannot be removed"),
             ("/containers/0/name", json!("b"), "may not be renamed or reordered"),
-            ("/initContainers/0/resources/limits/cpu", json!("3"), "non-sidecar init containers"),
+            ("/initContainers/0/resources/limits", storage, "init or sidecar containers"),
             ("/resources/limits", json!({}), "pod-level resource limits cannot be removed"),
             ("/resources/limits/cpu", json!("1"), "less than or equal to pod limits"),
         ] {
