@@ -1,7 +1,7 @@
 # Helpers for the scenarios, which run as root in the virtual machine. Sourced, never run.
 # shellcheck shell=bash
 set -eEuo pipefail
-trap 'echo "FAILED at ${BASH_SOURCE[0]:-}:$LINENO: $BASH_COMMAND" >&2' ERR
+trap '[ $BASH_SUBSHELL != 0 ] || echo "FAILED at ${BASH_SOURCE[0]:-}:$LINENO: $BASH_COMMAND" >&2' ERR
 cd /root
 
 PACKAGE=/opt/vm-test/clusterd.deb
