@@ -18,7 +18,7 @@ use super::authn::{ANONYMOUS, MASTERS};
 use super::context::Attributes;
 use super::objects::SharedObjects;
 use crate::object::selector::parse_fields;
-use crate::object::{Gvr, Status};
+use crate::object::Status;
 use crate::stdx::tasks::Tasks;
 
 /// An authorizer's decision, with its reason.
@@ -150,7 +150,7 @@ pub mod tests {
         name: &str,
     ) -> Attributes {
         Attributes {
-            gvr: Some(Gvr::new(group, "v1", resource)),
+            gvr: Some(crate::object::Gvr::new(group, "v1", resource)),
             subresource: subresource.to_owned(),
             namespace: namespace.to_owned(),
             name: name.to_owned(),
