@@ -23,7 +23,7 @@
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
 //! | L5 | [`controllers`] | the controller manager: one file or folder per controller |
 //! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
-//! | L5 | [`runtime`] | the kubelet: pod workers on Docker, volumes, exec, metrics |
+//! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |
 //! | L5 | [`net`] | pod network, routes between nodes, Service proxy in nftables, DNS |
 //! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
 //! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
@@ -83,6 +83,9 @@
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
 //!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
+//! - **Audit**: each request has an `api::audit` record, which handlers and admission reach through a
+//!   task-local variable. Events are redacted and written on a blocking thread.
+//! - **Manifests**: every master applies and prunes its own `manifests/` (`controllers::manifests`).
 //! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
 //!
 //! # Where to add things
