@@ -71,8 +71,9 @@ pub enum ProxyMode {
 /// The configuration of `clusterd server`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
 pub struct Server {
-    /// Join the cluster at this URL as an additional master, such as https://10.0.0.1:6443. Required only
-    /// once; later it helps to find the other masters if all their addresses have changed
+    /// URL of an existing master, such as https://10.0.0.1:6443, to join its cluster as an additional
+    /// master. Required only on the first start; later it is a fallback if all known master addresses
+    /// have changed
     #[arg(long, value_name = "URL", env = "CLUSTERD_JOIN")]
     pub join: Option<String>,
     /// File with a master join token, or - for standard input; alternatively set $CLUSTERD_TOKEN
@@ -96,7 +97,7 @@ pub struct Server {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "CLUSTERD_HTTPS_PORT", default_value_t = 6443)]
     pub https_port: u16,
-    /// Port of the kubelet API (metrics, logs, exec), published in the Node object; 0 opens none
+    /// Port of the kubelet API (metrics, logs, exec), published in the Node object; 0 disables the port
     #[arg(long, value_name = "PORT", default_value_t = KUBELET_PORT)]
     pub kubelet_port: u16,
     /// Additional host name or IP address for the serving certificate (comma-separated or repeated)

@@ -165,7 +165,7 @@ async fn take_and_save_snapshot(
     let txn = Txn::new(Keyspace::Internal).then(Op::put(LAST_SNAPSHOT_KEY, record)).in_term(term);
     // The snapshot exists now, so later errors must not cause a retry.
     if let Err(error) = source.store.txn(txn).await {
-        tracing::warn!(%name, %error, "failed to record the snapshot time");
+        tracing::warn!(%name, %error, "failed to write the last-snapshot time to the datastore");
     }
     match plan.storage.prune(plan.keep, Some(&name)).await {
         Ok(deleted) => {

@@ -16,9 +16,10 @@ use super::storage::Storage;
 use crate::api::pki::{read_secret, write_secret};
 use crate::stdx::{aead, ids};
 
-/// The directory of these snapshots within the data directory.
+/// The subdirectory of the data directory that holds pre-upgrade snapshots.
 const DIR: &str = "upgrade-snapshots";
-/// The generated passphrase within the data directory, for masters that have no passphrase configured.
+/// The path of the generated snapshot passphrase, relative to the data directory. It is used if no
+/// passphrase is configured.
 const GENERATED_PASSPHRASE: &str = "pki/snapshot-passphrase";
 /// The file in the data directory that identifies the executable that last ran on it.
 const LAST_EXECUTABLE: &str = "last-executable";
@@ -47,8 +48,8 @@ pub(crate) struct UpgradeSnapshots {
 }
 
 impl UpgradeSnapshots {
-    /// Saves this master's local state if another executable ran on it last. It needs no quorum. Call it
-    /// before anything writes to the store.
+    /// Takes a snapshot of this master's local state if the clusterd executable has changed since the
+    /// last start. Needs no quorum. Must be called before any write to the store.
     pub(crate) async fn save_if_executable_changed(&self) -> anyhow::Result<()> {
         if read_secret(&self.data_dir.join(LAST_EXECUTABLE))? == Some(executable_id()?) {
             return Ok(());

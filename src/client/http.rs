@@ -60,8 +60,8 @@ impl Http {
         Self::with_roots(access, trusted_roots(access)?, user_agent, tasks, on_warning)
     }
 
-    /// Creates the client of a command. It takes new credentials from `source`. As in kubectl, it trusts
-    /// the system's CAs if the kubeconfig names none.
+    /// Creates the API client of a CLI command, which refreshes its credentials from `source`. As in
+    /// kubectl, it trusts the system's CAs if the kubeconfig names none.
     pub(crate) fn for_command(
         access: &Access,
         source: Option<CredentialSource>,
@@ -122,7 +122,7 @@ impl Http {
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
         let response = match &self.refresher {
-            // The box keeps this rare case out of the size of every request's future.
+            // Box the rarely used credential refresh, to keep every request's future small.
             Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
             None => self.inner.send(request).await?,
         };
@@ -132,8 +132,8 @@ impl Http {
         Ok(response)
     }
 
-    /// Sends a request with valid credentials. A server has not executed a request that it answers with
-    /// 401, so that request is sent once more if new credentials differ.
+    /// Sends a request, refreshing expired credentials first. After a 401, which means that the request
+    /// was not executed, retries once if a refresh yields different credentials.
     async fn send_with_refresh(
         &self,
         refresher: &CredentialRefresher,
@@ -209,7 +209,7 @@ pub(super) fn tls_config_with_roots(
         Some((chain, key)) => {
             let chain =
                 CertificateDer::pem_slice_iter(chain).collect::<std::result::Result<_, _>>();
-            // The parser's error can quote the key.
+            // Discard the PEM parser's error, which could quote the private key.
             let key = PrivateKeyDer::from_pem_slice(key).ok();
             let key = key.context("the client key is not an unencrypted key in PEM format")?;
             builder.with_client_auth_cert(chain?, key).context("invalid client certificate")?

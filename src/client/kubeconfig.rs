@@ -78,9 +78,10 @@ const UNSUPPORTED: [(&str, &str); 5] = [
     ("proxy-url", "connect directly, or use kubectl"),
 ];
 
-/// One or more kubeconfig files. As in kubectl, the first file that has a name or a field wins.
+/// One or more merged kubeconfig files. As in kubectl, the first file that defines an entry or field
+/// wins.
 pub(crate) struct KubeconfigFiles {
-    /// The paths and contents. There is at least one.
+    /// The path and content of each kubeconfig file. Never empty.
     files: Vec<(PathBuf, Value)>,
 }
 
@@ -88,7 +89,7 @@ pub(crate) struct KubeconfigFiles {
 struct NamedEntry<'a> {
     fields: &'a Value,
     path: &'a Path,
-    /// The entry for messages, such as `user "admin"`.
+    /// How error messages name this kubeconfig entry, such as `user "admin"`.
     label: String,
 }
 

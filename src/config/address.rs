@@ -76,7 +76,8 @@ fn has_external_link() -> bool {
         .any(|(name, _)| is_external_link(name.trim()))
 }
 
-/// Calls `find` until it succeeds. Only a service waits: someone at a terminal gets the answer at once.
+/// Retries `find` until it succeeds or times out. Retries only when clusterd runs as a service; an
+/// interactive run tries once.
 async fn wait_for<T: Send + 'static>(
     what: &str,
     find: impl Fn() -> Option<T> + Clone + Send + 'static,
@@ -109,7 +110,7 @@ async fn require_local(flag: &str, ip: IpAddr) -> Result<(), Error> {
     })
 }
 
-/// Finds the address by `preferred`, the default route or an external link, in this order.
+/// Chooses the node IP: from `preferred`, else the default route, else an external network interface.
 async fn choose(preferred: impl Fn() -> Option<IpAddr> + Clone + Send + 'static) -> IpAddr {
     let find = move || match preferred().or_else(on_default_route) {
         Some(ip) => Some((ip, true)),
@@ -138,7 +139,7 @@ pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), 
         require_local("--bind-address", ip).await?;
     }
     let node_ip = match server.node_ip {
-        // Without a node the address is only advertised, so it may be that of a NAT gateway.
+        // With `--disable-agent` the IP is only advertised, so it may be a NAT gateway's.
         Some(ip) if server.disable_agent => ip,
         Some(ip) => require_local("--node-ip", ip).await.map(|()| ip)?,
         None => {

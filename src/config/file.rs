@@ -11,7 +11,7 @@ use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Vi
 
 use super::{Error, yaml_deserializer};
 
-/// How a key's value was written.
+/// The YAML shape of a value in the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// An unquoted `true` or `false`.
@@ -32,7 +32,7 @@ pub(crate) struct Entry {
     pub(super) form: Form,
     /// The last file that set the key.
     pub(super) path: PathBuf,
-    /// The position of that file in reading order.
+    /// The index of the file that last set the key, in the order in which configuration files are read.
     pub(super) file_index: usize,
 }
 

@@ -1,5 +1,5 @@
-//! A command's flags, and the conversion of values as people write them into what the flags' parsers
-//! expect.
+//! Inspects a command's flags, and normalizes user-written values into the form that clap's parsers
+//! accept.
 
 use std::any::TypeId;
 use std::error::Error as _;
@@ -102,7 +102,7 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
     }
     let trimmed = value.trim();
     let value = match flag.get_long().unwrap_or_default() {
-        // For upstream's components, the unspecified address selects the default.
+        // As in upstream Kubernetes, an empty address or 0.0.0.0 selects the default.
         "node-ip" | "advertise-address" if ["", "0.0.0.0"].contains(&trimmed) => return Ok(None),
         "join" | "node-name" | "snapshot-dir" | "snapshot-schedule" if trimmed.is_empty() => {
             return Ok(None);

@@ -21,7 +21,7 @@ pub(crate) const VERBOSITY: &str = "verbose";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     CommandLine,
-    /// Nowhere: the value is a default that depends on another flag.
+    /// The flag was not set; its default was derived from another flag.
     Derived,
     /// In the environment variable with this name.
     Environment(String),
@@ -57,7 +57,8 @@ pub(crate) struct Merged {
     problems: Vec<Problem>,
 }
 
-/// The flags of the role that reads a configuration file, and those of the other role.
+/// The flags of the command (server or agent) that reads the configuration file, and those of the other
+/// one.
 pub(crate) struct RoleFlags {
     pub own: Flags,
     pub other: Flags,
@@ -109,7 +110,8 @@ impl Merged {
         }
     }
 
-    /// Sets the flag `name` on behalf of a key, unless the command line or a later file sets it.
+    /// Sets the flag `name` from a configuration file key, unless the command line or a later file sets
+    /// it.
     pub(super) fn set(&mut self, name: &str, values: Vec<String>, entry: &Entry, flags: &Flags) {
         if values.is_empty() {
             return;
@@ -271,7 +273,7 @@ impl Merged {
         keys
     }
 
-    /// Adds to an error where the flags that it names were set, unless that is the command line.
+    /// Adds to a configuration error the file or environment variable that set each flag it mentions.
     pub(crate) fn with_origins(&self, error: Error) -> Error {
         let Error::Value(mut message) = error else { return error };
         let words = message.split(|letter: char| !letter.is_alphanumeric() && letter != '-');

@@ -10,7 +10,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The built-in load balancer's service account, which is also its field manager.
 pub(super) const ACCOUNT: &str = "service-controller";
 
-/// Withdraws the addresses once. Those of another load balancer stay.
+/// Removes the built-in load balancer's ingress IPs from Service statuses, once. Ingress IPs of other
+/// load balancers are kept.
 pub(super) fn start(client: SharedClient, tasks: &Tasks) {
     tasks.spawn_loop("load balancer cleanup", RESTART, move || {
         let client = client.clone();

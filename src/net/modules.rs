@@ -6,7 +6,7 @@ use super::netlink::{Result, Socket};
 use super::nft::{Expr, Hook, Transaction, register};
 use super::proxy::kernel::PROBE_TABLE;
 
-/// A module with a rule that needs it.
+/// A kernel module's name, and an nftables rule that loads only if the module is available.
 type Probe = (&'static str, fn(&mut Expr<'_>));
 
 /// The modules without which Services do not work.
@@ -27,7 +27,7 @@ const SOCKET: Probe = ("nft_socket", |rule| _ = rule.has_local_socket());
 /// The names of the missing modules.
 pub(crate) struct MissingModules {
     pub(crate) required: Vec<&'static str>,
-    /// Those that only a cluster of several nodes needs.
+    /// The missing kernel modules that only a multi-node cluster needs.
     pub(crate) for_several_nodes: Vec<&'static str>,
 }
 

@@ -41,7 +41,7 @@ fn merge_max(into: &mut Amounts, other: Amounts) {
     }
 }
 
-/// Returns the most that containers, given in start order, need at the same time.
+/// Returns the peak concurrent requests or limits of a pod's containers, which are given in start order.
 pub(crate) fn peak_of_containers(containers: impl Iterator<Item = ContainerAmounts>) -> Amounts {
     let (mut running, mut init_peak) = (Amounts::new(), Amounts::new());
     for ContainerAmounts { runs_to_completion, mut amounts } in containers {
@@ -107,8 +107,8 @@ pub(crate) fn effective_without_overhead(spec: &Value, field: ResourceField) -> 
     total
 }
 
-/// Returns what a Pod holds or is about to get, with overhead. A resize that lowers an amount releases it
-/// only once the node has applied the change.
+/// Returns the requests or limits reserved for a Pod, including overhead. An in-place resize that lowers
+/// a value releases it only once the kubelet has applied the change.
 pub(crate) fn reserved_amounts(pod: &Value, field: ResourceField) -> Amounts {
     let (spec, status) = (&pod["spec"], &pod["status"]);
     let is_infeasible = items(status, "conditions")

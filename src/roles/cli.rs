@@ -58,10 +58,10 @@ pub enum Command {
 /// The flags of `clusterd agent`.
 #[derive(Args, Clone, Debug)]
 pub struct AgentOptions {
-    /// The flags that are part of the public configuration type.
+    /// The agent flags that are defined in the public [`Agent`] struct.
     #[command(flatten)]
     pub options: Agent,
-    /// Port on which collectors scrape this node's metrics; 0 opens none
+    /// Port of the kubelet API, for scraping this node's metrics; 0 disables the port
     #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
     pub kubelet_port: u16,
     #[command(flatten)]
@@ -98,7 +98,7 @@ pub struct HostOptions {
     #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG",
           default_value = config::KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// Consider only this node's containers, if several nodes share the Docker daemon
+    /// Only include the containers of the node with this name, if several nodes share the Docker daemon
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub node_name: String,
     /// Pod network backend
@@ -110,8 +110,8 @@ pub struct HostOptions {
     /// IP address of this node
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
     pub node_ip: Option<IpAddr>,
-    /// The server's or agent's configuration file, which sets the flags that are not given
-    /// [default: /etc/clusterd/config.yaml]
+    /// Configuration file of the server or agent; command-line flags override it [default:
+    /// /etc/clusterd/config.yaml]
     #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
     pub config: Option<PathBuf>,
 }
@@ -119,7 +119,7 @@ pub struct HostOptions {
 /// The flags of `clusterd server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerOptions {
-    /// The flags that are part of the public configuration type.
+    /// The server flags that are defined in the public [`Server`] struct.
     #[command(flatten)]
     pub options: Server,
     #[command(flatten)]

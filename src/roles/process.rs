@@ -10,7 +10,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 const DESCRIPTORS: u64 = 1_000_000;
 /// The kubelet's `oom_score_adj`, which is below that of every pod.
 const OOM_SCORE: &str = "-999";
-/// How often systemd is told that startup continues. Each message asks for three times as long.
+/// How often the systemd start timeout is extended during startup. Each extension is three times this
+/// interval.
 const START_EXTENSION_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Whether systemd has been told that the service is ready or stopping.
@@ -41,7 +42,7 @@ pub fn lower_oom_score() {
     }
 }
 
-/// Runs `service`, and keeps systemd from ending it while it starts: it may have to wait for a quorum or a
+/// Runs `service`, and extends systemd's start timeout until it is ready: it may wait for a quorum or a
 /// master for as long as other machines are down.
 pub async fn extend_start_timeout_during<T>(service: impl Future<Output = T>) -> T {
     let mut service = std::pin::pin!(service);

@@ -156,7 +156,7 @@ impl Store {
         self.members().ids().map(supported).min().unwrap_or(INITIAL)
     }
 
-    /// Makes this member act as a release that supports `version`.
+    /// Overrides the newest cluster version that this member supports, to simulate another release.
     #[cfg(test)]
     pub(crate) fn set_supported_version(&self, version: u32) {
         self.shared.supported_version.store(version, Ordering::Relaxed);

@@ -22,14 +22,14 @@ const TRUNCATED: &str = "audit.k8s.io/truncated";
 /// The annotation with the authorizer's decision: "allow" or "forbid".
 const DECISION: &str = "authorization.k8s.io/decision";
 
-/// What is known about a request before it is authenticated.
+/// The audit event fields that are known before the request is authenticated.
 #[derive(Debug, Default)]
 pub(crate) struct AuditedRequest {
     pub(crate) audit_id: String,
     /// The path and query.
     pub(crate) uri: String,
     pub(crate) route: Route,
-    /// The addresses that the client claims to forward for, followed by its own.
+    /// The client IPs from the `X-Forwarded-For` and `X-Real-Ip` headers, then the connection's peer IP.
     pub(crate) source_ips: Vec<IpAddr>,
     pub(crate) user_agent: String,
     pub(crate) long_running: bool,
@@ -50,7 +50,7 @@ pub(super) enum RequestBody {
     Options(Vec<u8>),
 }
 
-/// What is learned about a request while it is served.
+/// The audit event fields that are collected while the request is served.
 #[derive(Clone, Default)]
 pub(super) struct Details {
     pub(super) user: Option<User>,
@@ -113,7 +113,7 @@ impl Details {
     }
 }
 
-/// One stage of one request.
+/// An audit event: one request at one audit stage, such as `ResponseComplete`.
 pub(super) struct Event {
     pub(super) request: Arc<AuditedRequest>,
     pub(super) level: Level,

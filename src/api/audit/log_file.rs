@@ -50,7 +50,7 @@ impl LogFile {
         &self.path
     }
 
-    /// Follows what an external tool such as logrotate did to the file.
+    /// Reopens the audit log if an external tool such as logrotate has moved the file.
     pub(super) fn reopen_if_moved(&mut self) -> io::Result<()> {
         if self.size.is_none() {
             return Ok(());
@@ -84,7 +84,7 @@ impl LogFile {
         let written = self.file.write_all(line);
         match (&written, &mut self.size) {
             (Ok(()), Some(size)) => *size += length,
-            // The error of the write is the one to report.
+            // Remove the partial line. Report the write error, even if truncating fails too.
             (Err(_), Some(size)) => drop(self.file.set_len(*size)),
             (_, None) => {}
         }

@@ -32,7 +32,8 @@ use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::Tasks;
 
 const QUEUED_EVENTS_MAX: usize = 10_000;
-/// The limit of the request and response bodies in the queue. Above it, events are queued without them.
+/// Maximum total size of the request and response bodies in the audit event queue. Above it, events are
+/// queued without bodies.
 const QUEUED_BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BATCH_EVENTS_MAX: usize = 400;
 
@@ -155,7 +156,7 @@ impl Writer {
             let path = self.file.path().display();
             tracing::warn!(%path, "dropping audit events: {cause}");
         } else if self.is_dropping && !is_dropping {
-            tracing::info!(dropped, "writing all audit events again");
+            tracing::info!(dropped, "audit log recovered; no longer dropping events");
         }
         self.is_dropping = is_dropping;
     }

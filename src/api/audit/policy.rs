@@ -32,7 +32,7 @@ pub(crate) struct AuditPolicy {
     rules: Vec<Rule>,
 }
 
-/// What the policy says to record of one request.
+/// The audit policy's decision on what to record for one request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecordingOptions {
     pub(super) level: Level,

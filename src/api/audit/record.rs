@@ -22,9 +22,9 @@ use crate::api::negotiate::{self, Format};
 use crate::client::{List, User};
 use crate::object::{Status, Value, meta};
 
-/// A longer response body is left out of the event.
+/// Maximum size of a response body in an audit event. A larger body is omitted.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The limit of the annotations that admission adds to one event.
+/// Maximum total size of the annotations that admission adds to one audit event.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
 tokio::task_local! {
@@ -61,7 +61,7 @@ impl AuditRecord {
     pub(crate) fn record_authentication(&self, user: Option<&User>) {
         self.options.get_or_init(|| self.log.policy.evaluate(&self.request, user));
         match user {
-            // As upstream, a failed authentication has only this stage.
+            // As upstream, a failed authentication is logged only at `ResponseStarted`.
             None => drop(self.final_stage.set(Stage::ResponseStarted)),
             Some(user) if self.records(Level::Metadata) => {
                 self.details.lock().user = Some(user.clone());
@@ -71,7 +71,7 @@ impl AuditRecord {
         }
     }
 
-    /// Records the user that the request runs as, if that is not the authenticated one.
+    /// Records the impersonated user, if the request uses impersonation.
     pub(crate) fn record_effective_user(&self, user: &User) {
         let mut details = self.details.lock();
         if details.user.as_ref().is_some_and(|authenticated| authenticated != user) {
@@ -227,7 +227,7 @@ impl http_body::Body for AuditedBody {
     }
 }
 
-/// Runs a request's handler with `record` as the current record.
+/// Runs a request's handler with `record` as the task-local audit record.
 pub(crate) async fn with_record<T>(
     record: Option<&Arc<AuditRecord>>,
     handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
@@ -238,7 +238,7 @@ pub(crate) async fn with_record<T>(
     }
 }
 
-/// Returns the record of the current request, if the server has an audit log.
+/// Returns the current request's audit record, if the server has an audit log.
 pub(crate) fn current_record() -> Option<Arc<AuditRecord>> {
     CURRENT.try_with(Arc::clone).ok()
 }
@@ -278,7 +278,8 @@ pub(crate) fn record_request_options(options: impl FnOnce() -> Value) {
     }
 }
 
-/// Adds an annotation whose value cannot quote a Secret to the current request.
+/// Adds an audit annotation to the current request. The value is not redacted, so it must not contain
+/// Secret data.
 pub(crate) fn annotate(key: &str, value: impl FnOnce() -> String) {
     if let Some(record) = record_at_level(Level::Metadata) {
         record.add_annotation(key, value());
@@ -294,8 +295,8 @@ pub(crate) fn annotate_unless_secret(key: &str, value: &str) {
     }
 }
 
-/// Like [`annotate_unless_secret`], for a value that holds parts of the object and so needs the level
-/// Request.
+/// Like [`annotate_unless_secret`], for an audit annotation that contains parts of the request object. It
+/// is recorded only at audit level `Request` or higher.
 pub(crate) fn annotate_with_request_data(key: &str, value: impl FnOnce() -> String) {
     if record_at_level(Level::Request).is_some() {
         annotate_unless_secret(key, &value());

@@ -1,4 +1,4 @@
-//! Describes an HTTP request to the audit log.
+//! Extracts the audit ID, source IPs and other audit event fields from an HTTP request.
 
 use std::net::IpAddr;
 use std::sync::Arc;

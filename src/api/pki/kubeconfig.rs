@@ -55,7 +55,7 @@ pub fn write(path: &Path, kubeconfig: &Kubeconfig) -> Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty())
         && !parent.exists()
     {
-        // The file's own mode decides who may read it.
+        // The directory is world-readable; the kubeconfig's own mode restricts access.
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(parent);
         created.map_err(|source| Error::File { path: parent.to_owned(), source })?;
     }

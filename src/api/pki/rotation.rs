@@ -63,7 +63,7 @@ mod tests {
         let dir = dir.path().join("pki");
         std::fs::write(dir.join("admin.crt"), "text").unwrap();
         assert_eq!(rotate_leaves(&dir, clock.now()).unwrap(), ["admin"]);
-        // As after a crash between the two writes.
+        // Simulate a crash between writing a key and writing its certificate.
         let key = KeyPair::generate().unwrap().serialize_pem();
         std::fs::write(dir.join("apiserver.key"), key).unwrap();
         assert_eq!(pki.renew().unwrap(), ["apiserver", "admin"]);

@@ -111,7 +111,7 @@ pub async fn connection(
 ) {
     let peer = Arc::new(Peer { address, certificates });
     let stop = api.tasks.stop_token();
-    // An upgraded request, such as exec, is complete when whoever took over the stream drops it.
+    // An upgraded request, such as exec, is audited as complete when its stream is dropped.
     let upgraded = Arc::new(OnceLock::<Arc<AuditRecord>>::new());
     let owned_by_stream = upgraded.clone();
     let stream = InspectReader::new(stream, move |_: &[u8]| {

@@ -25,7 +25,7 @@ pub(super) fn load(
             })?
         }
     };
-    // Both are sent in HTTP headers.
+    // The access key ID and the session token must be valid in HTTP headers.
     let mut bytes = found.key_id.bytes().chain(found.token.iter().flat_map(|token| token.bytes()));
     ensure!(
         bytes.all(|byte| byte.is_ascii_graphic()),

@@ -35,9 +35,9 @@ use super::storage::{OpenedSnapshot, Producer};
 const PART_BYTES: usize = 5 * 1024 * 1024;
 /// Maximum number of pages in a list. A page has up to 1,000 objects.
 const LIST_PAGES_MAX: usize = 1000;
-/// How often a request is repeated after a server error, throttling or a broken connection.
+/// Maximum number of retries of an S3 request after a server error, throttling or a broken connection.
 const RETRIES_MAX: usize = 6;
-/// The time after a request's first attempt at which it is no longer repeated.
+/// How long an S3 request may be retried, measured from its first attempt.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Timeout for aborting incomplete uploads, which must not hold up a shutdown.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,9 +48,9 @@ const INCOMPLETE_UPLOADS_MAX: usize = 16;
 #[derive(Clone)]
 pub struct Bucket {
     location: Arc<Location>,
-    /// How long the server may send nothing before a request is repeated.
+    /// How long the S3 server may send nothing before the request is retried.
     stall_timeout: Duration,
-    /// The delay before the first repetition of a request. Later delays grow.
+    /// The initial backoff before an S3 request is retried.
     first_retry_delay: Duration,
     /// The keys and IDs of the multipart uploads that failed or were cancelled.
     incomplete_uploads: Arc<Mutex<Vec<(Key, String)>>>,
@@ -96,10 +96,10 @@ impl Bucket {
             .with_retry(retry)
             .with_region(region)
             .with_bucket_name(name)
-            // This option makes it use the endpoint as it is, without appending the bucket name.
+            // With this option, `object_store` does not append the bucket name to the endpoint.
             .with_virtual_hosted_style_request(true)
             .with_endpoint(url)
-            // Not every server has the DeleteObjects operation.
+            // Some S3-compatible servers lack the bulk DeleteObjects operation.
             .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
         Ok(builder.build()?)
     }
@@ -108,7 +108,7 @@ impl Bucket {
         Ok(Key::parse(format!("{}{name}", self.location.prefix))?)
     }
 
-    /// Describes a failed request by its root cause. The outer errors only repeat that.
+    /// Reports a failed S3 request by its root cause only, because the wrapping errors repeat it.
     fn request_error(&self, action: &str, error: &object_store::Error) -> anyhow::Error {
         let cause = anyhow::Chain::new(error).last().map(ToString::to_string).unwrap_or_default();
         let cause = cause.trim_start_matches("Server returned non-2xx status code: ");

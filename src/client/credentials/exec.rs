@@ -35,7 +35,7 @@ pub(crate) struct ExecPlugin {
     environment: Vec<(String, String)>,
     install_hint: String,
     interactive_mode: InteractiveMode,
-    /// What the plugin is told about the cluster, with `provideClusterInfo`.
+    /// The cluster information passed to the exec plugin if `provideClusterInfo` is set.
     cluster: Option<Value>,
 }
 
@@ -116,7 +116,7 @@ impl ExecPlugin {
         }
     }
 
-    /// The errors never quote the output, which may contain a secret.
+    /// Parses the plugin's `ExecCredential`. Errors never quote the output, which may contain a secret.
     fn parse_output(&self, output: &[u8]) -> anyhow::Result<Credential> {
         let parsed = decode::yaml(output, None, Validation::Ignore).ok().map(|it| it.value);
         let parsed = parsed.filter(|parsed| parsed["kind"] == "ExecCredential");

@@ -60,7 +60,8 @@ impl CredentialSource {
 pub(super) struct CredentialRefresher {
     source: CredentialSource,
     roots: rustls::RootCertStore,
-    /// The lock is held while a plugin runs, so that concurrent requests start it only once.
+    /// The cached credential. Its lock is held while an exec plugin runs, so that concurrent requests
+    /// start the plugin only once.
     current: tokio::sync::Mutex<Option<Arc<Credential>>>,
 }
 

@@ -14,7 +14,7 @@ use crate::stdx::files::memory_file;
 
 pub(super) use snapshots::snapshot_location;
 
-/// Keys whose value is that of a flag with another name.
+/// k3s configuration keys that map directly to a clusterd flag with a different name.
 const RENAMED: [(&str, &str); 5] = [
     ("server", "join"),
     ("https-listen-port", "https-port"),
@@ -23,8 +23,8 @@ const RENAMED: [(&str, &str); 5] = [
     ("etcd-s3-retention", "snapshot-retention"),
 ];
 
-/// Switches that turn on what clusterd always does, or turn off what it does not have. When false, they
-/// are k3s's default and ask for nothing.
+/// Boolean k3s keys that need no translation: `true` asks for what clusterd always does, and `false` is
+/// k3s's default.
 const ALWAYS_SATISFIED: [&str; 9] = [
     "cluster-init",
     "docker",
@@ -37,10 +37,10 @@ const ALWAYS_SATISFIED: [&str; 9] = [
     "disable-apiserver-lb",
 ];
 
-/// Keys with a translation of their own.
+/// k3s configuration keys that need custom translation code.
 const TRANSLATED: [&str; 5] = ["token", "debug", "v", "kubelet-arg", "kube-apiserver-arg"];
 
-/// Upstream's kubelet flags that are general flags of clusterd.
+/// Upstream kubelet flags in `kubelet-arg` that map to clusterd's own server or agent flags.
 const KUBELET_ARGUMENTS: [(&str, &str); 7] = [
     ("node-labels", "node-label"),
     ("register-with-taints", "node-taint"),
@@ -51,7 +51,7 @@ const KUBELET_ARGUMENTS: [(&str, &str); 7] = [
     ("cluster-domain", "cluster-domain"),
 ];
 
-/// Upstream's API server flags that are general flags of clusterd.
+/// Upstream flags in `kube-apiserver-arg` that map to clusterd's own server flags.
 const API_SERVER_ARGUMENTS: [(&str, &str); 4] = [
     ("secure-port", "https-port"),
     ("bind-address", "bind-address"),
@@ -155,7 +155,7 @@ fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
     }
     let (kubelet, general) = (Flags::kubelet(), Flags::general());
     let renamed = if is_kubelet { &KUBELET_ARGUMENTS[..] } else { &API_SERVER_ARGUMENTS[..] };
-    // A general flag such as `config` has another meaning than upstream's flag of that name.
+    // clusterd's own flags, such as `config`, differ from upstream's of the same name.
     let same_name = role
         .own
         .names()

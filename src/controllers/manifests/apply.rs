@@ -8,8 +8,8 @@ use crate::controllers::ServedKind;
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, meta};
 
-/// A `resourceVersion` that no concurrently created object has. As the precondition of an apply that
-/// creates, it keeps two masters from both assuming that they are the only holder.
+/// A `resourceVersion` that no newly created object has. An apply that creates uses it as a precondition,
+/// so that it conflicts if another master has just created the same object.
 const NO_RESOURCE_VERSION: &str = "1";
 
 /// The result of applying an object.

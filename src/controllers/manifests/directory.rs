@@ -13,7 +13,7 @@ use tokio::net::unix::pipe::Receiver;
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 /// As in k3s, `a.yaml.skip` makes `a.yaml` be ignored.
 const SKIP_SUFFIX: &str = ".skip";
-/// The limits of a listing, which also end loops of symbolic links.
+/// Limits on scanning the manifest directory, which also stop symlink loops.
 const DEPTH_MAX: usize = 16;
 const ENTRIES_MAX: usize = 10_000;
 
@@ -113,7 +113,7 @@ impl Listing {
                     self.files.insert(path, FileVersion::from_metadata(&metadata));
                 }
                 Ok(_) => drop(self.errors.insert(path, "is not a regular file".to_owned())),
-                // A broken link of any name may stand for a directory of manifests.
+                // Report every broken symlink, because its target may be a manifest directory.
                 Err(error) => drop(self.errors.insert(path, error.to_string())),
             }
         }

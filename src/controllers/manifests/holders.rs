@@ -13,15 +13,16 @@ use crate::object::status::Result;
 use crate::object::{Value, meta};
 
 pub(super) const ANNOTATION: &str = "clusterd.io/manifest";
-/// The field manager of all masters, so that a field that leaves a file also leaves the object.
+/// The field manager that all masters share, so that server-side apply removes a field from the object
+/// when it is removed from the manifest.
 pub(super) const FIELD_MANAGER: &str = "clusterd-manifests";
 
-/// The value of the annotation.
+/// The content of the annotation that lists the masters whose manifests contain an object.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Holders {
     /// Whether a manifest created the object. An object that existed before is never deleted.
     pub(super) created: bool,
-    /// The holding masters, by node name.
+    /// The masters whose manifests contain the object, by node name.
     pub(super) masters: BTreeMap<String, Source>,
 }
 
@@ -46,7 +47,8 @@ impl Holders {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Changes only the annotation of `live`, and removes it if no holder is left.
+    /// Updates only the holders annotation of the live object, and removes the annotation if no master's
+    /// manifests contain the object.
     pub(super) async fn write(
         &self,
         context: &ManifestsContext,

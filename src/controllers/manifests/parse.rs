@@ -13,9 +13,9 @@ use crate::object::{Gvk, Value, meta};
 use crate::stdx::{ids, text};
 
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The limit of all manifests together, which are in memory while they are applied.
+/// Maximum total size of all manifest files, which are held in memory while they are applied.
 const TOTAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The metadata that an exported object has, but that an apply must not.
+/// Server-set metadata fields, which exported objects have but a server-side apply must omit.
 const SERVER_METADATA: [&str; 5] =
     ["resourceVersion", "uid", "managedFields", "creationTimestamp", "generation"];
 
@@ -74,7 +74,7 @@ pub(super) fn load(root: &Path, listing: &Listing) -> LoadedManifests {
 
 fn parse(file: &str, text: &str) -> Result<Vec<Manifest>, String> {
     if text.trim().is_empty() {
-        // This is what a failed download or template command leaves.
+        // An empty file usually results from a failed download or template command.
         return Err("the file is empty".to_owned());
     }
     let documents = if file.ends_with(".json") {

@@ -10,10 +10,10 @@ use crate::object::{Value, meta};
 
 const PAGE_ITEMS: u64 = 200;
 
-/// What became of an object.
+/// The result of pruning an object that was removed from the manifests.
 pub(super) enum Pruned {
     Deleted,
-    /// The object stays and is no longer this master's concern, for the given reason.
+    /// The object is kept, for the given reason, and this master stops tracking it.
     Released(String),
     /// The object is a Namespace or a CustomResourceDefinition, and deleting it would delete the named
     /// object with it.

@@ -1,4 +1,5 @@
-//! One pass over the manifest directory: applies what changed, prunes what left, and reports both.
+//! One sync of the manifest directory: applies changed objects, prunes removed ones, and reports the
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use crate::reconcile::recorder::EventType;
 const QUIET_FAILURES_MAX: u32 = 4;
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// When another pass is needed although the directory does not change.
+/// The result of a manifest sync: whether it must run again even if the directory does not change.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) needs_retry: bool,
@@ -26,7 +27,7 @@ pub(super) struct Outcome {
     pub(super) awaits_pruning: bool,
 }
 
-/// What is remembered between passes.
+/// The state that the manifest controller keeps between syncs.
 pub(super) struct Synchronizer {
     context: ManifestsContext,
     inventory: Inventory,
@@ -36,7 +37,7 @@ pub(super) struct Synchronizer {
     reported: BTreeSet<String>,
 }
 
-/// The state of one pass.
+/// The state of one sync of the manifest directory.
 #[derive(Default)]
 struct Pass {
     outcome: Outcome,
@@ -56,7 +57,7 @@ impl Synchronizer {
         let data_dir = context.data_dir.clone();
         let load = move || -> anyhow::Result<Inventory> {
             let inventory = Inventory::load(&data_dir)?;
-            // A directory that has disappeared is an error. An empty new one would prune everything.
+            // Never recreate a directory that has disappeared: an empty one would prune everything.
             if inventory.files.is_empty()
                 && let Err(error) = std::fs::create_dir_all(data_dir.join(DIRECTORY))
             {
@@ -68,7 +69,7 @@ impl Synchronizer {
         Ok(Self { context, inventory, applied: BTreeMap::new(), reported: BTreeSet::new() })
     }
 
-    /// Returns whether this master holds no object.
+    /// Returns whether this master tracks no objects applied from manifests.
     pub(super) fn is_idle(&self) -> bool {
         self.inventory.files.is_empty()
     }
@@ -110,8 +111,8 @@ impl Synchronizer {
         Ok(pass.outcome)
     }
 
-    /// Lists the objects of known kinds in the inventory, and returns all in the order of applying. Of an
-    /// object that occurs several times, the last version counts.
+    /// Records the objects of known kinds in the inventory, and returns all manifests in apply order. If
+    /// an object is defined more than once, the last definition wins.
     fn list_in_inventory(&mut self, all: Vec<Manifest>, kinds: &[ServedKind]) -> Vec<Manifest> {
         let (mut manifests, mut seen) = (Vec::new(), BTreeSet::new());
         for mut manifest in all.into_iter().rev() {
@@ -173,8 +174,9 @@ impl Synchronizer {
         }
     }
 
-    /// Returns the listed objects that no manifest holds, with their former files, in the order of
-    /// pruning. A file with a rejected object keeps its former ones, since it may be their replacement.
+    /// Returns the inventory's objects that are in no manifest any more, with their former files, in
+    /// prune order. Skips files with an object that failed to apply, because it may replace the removed
+    /// ones.
     fn removed_objects(
         &self,
         manifests: &[Manifest],
@@ -228,7 +230,7 @@ impl Synchronizer {
         }
     }
 
-    /// Asks for another pass, and reports the problem if it has lasted.
+    /// Schedules another manifest sync, and reports the error if several syncs in a row have failed.
     fn retry(&self, pass: &mut Pass, reason: &str, message: String) {
         pass.outcome.needs_retry = true;
         if pass.failures >= QUIET_FAILURES_MAX || self.reported.contains(&message) {

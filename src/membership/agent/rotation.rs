@@ -72,7 +72,7 @@ pub(crate) async fn rotate_keys(directory: &Path, servers: &[String]) -> anyhow:
 pub(super) fn install_pending_key(directory: &Path) -> anyhow::Result<()> {
     let path = directory.join(PENDING);
     let Some(text) = read_secret(&path)? else { return Ok(()) };
-    // The parser's message could quote the key.
+    // Discard the JSON parser's error, which could quote the private key.
     let pending = serde_json::from_str::<[String; 2]>(&text).ok();
     let [key, certificate] = pending.with_context(|| format!("{} is corrupt", path.display()))?;
     write_secret(&directory.join("node.key"), &key)?;

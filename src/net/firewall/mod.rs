@@ -68,7 +68,7 @@ impl fmt::Display for Finding {
 /// One kind of traffic that the cluster needs.
 struct Traffic {
     description: String,
-    /// Whether even a single node is unusable without it.
+    /// Whether even a single-node cluster is unusable if the firewall drops this traffic.
     essential: bool,
     packet: Packet,
 }
@@ -85,7 +85,8 @@ pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding
     })
 }
 
-/// Logs what [`inspect`] finds. Closed ports are no warning, because a single node does not need them.
+/// Logs the firewall problems that [`inspect`] finds. Blocked ports are not logged as warnings, because a
+/// single-node cluster does not need them.
 pub(crate) async fn log_findings(requirements: Requirements) {
     let findings = tokio::task::spawn_blocking(move || inspect(&requirements)).await;
     match findings.map_err(anyhow::Error::from).and_then(|findings| findings) {
@@ -174,7 +175,7 @@ struct BaseChain {
     drops_by_default: bool,
 }
 
-/// A table of either backend.
+/// A firewall table from nftables or from legacy iptables.
 struct FilterTable {
     firewall: Firewall,
     base_chains: Vec<BaseChain>,

@@ -73,12 +73,13 @@ impl Step {
 struct Evaluation<'a> {
     packet: &'a Packet,
     sets: &'a BTreeMap<String, Vec<Element>>,
-    /// A byte is `None` while its value is unknown.
+    /// The nftables registers. A byte is `None` if the simulation does not know its value.
     registers: [Option<u8>; REGISTER_BYTES],
     certain: bool,
 }
 
-/// Returns the offset of a register: numbers up to 4 have 16 bytes, and those from 8 have 4.
+/// Returns the byte offset of an nftables register. Registers 0 to 4 are 16 bytes wide; those from 8 up
+/// are 4 bytes wide.
 fn register_offset(register: u32) -> usize {
     let register = register as usize;
     if register <= 4 { register * 16 } else { (register - 4) * 4 }

@@ -27,10 +27,11 @@ pub(super) const TIMEOUTS: SetSpec = SetSpec {
 };
 /// The size of an encoded address, protocol and port.
 const FRONTEND_BYTES: usize = 12;
-/// How often the deletion of entries is tried. It fails if one of them has just expired.
+/// Maximum attempts to delete session affinity entries. An attempt fails if an entry has just expired.
 const DELETE_ATTEMPTS_MAX: usize = 5;
 
-/// Returns the timeouts in use, each with whether it is for node ports. Each pair needs its own rules.
+/// Returns the distinct pairs of session affinity timeout and node port flag. Each pair needs its own
+/// nftables rules.
 pub(super) fn rule_variants(picks: &BTreeSet<EndpointSelectionChain>) -> BTreeSet<(u32, bool)> {
     picks.iter().filter_map(|pick| Some((pick.sticky?, pick.node_port))).collect()
 }

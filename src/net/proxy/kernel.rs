@@ -34,7 +34,7 @@ impl Kernel {
         if !kernel.has_expected_layout()? {
             let existing = kernel.read_existing_services();
             if let Err(error) = kernel.replace_table(&existing) {
-                tracing::debug!(%error, "failed to keep the elements of the existing nftables table");
+                tracing::debug!(%error, "failed to migrate nftables Service rules; starting empty");
                 kernel.replace_table(&Table::default())?;
             }
         }

@@ -405,7 +405,7 @@ fn add_local_dns_rules(transaction: &mut Transaction, chain: &str, pick: &Endpoi
         });
         return;
     };
-    // The socket lookup uses the packet's port, so the packet has the server's port for its duration.
+    // The socket lookup uses the packet's port, so temporarily set it to the DNS server's.
     add_endpoint_rules(transaction, chain, pick, LOCAL_SLOTS, local, &|rule| {
         rule.overwrite_destination_port(DNS_SERVER_PORT).has_local_socket();
         rule.overwrite_destination_port(DNS_PORT);

@@ -24,7 +24,8 @@ use crate::stdx::{files, format, text};
 use crate::store;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Less than the 121 days at which a certificate is renewed, so a healthy machine never gets there.
+/// Default of `--warn-days`. Certificates are renewed 121 days before expiry, so a healthy machine never
+/// triggers the warning.
 const WARNING_DAYS: u32 = 90;
 const NOT_REVOKED: &str = "The old certificates are not revoked: each stays valid until it expires. \
     The certificate authorities are unchanged.\n";
@@ -36,7 +37,7 @@ pub struct CertificateOptions {
     /// /var/lib/clusterd]
     #[arg(long, global = true, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// The administrator's kubeconfig that the server writes [default: as for the server]
+    /// Path of the administrator's kubeconfig [default: the server's --write-kubeconfig]
     #[arg(long, global = true, value_name = "PATH")]
     write_kubeconfig: Option<PathBuf>,
     #[command(flatten)]
@@ -56,7 +57,8 @@ enum CertificateSubcommand {
     /// Replace the certificates of a stopped server or agent, with new keys. Does not revoke the old
     /// certificates or replace the certificate authorities
     Rotate {
-        /// On an agent, a master to ask if none that the agent knows is reachable
+        /// Agents only: URL of a master to request the new certificate from if no known master is
+        /// reachable
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         join: Vec<String>,
     },

@@ -35,7 +35,7 @@ const IMAGE_DISK_FREE_PERCENT_MIN: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Severity {
     Ok,
-    /// clusterd runs, but the user should know.
+    /// The check found a problem that does not prevent clusterd from running.
     Warning,
     Failure,
 }

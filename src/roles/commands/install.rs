@@ -72,7 +72,7 @@ impl Role {
 /// Runs `clusterd install` and returns the exit code.
 pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     let InstallOptions { skip_checks, role, mut flags } = options;
-    // After the first flag of the role, clap collects our own flag too.
+    // clap puts `--skip-checks` into `flags` if it follows a server or agent flag.
     let skip_checks = skip_checks || flags.iter().any(|flag| flag == SKIP_CHECKS);
     flags.retain(|flag| flag != SKIP_CHECKS);
     anyhow::ensure!(

@@ -28,7 +28,7 @@ use redact::Redactor;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const PART_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Parts that describe this host, each with its command line.
+/// The support bundle's files about this host, each with the command that produces it.
 const HOST_COMMANDS: [(&str, &str); 13] = [
     ("host/uname.txt", "uname -a"),
     ("host/os-release.txt", "cat /etc/os-release"),
@@ -51,7 +51,7 @@ const HOST_COMMANDS: [(&str, &str); 13] = [
 /// The systemd units whose journal is collected.
 const UNITS: [&str; 2] = ["clusterd", "docker"];
 
-/// Parts that describe the cluster, each with its arguments for clusterd.
+/// The support bundle's files about the cluster, each with the clusterd arguments that produce it.
 const CLUSTER_COMMANDS: [(&str, &str); 7] = [
     ("cluster/readyz.txt", "ctl get --raw /readyz?verbose"),
     ("cluster/members.txt", "member list"),
@@ -227,7 +227,7 @@ impl Bundle {
             header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
             archive.append_data(&mut header, format!("{name}/{path}"), content.as_bytes())
         };
-        // Objects come first, because the values that they hide are also removed from the logs.
+        // Redact API objects first, so that secrets found in them are removed from the logs too.
         self.parts.sort_by_key(|(path, _)| !path.ends_with(".json"));
         for (path, content) in self.parts {
             let content = if path.ends_with(".json") {

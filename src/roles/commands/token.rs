@@ -59,7 +59,8 @@ enum TokenSubcommand {
 
 #[derive(Args, Debug)]
 struct CreateTokenOptions {
-    /// Lifetime, such as 1h30m; 0 never expires [default: 24h; with --master 1h, at most 24h]
+    /// Time until the token expires, such as 1h30m; 0 means never. Master tokens are limited to 24h
+    /// [default: 24h, or 1h with --master]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<Duration>,
     /// Create a token for joining a master. It grants access to the cluster's private keys: keep it

@@ -111,7 +111,7 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
     let flags = Flags::new(command);
     let given = match given_settings(command, &arguments[1..]) {
         Ok(given) => given,
-        // The original definition prints the complete help and usage.
+        // Parse with the unmodified clap definition, which prints the complete help and usage.
         Err(error) => {
             return Err(root.try_get_matches_from(arguments).err().unwrap_or(error).into());
         }

@@ -17,7 +17,7 @@ pub struct AuditOptions {
     /// File to write the audit log to, or - for standard output
     #[arg(long, value_name = "FILE", requires = "audit_policy_file", help_heading = HEADING)]
     audit_log_path: Option<PathBuf>,
-    /// Days to keep rotated audit logs; 0 for no limit
+    /// Maximum number of days to retain rotated audit log files; 0 for no limit
     #[arg(long, value_name = "DAYS", default_value_t = 366)]
     #[arg(requires = "audit_log_path", help_heading = HEADING)]
     audit_log_maxage: u32,
@@ -25,7 +25,7 @@ pub struct AuditOptions {
     #[arg(long, value_name = "N", default_value_t = 100)]
     #[arg(requires = "audit_log_path", help_heading = HEADING)]
     audit_log_maxbackup: usize,
-    /// Size in megabytes at which the audit log is rotated; 0 for never
+    /// Maximum size of the audit log file in MiB before it is rotated; 0 disables rotation
     #[arg(long, value_name = "MB", default_value_t = 100)]
     #[arg(requires = "audit_log_path", help_heading = HEADING)]
     audit_log_maxsize: u32,

@@ -25,11 +25,11 @@ const ABSENT_FEATURES: [&str; 8] = [
     "dashboard",
 ];
 
-/// The names of what is turned off.
+/// The built-in components and manifests that `--disable` turns off.
 #[derive(Args, Clone, Debug)]
 pub struct DisableOptions {
-    /// What to turn off: local-storage, servicelb, metrics-server, or a file or directory in manifests/.
-    /// Use the same list on every master
+    /// Components or manifests to disable: local-storage, servicelb, metrics-server, or a file or
+    /// directory in manifests/. Use the same list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
 }
@@ -57,8 +57,8 @@ impl DisableOptions {
         self.disable.iter().filter(|name| !FEATURES.contains(&name.as_str())).cloned().collect()
     }
 
-    /// Logs the names that turn nothing off. They are not errors: deleting a disabled manifest must not
-    /// keep the server from starting.
+    /// Logs the `--disable` values that match no component or manifest. They are not errors: deleting a
+    /// disabled manifest must not keep the server from starting.
     pub(super) async fn log_unused_names(&self, data_dir: &Path) {
         for name in manifests::unmatched_names(data_dir, self.manifest_names()).await {
             if ABSENT_FEATURES.contains(&name.as_str()) {

@@ -154,7 +154,7 @@ async fn start(
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, &additional.disable, oidc, tasks)?;
     if let Some((policy, file)) = audit {
-        // The writer stops after the components, so that it still gets their last requests.
+        // The audit log writer stops after the components, so that it logs their last requests.
         api.enable_audit_log(AuditLog::start(policy, file, master.clock.clone(), &groups.storage));
     }
     pki.spawn_renewal(tasks);

@@ -23,23 +23,24 @@ pub struct OidcOptions {
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     #[arg(requires = ISSUER_URL, help_heading = HEADING)]
     oidc_client_id: Option<String>,
-    /// File with the CAs of the issuer's certificate [default: the host's CAs]
+    /// PEM file with the CAs that verify the OIDC issuer's TLS certificate [default: the host's root CAs]
     #[arg(long, value_name = "FILE", requires = ISSUER_URL, help_heading = HEADING)]
     oidc_ca_file: Option<PathBuf>,
-    /// Claim that holds the user name
+    /// ID token claim to use as the user name
     #[arg(long, value_name = "CLAIM", value_parser = NonEmptyStringValueParser::new())]
     #[arg(default_value = "sub", requires = ISSUER_URL, help_heading = HEADING)]
     oidc_username_claim: String,
-    /// Prefix of user names, or - for none [default: the issuer URL and #, or none for the claim email]
+    /// Prefix prepended to OIDC user names; "-" disables prefixing. If unset, the prefix is
+    /// "ISSUER_URL#", except that names from the "email" claim get no prefix
     #[arg(long, value_name = "PREFIX", requires = ISSUER_URL, help_heading = HEADING)]
     oidc_username_prefix: Option<String>,
-    /// Claim that holds the user's groups
+    /// ID token claim that lists the user's groups
     #[arg(long, value_name = "CLAIM", requires = ISSUER_URL, help_heading = HEADING)]
     oidc_groups_claim: Option<String>,
-    /// Prefix of group names
+    /// Prefix prepended to OIDC group names, to prevent clashes with existing groups
     #[arg(long, value_name = "PREFIX", requires = "oidc_groups_claim", help_heading = HEADING)]
     oidc_groups_prefix: Option<String>,
-    /// Claim that an ID token must have (repeatable)
+    /// Claim that must be present in the ID token with this value (repeatable)
     #[arg(long, value_name = "CLAIM=VALUE", value_parser = parse_required_claim)]
     #[arg(requires = ISSUER_URL, help_heading = HEADING)]
     oidc_required_claim: Vec<(String, String)>,

@@ -64,7 +64,7 @@ pub(super) async fn open_data_dir(
     if is_new {
         upgrade::record_executable(&master.options.data_dir)?;
     } else if let Err(error) = upgrade_snapshots(&master).save_if_executable_changed().await {
-        // A start changes no data format, and a master with a full disk has to run to free space.
+        // Not fatal: startup changes no data format, and a full disk needs a running master to free it.
         tracing::warn!("failed to save an upgrade snapshot, starting without it: {error:#}");
     }
     master.peers.start(&master.store, &master.pki);

@@ -1,4 +1,4 @@
-//! The server's flags that are not part of the public configuration type.
+//! The flags of `clusterd server` that are defined outside the public `config::Server` struct.
 
 use clap::Args;
 

@@ -28,7 +28,7 @@ const BLOCK_CACHE_BYTES: usize = 1024 * 1024;
 const OPEN_FILES_MAX: i32 = 32;
 /// The number of threads for flushes and compactions.
 const BACKGROUND_JOBS: i32 = 2;
-/// A concurrent automatic compaction can move a file out of the range of a manual one.
+/// Maximum attempts at a manual compaction. A concurrent automatic one can move a file out of its range.
 const COMPACTION_ATTEMPTS_MAX: usize = 3;
 
 /// The subdirectory of the log segments.

@@ -120,7 +120,8 @@ pub(super) async fn mutate(
     Ok(())
 }
 
-/// Returns upstream's key of an audit annotation about the webhook call with this round and index.
+/// Returns upstream's audit annotation key for a mutating webhook call, from the admission pass (`round`)
+/// and the webhook's index.
 fn annotation_key(prefix: &str, (round, index): (u8, usize)) -> String {
     format!("{prefix}.webhook.admission.k8s.io/round_{round}_index_{index}")
 }

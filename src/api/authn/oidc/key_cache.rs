@@ -16,9 +16,10 @@ use crate::stdx::tasks::Tasks;
 
 /// The minimum time from the end of one refresh to the start of the next.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// Older keys are refreshed in the background when they are used, so that a withdrawn key stops working.
+/// Maximum age of the cached signing keys. Using older keys starts a background refresh, so that a key
+/// that the issuer has withdrawn stops working.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(10 * 60);
-/// The time limit for discovery and the key set together.
+/// Total timeout for fetching the OIDC discovery document and the JSON Web Key Set.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 100;
 
@@ -70,7 +71,8 @@ impl KeyCache {
         state.error.clone().map_or_else(|| Ok(state.keys.clone()), Err)
     }
 
-    /// Refreshes in a task, so that a cancelled request does not cancel what others wait for.
+    /// Refreshes the signing keys in a separate task, so that cancelling one request does not abort a
+    /// refresh that other requests are waiting for.
     fn refresh_if_older_than(self: &Arc<Self>, age: Duration) {
         let now = self.clock.monotonic();
         let begins = self.state.send_if_modified(|state| {

@@ -60,7 +60,7 @@ pub(super) struct PublicKey {
 
 enum KeyMaterial {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
-    /// An uncompressed point. Its length tells the curve.
+    /// An elliptic curve public key as an uncompressed point, whose length identifies the curve.
     EllipticCurve(Vec<u8>),
 }
 

@@ -51,7 +51,7 @@ struct Header {
     alg: String,
     #[serde(default)]
     kid: String,
-    /// Extensions that a verifier must understand. None is supported.
+    /// The JWS `crit` header: extensions that a verifier must understand. clusterd supports none.
     #[serde(default)]
     crit: Vec<String>,
 }

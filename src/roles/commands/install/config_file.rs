@@ -13,7 +13,7 @@ type Settings = Map<String, Value>;
 
 /// Separates the name of the configuration file from the number of a backup.
 const BACKUP_INFIX: &str = ".backup-";
-/// Keys, each with another key that configures the same thing.
+/// Pairs of a clusterd configuration key and its k3s equivalent.
 const ALIASES: [(&str, &str); 2] = [("join", "server"), ("token-file", "token")];
 
 /// A prepared change of the configuration file.
@@ -59,7 +59,7 @@ impl ConfigUpdate {
             let backup = names.find(|name| !name.exists()).context("too many backups")?;
             write_private_file(&backup, &std::fs::read(&self.path)?)?;
         }
-        // A symbolic link, as configuration management creates them, stays one.
+        // If the configuration file is a symlink, write to its target and keep the link.
         write_private_file(&self.path.canonicalize().unwrap_or(self.path), text.as_bytes())
     }
 }

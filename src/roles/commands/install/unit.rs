@@ -45,7 +45,7 @@ impl Installation {
         let data_dir = quote(&self.data_dir)?;
         let arguments = match self.config == Path::new(config::FILE) {
             true => String::new(),
-            // Only command lines expand variables.
+            // Escape `$` here only: systemd expands variables only in command lines.
             false => format!(" --config {}", quote(&self.config)?.replace('$', "$$")),
         };
         let record = serde_json::to_string(self)?;

@@ -10,9 +10,10 @@ use regex::Regex;
 use serde_json::{Map, Value};
 
 const REDACTED: &str = "REDACTED";
-/// Shorter values, such as "true" and port numbers, would match unrelated text.
+/// Minimum length of a secret value to search for in logs. Shorter values, such as "true" and port
+/// numbers, would match unrelated text.
 const VALUE_LENGTH_MIN: usize = 8;
-/// Limits the cost of searching the logs.
+/// Maximum number of secret values to search for in logs, which bounds the cost of redaction.
 const VALUES_MAX: usize = 5000;
 /// Words in the names of settings and variables that hold a secret.
 const SECRET_WORDS: [&str; 8] =
@@ -20,17 +21,17 @@ const SECRET_WORDS: [&str; 8] =
 /// Fields of objects whose strings are all chosen by users and may be secrets.
 const FREE_TEXT_FIELDS: [&str; 5] =
     ["annotations", "args", "command", "options", "volumeAttributes"];
-/// Lists of names with values.
+/// Pod fields that are lists of name/value pairs, whose values may be secrets.
 const NAMED_VALUE_FIELDS: [&str; 2] = ["env", "httpHeaders"];
 /// The reasons of events and states whose messages end with the command or output of a container.
 const CONTAINER_OUTPUT_REASONS: [&str; 5] =
     ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook", "PostStartHookError"];
-/// The starts of probe results that the kubelet writes itself.
+/// Prefixes of probe failure messages that come from the kubelet and not from container output.
 const NETWORK_PROBE_RESULTS: [&str; 3] =
     ["Get \"", "dial tcp", "HTTP probe failed with statuscode"];
 
-/// Credentials by their shape. The groups `keep` and `end` stay. No match includes a quote, so JSON
-/// stays valid.
+/// Regular expressions that match credentials. The capture groups `keep` and `end` are not redacted. No
+/// match includes a quote, so JSON stays valid.
 static CREDENTIALS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     let patterns = [
         r"(?-u:\b)[a-z0-9]{6}\.[a-z0-9]{16}(?-u:\b)",
@@ -44,7 +45,7 @@ static CREDENTIALS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     patterns.iter().map(|pattern| Regex::new(pattern).expect("the pattern is valid")).collect()
 });
 
-/// Redacts parts, and remembers the values that it has seen.
+/// Redacts the files of a support bundle, and remembers secret values to remove them from other files.
 #[derive(Default)]
 pub(super) struct Redactor {
     /// Secrets of clusterd itself, which are removed everywhere.
@@ -133,7 +134,7 @@ fn remember(values: &mut BTreeSet<String>, value: &str) {
 
 fn remove_values(text: &str, values: &BTreeSet<String>) -> String {
     let mut found: Vec<&String> = values.iter().filter(|value| text.contains(*value)).collect();
-    // A value may contain another one.
+    // Replace longer secrets first, because one may contain another.
     found.sort_by_key(|value| std::cmp::Reverse(value.len()));
     found.into_iter().fold(text.to_owned(), |text, value| text.replace(value, REDACTED))
 }

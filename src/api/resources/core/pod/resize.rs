@@ -42,7 +42,7 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
 /// Validates an in-place resize.
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
-    // Ratcheting would drop any error that an unchanged pod has too.
+    // An unchanged spec must pass, or validation ratcheting would ignore the resize errors below.
     if new["spec"] == old["spec"] {
         return out;
     }
