@@ -253,7 +253,7 @@ struct SyncLoop {
     sent_revisions: BTreeMap<String, u64>,
     /// The containers from the last relist, by pod uid, held until each pod's worker is created.
     containers: Option<BTreeMap<String, Vec<Container>>>,
-    /// The pods without a worker whose entry in `containers` is outdated by an engine event.
+    /// The uids of pods that have no worker yet and had a container event since the last relist.
     outdated: BTreeSet<String>,
     /// Set when orphan cleanup is due: after a relist, or because no master was reachable.
     retry_orphans: Arc<AtomicBool>,
@@ -306,7 +306,8 @@ impl SyncLoop {
     fn sync_workers(&mut self) {
         let Some(containers) = &mut self.containers else { return };
         let mut pods = self.host.pods.entries();
-        // A worker admits its pod when it is created, and older pods have precedence.
+        // Start the workers of older pods first, because pods are admitted in the order of worker
+        // creation.
         pods.sort_by_key(|pod| pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0));
         let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();

@@ -57,7 +57,7 @@ impl Host {
         &self.sources.managers.runtime_handlers
     }
 
-    /// Makes the node's status be computed now instead of at the next heartbeat.
+    /// Triggers a node status update without waiting for the next heartbeat.
     pub(crate) fn request_node_status_update(&self) {
         self.sources.managers.node_status_changed.notify_one();
     }

@@ -19,10 +19,10 @@ pub(crate) struct KubeletOptions {
     #[arg(long, value_name = "NUMBER", default_value_t = DEFAULT_MAX_PODS)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub max_pods: u16,
-    /// Directory or file with static pods [default: pod-manifests in the data directory]
+    /// Directory or file with static pod manifests [default: pod-manifests in the data directory]
     #[arg(long, value_name = "PATH")]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Resolver file for pods and the cluster DNS; "" for none [default: the host's]
+    /// resolv.conf file for pods and the cluster DNS; "" for none [default: the host's]
     #[arg(long, value_name = "FILE", value_parser = parse_resolv_conf)]
     pub resolv_conf: Option<PathBuf>,
     #[command(flatten)]
@@ -62,7 +62,7 @@ impl KubeletOptions {
     }
 }
 
-/// Accepts the empty path, which clap's own parser refuses.
+/// Parses `--resolv-conf`, accepting the empty path, which clap's own parser refuses.
 fn parse_resolv_conf(text: &str) -> Result<PathBuf, std::convert::Infallible> {
     Ok(text.into())
 }

@@ -13,13 +13,14 @@ use super::systemd;
 use crate::runtime::stats::cgroup::Cgroups;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
-/// The variable that names a cgroup to hold the root, for nested hosts with the cgroupfs driver.
+/// The environment variable that names the parent of the node's root cgroup, for nested hosts with the
+/// cgroupfs driver.
 const PARENT_VARIABLE: &str = "CLUSTERD_CGROUP_ROOT";
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// The paths of the cgroups that hold Guaranteed, Burstable and BestEffort pods.
 pub(super) const QOS_PATHS: [&[&str]; 3] = [&[], &["burstable"], &["besteffort"]];
 
-/// The component that writes the cgroup files.
+/// The cgroup driver: cgroupfs or systemd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Driver {
     Cgroupfs,
@@ -42,7 +43,8 @@ pub(super) fn root_name(node_dir: &Path) -> String {
 }
 
 impl Hierarchy {
-    /// Fails if no cgroup file system is mounted. Does blocking I/O.
+    /// Creates a handle to the cgroup hierarchy. Fails if no cgroup file system is mounted. Does blocking
+    /// I/O.
     pub(super) fn new(root: &str, driver: Driver) -> anyhow::Result<Self> {
         let exists = |file: &str| Path::new(MOUNT_POINT).join(file).exists();
         let version = match (exists("cgroup.controllers"), exists("cpu/cgroup.procs")) {
@@ -59,14 +61,15 @@ impl Hierarchy {
         Ok(Self { root, version, driver })
     }
 
-    /// Returns the hierarchies with this root that exist, with either driver. Does blocking I/O.
+    /// Returns the existing cgroup hierarchies with this root name, for both cgroup drivers. Does
+    /// blocking I/O.
     pub(super) fn existing(root: &str) -> Vec<Self> {
         let all = [Driver::Cgroupfs, Driver::Systemd].map(|driver| Self::new(root, driver));
         all.into_iter().flatten().filter(|one| !one.directories(&[]).is_empty()).collect()
     }
 
     fn slice_name(&self, path: &[&str]) -> String {
-        // In a slice's name, a dash separates the levels.
+        // In a systemd slice name, a dash separates the hierarchy levels.
         let levels = path.iter().map(|name| format!("-{}", name.replace('-', "_")));
         format!("{}{}.slice", self.root, levels.collect::<String>())
     }
@@ -114,7 +117,7 @@ impl Hierarchy {
         mounts.iter().map(|mount| mount.join(&relative)).filter(|dir| dir.is_dir()).collect()
     }
 
-    /// Returns the QoS path and the pod uid of each existing pod cgroup.
+    /// Returns the parent QoS cgroup's path and the pod uid of each existing pod cgroup.
     pub(super) fn pods(&self) -> Vec<(&'static [&'static str], String)> {
         let mut pods = Vec::new();
         for qos in QOS_PATHS {
@@ -153,7 +156,7 @@ impl Hierarchy {
             files.iter().try_for_each(|(dir, file, value)| {
                 match create_cgroup(dir, version).and_then(|()| write_file(&dir.join(file), value))
                 {
-                    // The kernel lacks this controller.
+                    // The file is missing if the kernel lacks its cgroup controller.
                     Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                     result => result.with_context(|| format!("{}", dir.join(file).display())),
                 }

@@ -28,9 +28,9 @@ pub(crate) struct CgroupLimits {
     pub cpu_request: i64,
     /// Microseconds of CPU time in each period.
     pub cpu_quota: Option<i64>,
-    /// Bytes of memory.
+    /// The memory limit in bytes.
     pub memory: Option<i64>,
-    /// Processes and threads.
+    /// The PID limit: the maximum number of processes and threads.
     pub pids: Option<i64>,
 }
 
@@ -58,7 +58,7 @@ impl CgroupLimits {
         let limit = |name: &str, own: fn(&ContainerResources) -> i64| {
             limits.get(name).copied().filter(|_| containers.iter().all(|one| own(one) > 0))
         };
-        // The OCI runtime needs more memory to start a container than such a small limit leaves it.
+        // A very small pod memory limit leaves the OCI runtime too little memory to start a container.
         let is_small = containers.iter().any(|one| one.memory_limit <= ENGINE_MEMORY_MIN);
         let headroom = if is_small { ENGINE_MEMORY_MIN } else { 0 };
         Self {
@@ -69,7 +69,7 @@ impl CgroupLimits {
         }
     }
 
-    /// Returns the more generous of two values for each resource.
+    /// Merges two sets of cgroup limits, taking the higher value for each resource.
     pub(crate) fn max(self, other: Self) -> Self {
         let max = |one: Option<i64>, other: Option<i64>| Some(one?.max(other?));
         Self {

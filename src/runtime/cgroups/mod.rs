@@ -34,11 +34,11 @@ const BEST_EFFORT: &[&str] = QOS_PATHS[2];
 #[derive(Default)]
 pub(crate) struct CgroupManager {
     root: OnceLock<Root>,
-    /// `None` until the engine's cgroup driver is known, and if cgroups are unavailable.
+    /// The cgroup hierarchy; `None` until Docker's cgroup driver is known, or if cgroups are unavailable.
     hierarchy: RwLock<Option<Hierarchy>>,
     is_driver_known: AtomicBool,
     has_warned: AtomicBool,
-    /// Locked during every change to the hierarchy.
+    /// The cgroups applied so far. The lock serializes changes to the hierarchy.
     applied: tokio::sync::Mutex<AppliedCgroups>,
 }
 
@@ -53,13 +53,14 @@ struct Root {
 struct AppliedCgroups {
     /// Whether the root and the QoS cgroups are set up.
     has_root: bool,
-    /// The QoS path and CPU request of each pod, by uid.
+    /// The QoS cgroup path and CPU request of each pod, by uid.
     pods: BTreeMap<String, (&'static [&'static str], i64)>,
-    /// The CPU request that the Burstable cgroup was last given.
+    /// The total CPU request from which the Burstable cgroup's CPU weight was last set.
     burstable_request: Option<i64>,
 }
 
-/// Computes the root's limits. Stops the kubelet if the reservations exceed the machine's capacity.
+/// Computes the root cgroup's limits. Stops the kubelet if the reserved resources exceed the machine's
+/// capacity.
 pub(super) fn start(host: &SharedHost) {
     let read = |file: &str| std::fs::read_to_string(file).ok()?.trim().parse::<i64>().ok();
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
@@ -102,7 +103,8 @@ impl CgroupManager {
         Some(self.hierarchy()?.usage_directories(&pod_path(qos_path(pod), &name)))
     }
 
-    /// Makes the next pod ask the engine for its cgroup driver, which a restart of Docker can change.
+    /// Clears the cached cgroup driver, which a restart of Docker can change. The next pod setup queries
+    /// it again.
     pub(super) fn forget_driver(&self) {
         self.is_driver_known.store(false, Ordering::SeqCst);
     }
@@ -148,7 +150,8 @@ impl CgroupManager {
         }
         let Some(hierarchy) = self.hierarchy() else { return Ok(None) };
         if !applied.has_root {
-            // With cgroup v1, a new reservation fails while the running pods use more than it leaves.
+            // With cgroup v1, lowering the root cgroup's memory limit fails while pods use more than the
+            // new limit.
             if let Err(error) = hierarchy.apply(&[], &root.limits).await {
                 self.warn_once(&error);
             }
@@ -163,7 +166,7 @@ impl CgroupManager {
         Ok(Some(hierarchy.engine_parent(&path)))
     }
 
-    /// Lists the node's existing hierarchies, each with its pods' QoS paths and uids.
+    /// Lists the node's existing cgroup hierarchies, each with its pods' QoS cgroup paths and uids.
     async fn list_existing(&self) -> Vec<(Hierarchy, Vec<(&'static [&'static str], String)>)> {
         let Some(name) = self.root.get().map(|root| root.name.clone()) else { return Vec::new() };
         let list = move || {
@@ -197,7 +200,7 @@ impl CgroupManager {
             for (qos, _) in pods.iter().filter(|(_, found)| found == uid) {
                 hierarchy.remove(&pod_path(qos, &name)).await?;
             }
-            // A root slice stays: systemd stops it asynchronously, which could kill the next pod.
+            // Keep a systemd root slice: systemd stops it asynchronously, which could kill the next pod.
             let is_unused = applied.pods.is_empty() && pods.iter().all(|(_, found)| found == uid);
             if is_unused && hierarchy.driver == Driver::Cgroupfs {
                 *applied = AppliedCgroups::default();
@@ -212,7 +215,7 @@ impl CgroupManager {
 }
 
 impl AppliedCgroups {
-    /// Gives the Burstable cgroup the CPU weight of its pods' requests.
+    /// Sets the Burstable cgroup's CPU weight from the sum of its pods' CPU requests.
     async fn update_burstable_weight(&mut self, hierarchy: &Hierarchy) -> anyhow::Result<()> {
         let burstable = self.pods.values().filter(|(qos, _)| *qos == BURSTABLE);
         let request = burstable.fold(0_i64, |sum, (_, request)| sum.saturating_add(*request));

@@ -14,10 +14,10 @@ const POD_PIDS_MIN: i64 = 16;
 /// The flags for cgroups and reserved resources.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct CgroupOptions {
-    /// Resources that pods leave to the operating system, such as cpu=500m,memory=1Gi
+    /// Resources reserved for the operating system, such as cpu=500m,memory=1Gi
     #[arg(long, value_name = "RESOURCE=QUANTITY", value_delimiter = ',', value_parser = parse_reservation)]
     pub system_reserved: Vec<(String, i64)>,
-    /// Resources that pods leave to clusterd and Docker, such as cpu=100m,memory=256Mi
+    /// Resources reserved for clusterd and Docker, such as cpu=100m,memory=256Mi
     #[arg(long, value_name = "RESOURCE=QUANTITY", value_delimiter = ',', value_parser = parse_reservation)]
     pub kube_reserved: Vec<(String, i64)>,
     /// Maximum number of processes and threads per pod; -1, the default, for no limit
@@ -26,7 +26,8 @@ pub(crate) struct CgroupOptions {
 }
 
 impl CgroupOptions {
-    /// Returns the sum of both reservations: millicores for CPU, whole units otherwise.
+    /// Returns the sum of `--system-reserved` and `--kube-reserved`: millicores for CPU, whole units
+    /// otherwise.
     pub(crate) fn reserved(&self) -> Amounts {
         let mut total: Amounts = self.system_reserved.iter().cloned().collect();
         for (name, amount) in self.kube_reserved.iter().cloned().collect::<Amounts>() {
@@ -36,7 +37,7 @@ impl CgroupOptions {
         total
     }
 
-    /// Fails if the reservations leave nothing of a resource to pods.
+    /// Fails if the reserved resources leave none of some resource allocatable to pods.
     pub(super) fn check_reservations(&self, machine: &Machine, pids: i64) -> Result<(), String> {
         let reserved = self.reserved();
         let capacities = [machine.cpus * 1000, machine.memory, machine.disk, pids];

@@ -13,7 +13,7 @@ use super::limits::{CgroupLimits, Version};
 use crate::runtime::pod::resources::CPU_PERIOD;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// systemd stores a CPU quota in whole percent, which is this many microseconds per second.
+/// The granularity of systemd's CPU quota: 1%, in microseconds per second.
 const CPU_QUOTA_STEP: u64 = 10_000;
 
 type Properties = Vec<(&'static str, Variant<'static>)>;

@@ -18,7 +18,7 @@ use crate::runtime::Host;
 use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
-/// What device plugins add to a container.
+/// The environment variables, mounts and device nodes that device plugins add to a container.
 #[derive(Debug, Default)]
 pub(crate) struct ContainerDevices {
     /// Environment variables as "NAME=value". The pod's own variables override them.
@@ -30,7 +30,7 @@ pub(crate) struct ContainerDevices {
 impl ContainerDevices {
     fn add(&mut self, access: DeviceAccess) {
         self.env.extend(access.env.iter().map(|(name, value)| format!("{name}={value}")));
-        // Two plugins may ask for the same path, which Docker would refuse.
+        // Two device plugins may request the same mount path, and Docker rejects duplicate mounts.
         for mount in access.mounts {
             if self.mounts.iter().all(|known| known.target != mount.container_path) {
                 let (source, target) = (mount.host_path, mount.container_path);
@@ -97,7 +97,8 @@ async fn prepare_devices(
         }
     };
     drop(turn);
-    // A restarted kubelet must know the devices of every container that exists.
+    // Checkpoint the allocation before the container is created, so that a restarted kubelet knows its
+    // devices.
     manager.write_checkpoint(host).await?;
     if allocation.needs_pre_start {
         connected()?.call::<()>("PreStartContainer", &DeviceIds { ids: allocation.ids }).await?;
@@ -174,8 +175,8 @@ impl DeviceState {
         }
     }
 
-    /// Returns the healthy devices that a container of a pod may get: those that only the pod's finished
-    /// init containers hold, and those that nobody holds.
+    /// Returns the healthy devices available to a pod's container: those reusable from the pod's finished
+    /// init containers, and the unallocated ones.
     fn candidates(&self, resource: &str, pod: &str) -> (Vec<String>, Vec<String>) {
         let (mut reusable, mut taken) = (BTreeSet::new(), BTreeSet::new());
         for one in self.allocations.iter().filter(|one| one.resource == resource) {

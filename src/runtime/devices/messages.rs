@@ -37,7 +37,7 @@ pub(crate) struct DeviceList {
 pub(crate) struct DeviceHealth {
     #[prost(string, tag = "1")]
     pub id: String,
-    /// "Healthy" or "Unhealthy".
+    /// The device's health: "Healthy" or "Unhealthy".
     #[prost(string, tag = "2")]
     pub health: String,
 }
@@ -80,7 +80,8 @@ pub(crate) struct AllocateResponse {
     pub containers: Vec<DeviceAccess>,
 }
 
-/// What a container needs to use its devices. It is stored in the checkpoint.
+/// The environment variables, mounts and device nodes that a plugin allocates to a container. They are
+/// stored in the checkpoint.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 pub(crate) struct DeviceAccess {
     #[prost(btree_map = "string, string", tag = "1")]
@@ -111,7 +112,7 @@ pub(crate) struct DeviceNode {
     pub container_path: String,
     #[prost(string, tag = "2")]
     pub host_path: String,
-    /// Any of "r", "w" and "m".
+    /// The device's cgroup permissions: any of "r" (read), "w" (write) and "m" (mknod).
     #[prost(string, tag = "3")]
     pub permissions: String,
 }

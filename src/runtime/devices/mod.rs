@@ -43,7 +43,8 @@ pub(crate) struct DeviceManager {
 /// The state of all devices. Its serialized form is the checkpoint.
 #[derive(Default, Serialize, Deserialize)]
 struct DeviceState {
-    /// The boot in which the allocations were made. A reboot ends all containers and may renumber devices.
+    /// The kernel boot id at the time of the allocations. A reboot ends all containers and may renumber
+    /// devices.
     boot_id: String,
     resources: BTreeMap<String, DeviceResource>,
     allocations: Vec<Allocation>,
@@ -59,10 +60,10 @@ struct DeviceResource {
     /// When the plugin was last connected, on the monotonic clock.
     #[serde(skip)]
     disconnected_at: Duration,
-    /// Cancelled when the resource is registered again.
+    /// Cancels the current plugin's registration when a plugin registers the same resource again.
     #[serde(skip)]
     replaced: CancellationToken,
-    /// Locked from the choice of devices until they are recorded.
+    /// Serializes allocations of this resource, from selecting devices to recording them.
     #[serde(skip)]
     allocating: Arc<tokio::sync::Mutex<()>>,
 }
@@ -108,7 +109,8 @@ impl DeviceManager {
         Ok(resource.replaced.clone())
     }
 
-    /// Changes a resource on behalf of a registration, unless that has been replaced.
+    /// Updates a device resource for a plugin, unless a newer plugin registration has replaced that
+    /// plugin.
     fn change_resource(
         &self,
         host: &Host,

@@ -32,7 +32,7 @@ const CONNECTIONS_MAX: usize = 32;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a call to a plugin. Preparing a device may include resetting it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often and at what interval a new plugin is called, because it may register before it listens.
+/// The number of attempts to connect to a new device plugin, which may register before it listens.
 const CONNECT_ATTEMPTS: u32 = 50;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum size of a device list (gRPC's default).
@@ -56,7 +56,7 @@ impl Plugin {
     }
 }
 
-/// Serves the registration socket.
+/// Accepts device plugin registrations on the kubelet's Unix socket.
 pub(super) async fn accept_registrations(host: SharedHost) -> Result<()> {
     let dir = host.config.data_dir.join(DIRECTORY);
     let listener = listen(&dir).with_context(|| format!("cannot listen in {}", dir.display()))?;
@@ -84,7 +84,8 @@ fn listen(dir: &Path) -> std::io::Result<UnixListener> {
             fs::remove_file(entry.path()).ok();
         }
     }
-    // Bind through the descriptor, because the path may exceed the length limit of a socket address.
+    // Bind through `/proc/self/fd`, because the socket's path may exceed the length limit of a socket
+    // address.
     let dir = fs::File::open(dir)?;
     UnixListener::bind(format!("/proc/self/fd/{}/{KUBELET_SOCKET}", dir.as_raw_fd()))
 }
@@ -111,7 +112,7 @@ fn register(host: &SharedHost, request: RegisterRequest) -> Result<()> {
     let resource = request.resource_name.clone();
     let replaced = validate_registration(&request)
         .and_then(|()| host.devices().begin_registration(&resource, &host.tasks.stop_token()))
-        .inspect_err(|error| tracing::warn!("refused a device plugin: {error:#}"))?;
+        .inspect_err(|error| tracing::warn!("rejected device plugin registration: {error:#}"))?;
     let socket = host.config.data_dir.join(DIRECTORY).join(&request.endpoint);
     let shared = host.clone();
     host.tasks.spawn_once(format!("device plugin {resource}"), async move {
@@ -121,7 +122,8 @@ fn register(host: &SharedHost, request: RegisterRequest) -> Result<()> {
     Ok(())
 }
 
-/// Follows a plugin until it ends. `replaced` is cancelled when the resource is registered again.
+/// Watches a plugin's device list until it disconnects, or until a new registration of the resource
+/// cancels `replaced`.
 async fn follow_plugin(host: &Host, resource: &str, socket: PathBuf, replaced: &CancellationToken) {
     match connect_to_plugin(socket).await {
         Ok(plugin) => {

@@ -16,7 +16,7 @@ use crate::runtime::csi::grpc::encode_frame;
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Maximum bytes read from a connection: HTTP/2's initial window, which is never extended.
 const CONNECTION_BYTES_MAX: u64 = 65_535;
-/// The default maximum size of a frame's payload.
+/// HTTP/2's default maximum frame payload size.
 const FRAME_BYTES_MAX: usize = 16_384;
 /// The length of gRPC's message prefix.
 const MESSAGE_PREFIX_BYTES: usize = 5;
@@ -90,7 +90,7 @@ fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
         Err(error) => {
             let message: String = format!("{error:#}").chars().take(ERROR_CHARACTERS_MAX).collect();
             let message = utf8_percent_encode(&message, NON_ALPHANUMERIC).to_string();
-            // Status 3 is InvalidArgument.
+            // gRPC status 3 is InvalidArgument.
             encode_headers(&[("grpc-status", "3"), ("grpc-message", &message)])
         }
     };
@@ -106,7 +106,7 @@ fn encode_headers(headers: &[(&str, &str)]) -> Vec<u8> {
         for text in [name, value] {
             block.push(text.len().min(0x7f) as u8);
             if let Some(rest) = text.len().checked_sub(0x7f) {
-                // The rest of the length has the form of a protobuf varint.
+                // HPACK encodes the remainder of a long string length like a protobuf varint.
                 prost::encoding::encode_varint(rest as u64, &mut block);
             }
             block.extend(text.as_bytes());

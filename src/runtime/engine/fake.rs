@@ -551,7 +551,8 @@ impl Engine for FakeEngine {
         Ok(host.containers.values().map(|entry| entry.1.image_id.clone()).collect())
     }
 
-    /// The filesystem has one file, `image-id`, which holds the id of the container's image.
+    /// Exports a fake root filesystem with one file, `image-id`, which holds the id of the container's
+    /// image.
     async fn export(&self, id: &str) -> Result<ArchiveStream> {
         let image_id = self.inspect(id).await?.image_id;
         let (mut header, mut tar) = (tar::Header::new_gnu(), tar::Builder::new(Vec::new()));

@@ -63,9 +63,9 @@ pub enum Namespace {
     /// A private namespace. A private network namespace has only the loopback interface.
     #[default]
     Own,
-    /// A new namespace that other containers may join.
+    /// A new Linux namespace that other containers may join.
     Shared,
-    /// The host's namespace.
+    /// The host's Linux namespace.
     Host,
     /// The Linux namespace of the container with this id.
     Of(String),
@@ -112,7 +112,7 @@ pub struct Device {
 pub struct Resources {
     /// Relative weight of CPU time (cgroup v1 scale, 2 to 262144).
     pub cpu_shares: i64,
-    /// Microseconds of CPU time in each period.
+    /// The CFS quota: microseconds of CPU time per period.
     pub cpu_quota: i64,
     /// The CFS period in microseconds.
     pub cpu_period: i64,
@@ -305,7 +305,8 @@ pub struct Image {
     pub has_command: bool,
 }
 
-/// The user name of [`Credentials`] whose password is an identity token, as in Docker's credential helpers.
+/// The placeholder user name that marks a registry password as an identity token, as in Docker's
+/// credential helpers.
 pub(crate) const IDENTITY_TOKEN_USER: &str = "<token>";
 
 /// Credentials for an image registry.

@@ -1,6 +1,7 @@
 //! Evicts pods that exceed an ephemeral-storage limit or the `sizeLimit` of an emptyDir volume.
 //!
-//! Measuring disk usage walks directories, so only what has a limit is measured.
+//! Measuring disk usage walks directories, so only pods, containers and volumes with a limit are
+//! measured.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use crate::runtime::{Host, SharedHost};
 const RESOURCE: &str = "ephemeral-storage";
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// The pause between rounds as a multiple of the time spent measuring.
+/// The pause between disk usage checks, as a multiple of the last check's duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Checks the limits of all pods periodically.
+/// Periodically evicts pods that exceed their ephemeral storage limits.
 pub(super) async fn enforce_storage_limits(host: SharedHost) -> anyhow::Result<()> {
     let mut spent = Duration::ZERO;
     loop {
@@ -53,7 +54,8 @@ async fn check_pod(host: &Host, pod: &Arc<core::Pod>) -> Option<String> {
     exceeded_limit_message(&PodModel::new(pod.clone()), &volumes, &containers)
 }
 
-/// Returns upstream's message for the first limit that is exceeded. Usage is in bytes, by name.
+/// Returns upstream's eviction message for the first exceeded storage limit. Usage is in bytes, by
+/// container or volume name.
 fn exceeded_limit_message(
     model: &PodModel,
     volumes: &BTreeMap<String, i64>,

@@ -19,15 +19,15 @@ use crate::runtime::{Host, SharedHost, labels, node};
 
 /// Maximum number of pods whose disk usage is measured concurrently.
 const CONCURRENT_MEASUREMENTS_MAX: usize = 2;
-/// How long to wait for the memory and process counts of single containers. Docker may not respond on a
-/// node that is out of memory.
+/// Timeout for reading per-container memory usage and process counts. Docker may not respond on a node
+/// that is out of memory.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn to_signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Observes all signals. This reads only counters that the kernel keeps in memory.
+/// Reads all eviction signals, using only counters that the kernel keeps in memory.
 pub(super) fn observe_signals(host: &Host) -> Observations {
     // Unit tests must not depend on the state of the machine that runs them.
     #[cfg(test)]
@@ -45,7 +45,8 @@ pub(super) fn observe_signals(host: &Host) -> Observations {
         observe(Signal::Memory, available, host.machine.memory);
     }
     let reserved = host.options().cgroups.reserved().get("memory").copied().unwrap_or(0);
-    // Without reserved memory, the machine runs out before the pods' cgroup does.
+    // Without reserved memory, the machine runs out of memory before the pods' root cgroup reaches its
+    // limit.
     if reserved > 0
         && let Some(root) = host.cgroups().root_cgroup()
         && let Some(used) = root.unreclaimable_memory()
@@ -77,7 +78,7 @@ pub(super) fn has_separate_image_filesystem(host: &Host) -> bool {
     device(&docker_root(host)).is_some_and(|images| Some(images) != device(&host.config.data_dir))
 }
 
-/// Measures how much each pod uses of the resource behind a signal.
+/// Measures each pod's usage of the resource that an eviction signal monitors.
 pub(super) async fn measure_pods(
     host: &SharedHost,
     signal: Signal,
@@ -169,7 +170,8 @@ async fn count_writable_layer_inodes(container: &Container) -> anyhow::Result<u6
     .await
 }
 
-/// Returns the writable directory of the root filesystem in a process's `mountinfo`.
+/// Returns the overlayfs `upperdir` (the writable layer) of the root filesystem in a process's
+/// `mountinfo`.
 fn overlay_upper_dir(mounts: &str) -> Option<&str> {
     let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
     root.rsplit(' ').next()?.split(',').find_map(|option| option.strip_prefix("upperdir="))
@@ -203,7 +205,8 @@ fn empty_dir_root(host: &Host, uid: &str) -> PathBuf {
     host.config.pod_dir(uid).join("volumes/kubernetes.io~empty-dir")
 }
 
-/// Returns the names and sources of a pod's emptyDir volumes on disk. The kernel limits those in memory.
+/// Returns the names and sources of a pod's disk-backed emptyDir volumes. The kernel enforces the size of
+/// tmpfs ones.
 pub(super) fn disk_backed_empty_dirs(pod: &core::Pod) -> Vec<(&str, &core::EmptyDirVolumeSource)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let all = volumes.filter_map(|volume| Some((volume.name.as_str(), volume.empty_dir.as_ref()?)));

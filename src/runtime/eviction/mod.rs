@@ -31,7 +31,7 @@ pub(crate) use self::plan::{Observations, Pressure};
 #[cfg(test)]
 pub(crate) use self::plan::Observation;
 
-/// The reason of evicted pods, and of pods that are rejected under pressure.
+/// The `status.reason` of evicted pods, and of pods that are rejected under node pressure.
 const REASON: &str = "Evicted";
 /// The grace period of a hard eviction (as upstream).
 const HARD_GRACE_SECONDS: i64 = 1;
@@ -46,7 +46,7 @@ const IDLE_RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct EvictionManager {
     conditions: Mutex<BTreeSet<Pressure>>,
-    /// The signals in unit tests, in place of the machine's.
+    /// Fake eviction signals that replace the machine's in unit tests.
     #[cfg(test)]
     pub(crate) fake_signals: Mutex<Observations>,
 }
@@ -78,7 +78,7 @@ pub(super) fn start(host: &SharedHost) {
     });
 }
 
-/// Observes the node and relieves its pressure.
+/// Monitors the eviction signals, and reclaims resources or evicts pods under node pressure.
 struct PressureMonitor {
     host: SharedHost,
     tracker: PressureTracker,
@@ -106,7 +106,7 @@ impl PressureMonitor {
         }
     }
 
-    /// Observes the node and publishes its conditions.
+    /// Checks the eviction thresholds and publishes the node's pressure conditions.
     fn assess(&mut self) -> Assessment {
         let host = &self.host;
         let observations: Observations = measure::observe_signals(host);
@@ -121,7 +121,7 @@ impl PressureMonitor {
                 })
                 .collect();
             let (condition, signals) = (condition.condition_type(), signals.join(", "));
-            tracing::warn!(condition, %signals, "an eviction threshold is met");
+            tracing::warn!(condition, %signals, "eviction threshold met");
         }
         if old != assessment.conditions {
             host.request_node_status_update();
@@ -148,7 +148,8 @@ impl PressureMonitor {
             reclaim_disk_space(&host, signal).await;
         }
         let usage = measure::measure_pods(&host, signal, pods).await;
-        // Reclaiming and measuring take time, in which the shortage may have ended.
+        // Check the thresholds again: node pressure may have ended while resources were reclaimed and
+        // pods measured.
         match self.assess().shortage {
             Some(current) if current.threshold.signal == signal => shortage = current,
             _ => return true,
@@ -174,7 +175,8 @@ impl PressureMonitor {
         true
     }
 
-    /// Returns once a hard threshold is met, which must not wait for the end of a soft eviction.
+    /// Waits until a hard eviction threshold is met, so that a soft eviction in progress does not delay a
+    /// hard one.
     async fn wait_for_hard_shortage(&mut self) {
         loop {
             tokio::time::sleep(RELEASE_DELAY).await;
@@ -185,7 +187,8 @@ impl PressureMonitor {
     }
 }
 
-/// Fails a pod and waits until it has stopped. `is_disruption` is false if the pod broke its own limit.
+/// Evicts a pod and waits until it has stopped. `is_disruption` is false if the pod exceeded its own
+/// storage limit.
 async fn evict_pod(
     host: &Host,
     pod: &Arc<core::Pod>,
@@ -209,7 +212,7 @@ async fn evict_pod(
     }
 }
 
-/// Removes what no running pod needs: the containers of terminated pods, then unused images.
+/// Frees disk space by removing the containers of terminated pods, then unused images.
 async fn reclaim_disk_space(host: &SharedHost, signal: Signal) {
     let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
     if !is_image_fs && measure::has_separate_image_filesystem(host) {

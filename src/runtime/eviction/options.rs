@@ -13,8 +13,8 @@ const DEFAULT_HARD: &str = "memory.available<100Mi,nodefs.available<5%,nodefs.in
                             imagefs.available<5%,imagefs.inodesFree<5%,pid.available<5%";
 const DEFAULT_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 
-/// A measurement that a threshold applies to. If several thresholds are met, the first signal in this
-/// order is reclaimed first.
+/// An eviction signal. If several thresholds are met, resources are reclaimed in the order of these
+/// variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Signal {
     /// The available memory of the machine.
@@ -63,12 +63,13 @@ impl Amount {
     }
 }
 
-/// A limit below which a signal puts the node under pressure.
+/// An eviction threshold: the node is under pressure while the signal is below it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Threshold {
     pub signal: Signal,
     pub amount: Amount,
-    /// How far above `amount` the signal must rise before evictions end.
+    /// The minimum reclaim: how far above the threshold the eviction signal must rise before evictions
+    /// end.
     pub minimum_reclaim: Amount,
     /// How long a soft threshold must be met before pods are evicted; `None` for a hard threshold.
     pub grace_period: Option<Duration>,
@@ -80,23 +81,23 @@ type GracePeriods = BTreeMap<Signal, Duration>;
 /// The flags for node-pressure eviction.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EvictionOptions {
-    /// Thresholds at which pods are evicted at once; signals that are not listed have none
+    /// Hard eviction thresholds, which evict pods immediately; unlisted signals have no threshold
     #[arg(long, value_name = "LIST", env = HARD_VARIABLE, default_value = DEFAULT_HARD)]
     #[arg(value_parser = parse_thresholds)]
     eviction_hard: Amounts,
-    /// Thresholds at which pods are evicted after a grace period, such as memory.available<1Gi
+    /// Soft eviction thresholds, which evict pods after a grace period, such as memory.available<1Gi
     #[arg(long, value_name = "LIST", value_parser = parse_thresholds)]
     eviction_soft: Option<Amounts>,
-    /// How long each soft threshold must be met, such as memory.available=1m30s
+    /// How long a soft threshold must be met before eviction, such as memory.available=1m30s
     #[arg(long, value_name = "LIST", value_parser = parse_grace_periods)]
     eviction_soft_grace_period: Option<GracePeriods>,
-    /// Maximum termination grace period of a soft eviction [default: the pod's own]
+    /// Maximum pod termination grace period in seconds for soft evictions [default: the pod's own]
     #[arg(long, value_name = "SECONDS", value_parser = duration::parse_flag)]
     pub eviction_max_pod_grace_period: Option<Duration>,
-    /// How much to reclaim beyond a threshold, such as nodefs.available=2Gi
+    /// Minimum amount that evictions reclaim beyond a threshold, such as nodefs.available=2Gi
     #[arg(long, value_name = "LIST", value_parser = parse_minimum_reclaim)]
     eviction_minimum_reclaim: Option<Amounts>,
-    /// How long a pressure condition stays after its threshold was last met
+    /// How long a node pressure condition stays true after its eviction threshold was last met
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse_flag)]
     pub eviction_pressure_transition_period: Duration,
 }
@@ -162,7 +163,7 @@ impl EvictionOptions {
         all
     }
 
-    /// Returns the hard threshold of a signal in units, or 0 if it has none.
+    /// Returns a signal's hard eviction threshold as an absolute amount, or 0 if it has none.
     pub fn hard_threshold(&self, signal: Signal, capacity: i64) -> i64 {
         self.eviction_hard.get(&signal).map_or(0, |amount| amount.resolve(capacity))
     }
@@ -199,7 +200,7 @@ fn parse_amount(text: &str) -> Result<Amount, String> {
             percent.filter(|percent| (0.0..=100.0).contains(percent)).map(Amount::Percent)
         }
         None => {
-            // "500m" is half a byte, although it was probably meant as megabytes.
+            // Reject the suffix "m": "500m" is half a byte, but was probably meant as megabytes.
             let quantity = Quantity::parse(text).ok().filter(|_| !text.ends_with('m'));
             quantity.filter(|one| !one.is_negative()).map(|one| Amount::Units(one.units()))
         }

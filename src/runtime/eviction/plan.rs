@@ -14,11 +14,11 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;
 
-/// The longest interval between observations (upstream's fixed interval).
+/// Maximum interval between eviction threshold checks (upstream's fixed interval).
 pub(super) const INTERVAL_MAX: Duration = Duration::from_secs(10);
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// The assumed top rate at which pods consume memory or disk space. The next observation is due before
-/// that rate could reach a hard threshold.
+/// The assumed maximum rate at which pods consume memory or disk space. The next eviction check runs
+/// before that rate could reach a hard threshold.
 const CONSUMED_BYTES_PER_MILLISECOND: i64 = 400_000;
 
 /// A node condition that reports resource pressure.
@@ -48,7 +48,7 @@ impl Signal {
         }
     }
 
-    /// Returns the name of the resource in requests and messages.
+    /// Returns the name of the resource under pressure, as used in pod requests and eviction messages.
     pub fn resource(self) -> &'static str {
         match self {
             Self::Memory | Self::PodsMemory => "memory",
@@ -67,7 +67,7 @@ impl Signal {
     }
 }
 
-/// The state of one signal.
+/// The available amount and capacity measured for one eviction signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Observation {
     pub available: i64,
@@ -76,24 +76,24 @@ pub(crate) struct Observation {
 
 pub(crate) type Observations = BTreeMap<Signal, Observation>;
 
-/// A threshold that calls for an eviction.
+/// An eviction threshold that has been met for its grace period, if any, and so requires an eviction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Shortage {
     pub threshold: Threshold,
     pub observed: Observation,
 }
 
-/// The outcome of one round of observations.
+/// The result of checking all eviction thresholds once.
 #[derive(Debug, PartialEq)]
 pub(super) struct Assessment {
     pub conditions: BTreeSet<Pressure>,
-    /// The most urgent shortage.
+    /// The highest-priority threshold that requires an eviction, if any.
     pub shortage: Option<Shortage>,
-    /// The time until the next observation.
+    /// The time until the eviction thresholds are checked again.
     pub interval: Duration,
 }
 
-/// Tracks thresholds over time. Times are monotonic.
+/// Tracks how long each eviction threshold has been met, on the monotonic clock.
 pub(super) struct PressureTracker {
     thresholds: Vec<TrackedThreshold>,
     transition_period: Duration,
@@ -155,7 +155,7 @@ fn priority(pod: &core::Pod) -> i32 {
 pub(super) struct PodUsage {
     pub pod: Arc<core::Pod>,
     pub total: i64,
-    /// The part of `total` that belongs to single containers, by container name.
+    /// Each container's share of the pod's total usage, by container name.
     pub containers: BTreeMap<String, i64>,
 }
 

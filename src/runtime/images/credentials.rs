@@ -24,7 +24,8 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Splits a key such as "https://*.example.com/v2/team" into its host and repository prefix.
+    /// Splits a registry key of a Docker configuration, such as "https://*.example.com/v2/team", into
+    /// host and repository prefix.
     fn host_and_path(&self) -> (&str, &str) {
         let key = self.credentials.server.as_str();
         let key = key.split_once("://").map_or(key, |(_, rest)| rest);
@@ -49,7 +50,7 @@ impl Login {
     }
 }
 
-/// Returns the logins that apply to an image, the most specific first.
+/// Returns the registry credentials that match an image, the most specific first.
 pub(super) fn matching_logins(logins: &[Login], image: &Reference) -> Vec<Login> {
     let mut found: Vec<Login> =
         logins.iter().filter(|login| login.matches(image)).cloned().collect();
@@ -108,7 +109,7 @@ pub(super) fn parse_credentials(server: &str, entry: &Value) -> Option<Credentia
     let Some(auth) = text("auth") else {
         return Some(credentials(text("username")?, text("password")?));
     };
-    // `base64` wraps long lines, and some tools omit the padding.
+    // The `base64` command wraps long lines, and some tools omit the padding.
     let auth: String = auth.split_whitespace().collect();
     let decoded =
         String::from_utf8(STANDARD_NO_PAD.decode(auth.trim_end_matches('=')).ok()?).ok()?;

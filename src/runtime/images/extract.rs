@@ -39,7 +39,8 @@ pub(super) fn unpack_root_filesystem(archive: impl Read, root: &Path) -> io::Res
         }
     }
     for directory in DOCKER_DIRECTORIES.map(|directory| root.join(directory)) {
-        // This fails if the image has files there.
+        // Remove the directories that Docker added. Removal fails harmlessly if the image has files in
+        // them.
         if !directory.parent().is_some_and(|parent| parent != root && parent.is_symlink()) {
             fs::remove_dir(directory).ok();
         }

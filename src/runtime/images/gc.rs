@@ -23,9 +23,11 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::tasks::RESTART;
 
-/// Interval between collections (as upstream), while the node has pulled images or image volumes.
+/// Interval between image garbage collections (as upstream), while the node has pulled images or image
+/// volumes.
 const INTERVAL: Duration = Duration::from_secs(300);
-/// The time from a request to the collection. It batches requests, and lets a deleted pod's containers go.
+/// The delay before a requested image garbage collection. It batches requests, and leaves time to remove
+/// a deleted pod's containers.
 const DELAY: Duration = Duration::from_secs(10);
 
 /// A pulled image that may be removed.
@@ -62,13 +64,14 @@ async fn collect_forever(host: SharedHost) -> Result<()> {
 }
 
 fn log_failure(error: &anyhow::Error) {
-    // The engine watcher reports an unreachable engine.
+    // Do not warn about an unreachable container engine: the kubelet's engine watcher already does.
     if !matches!(error.downcast_ref(), Some(EngineError::Unreachable(_))) {
         tracing::warn!("image garbage collection failed: {error:#}");
     }
 }
 
-/// Applies the maximum age and the disk thresholds. Returns whether the node has pulled images.
+/// Removes unused images by maximum age and disk usage thresholds. Returns whether the node has pulled
+/// images.
 pub(super) async fn collect_images(host: &Host) -> Result<bool> {
     if host.images.records.load(&host.config.data_dir).await?.lock().is_empty() {
         return Ok(false);
@@ -113,10 +116,11 @@ fn age(host: &Host, since: Timestamp) -> Duration {
     host.clock.now().duration_since(since).try_into().unwrap_or_default()
 }
 
-/// Updates the records, and returns the images that may be removed, least recently used first.
+/// Updates the image pull records, and returns the removable images, least recently used first.
 async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
     let file = host.images.records.load(&host.config.data_dir).await?;
-    // A pull may end while the images are listed, so only what was known before can be found missing.
+    // A pull may finish while images are listed, so only pull records older than the list may be dropped
+    // as stale.
     let (recorded_before, abandoned_before) = {
         let records = file.lock();
         if records.is_empty() {
@@ -174,7 +178,7 @@ fn real_names(names: &[String]) -> impl Iterator<Item = &String> {
     names.iter().filter(|name| !name.starts_with("<none>"))
 }
 
-/// Whether our pulls created the image and each of its tags.
+/// Whether the kubelet's pulls, not the host's users, created the image and all its tags.
 fn is_only_ours(record: &ImageRecord, image: &Image) -> bool {
     !record.names.is_empty()
         && real_names(&image.tags).all(|tag| record.names.contains(&canonical_name(tag)))
@@ -210,7 +214,7 @@ fn display_name(image: &Image) -> &str {
     real_names(&image.tags).chain(real_names(&image.digests)).next().unwrap_or(&image.id)
 }
 
-/// Returns the use of the file system of Docker's data root; 0 until the engine has been reached.
+/// Returns the disk usage in percent of Docker's data root; 0 until Docker has been reached.
 async fn disk_use_percent(host: &Host) -> Result<u64> {
     let root = host.engine_info.read().root.clone();
     if root.is_empty() {

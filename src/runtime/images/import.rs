@@ -1,6 +1,7 @@
-//! Loads the image archives, and pulls the listed images, in `images/` of the data directory.
+//! Preloads images from `images/` in the data directory: loads image archives, and pulls the images named
+//! in list files.
 //!
-//! These images count as the user's own: every pod may use them, and garbage collection leaves them.
+//! Preloaded images count as the user's own: every pod may use them, and garbage collection skips them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +33,7 @@ const LIST_EXTENSION: &str = "txt";
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Interval between scans if inotify is not available.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Backoff after a failed pull or an unreachable engine.
+/// Backoff after a failed image pull or an unreachable container engine.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 const READ_BYTES: usize = 256 * 1024;
 
@@ -51,7 +52,7 @@ struct Importer {
     dir: PathBuf,
     /// The loaded archives, by file name.
     loaded: BTreeMap<String, LoadedArchive>,
-    /// The files that are not read again until they change: invalid archives and completed lists.
+    /// The files skipped until they change: invalid image archives and fully pulled image lists.
     finished: BTreeMap<String, FileVersion>,
 }
 
@@ -61,7 +62,8 @@ pub(super) fn start(host: &SharedHost) {
 }
 
 async fn import_forever(host: SharedHost) -> Result<()> {
-    // The kubelet's directory is `node` in the data directory, except for other users of this library.
+    // In clusterd the kubelet's directory is `node` in the data directory; library callers may choose
+    // another.
     let node_dir = host.config.data_dir.clone();
     let data_dir = node_dir.parent().filter(|_| node_dir.ends_with("node")).unwrap_or(&node_dir);
     let state = tokio::fs::read(node_dir.join(STATE_FILE)).await.unwrap_or_default();
@@ -104,7 +106,7 @@ fn add_watches(changes: &Receiver, data_dir: &Path, dir: &Path) -> bool {
 
 async fn wait_for_change(changes: &Receiver) -> std::io::Result<()> {
     changes.readable().await?;
-    // The directory is scanned again, so the events themselves are not needed.
+    // Discard the inotify events, because the whole directory is rescanned.
     while changes.try_read(&mut [0; 4096]).is_ok() {}
     Ok(())
 }
@@ -119,7 +121,8 @@ fn extension(name: &str) -> String {
 }
 
 impl Importer {
-    /// Returns the archives and lists in the directory. Hidden files are partial copies of tools like rsync.
+    /// Returns the image archives and image list files. Skips hidden files, which tools like rsync use
+    /// for partial copies.
     async fn list_files(&self) -> Result<BTreeMap<String, FileVersion>> {
         let dir = self.dir.clone();
         run_on_blocking_thread(move || {
@@ -137,7 +140,7 @@ impl Importer {
         .await
     }
 
-    /// Imports the new and changed files. Returns `false` if something must be retried.
+    /// Imports new and changed image archives and lists. Returns `false` if an import must be retried.
     async fn import_files(&mut self) -> Result<bool> {
         let host = self.host.clone();
         let importing = host.images.importing.write().await;
@@ -222,7 +225,7 @@ async fn are_all_present(host: &Host, names: &[String]) -> Result<bool> {
     Ok(true)
 }
 
-/// Removes the record that an image has if it was pulled for a pod earlier.
+/// Removes an image's pull record, if any, so that every pod may use it and garbage collection skips it.
 async fn mark_as_users_own(host: &Host, name: &str) -> Result<()> {
     let Some(image) = pull::find_local_image(host, name).await? else { return Ok(()) };
     let records = host.images.records.load(&host.config.data_dir).await?;
@@ -230,7 +233,8 @@ async fn mark_as_users_own(host: &Host, name: &str) -> Result<()> {
     records.save().await
 }
 
-/// Pulls the missing images of a list with one name on each line. Returns `false` if a pull must be retried.
+/// Pulls the missing images named in a list file, one per line. Returns `false` if a pull must be
+/// retried.
 async fn pull_listed_images(host: &Host, path: PathBuf) -> bool {
     let file = path.display().to_string();
     let list = run_on_blocking_thread(move || Ok(text::read(&path)?)).await;
@@ -246,7 +250,7 @@ async fn pull_listed_images(host: &Host, path: PathBuf) -> bool {
             continue;
         };
         if let Err(error) = pull_listed_image(host, &name).await {
-            tracing::warn!(%file, image = %name, "failed to pull listed image: {error:#}");
+            tracing::warn!(%file, image = %name, "failed to pre-pull image: {error:#}");
             is_complete = false;
         }
     }
@@ -258,7 +262,7 @@ async fn pull_listed_image(host: &Host, name: &str) -> Result<()> {
     let is_sample = embedded::ensure_sample_image(&*host.engine, name).await?;
     if !is_sample && pull::find_local_image(host, name).await?.is_none() {
         pull::pull_for_node(host, name).await?;
-        tracing::info!(image = name, "pulled listed image");
+        tracing::info!(image = name, "pre-pulled image from an image list file");
     }
     mark_as_users_own(host, name).await
 }

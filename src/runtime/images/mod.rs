@@ -77,11 +77,12 @@ pub struct Images {
     /// One lock for each image that is being pulled or waited for.
     pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     records: PullRecords,
-    /// Locked for writing while the archives in `images/` are loaded.
+    /// Write-locked while image archives are being imported from `images/`.
     importing: RwLock<()>,
-    /// Locked for reading while an image volume is set up, and for writing while unused ones are removed.
+    /// Guards the extracted image volumes: read-locked during volume setup, write-locked during garbage
+    /// collection.
     volume_store: Arc<RwLock<()>>,
-    /// Requests a garbage collection.
+    /// Triggers an image garbage collection.
     collect: Notify,
 }
 
@@ -129,7 +130,7 @@ impl Images {
         }
     }
 
-    /// Clears the pull backoff of a deleted pod, and has its image volumes collected.
+    /// Clears a deleted pod's image pull backoff, and triggers garbage collection of its image volumes.
     pub fn forget(&self, uid: &str) {
         self.collect.notify_one();
         self.failures.lock().retain(|(owner, _), _| owner != uid);
@@ -162,11 +163,11 @@ pub async fn ensure(
 struct ImageRequest<'a> {
     host: &'a Host,
     model: &'a PodModel,
-    /// The container that events are about; `None` for a volume.
+    /// The container that image pull events refer to; `None` for an image volume.
     unit: Option<&'a PodContainer>,
     /// The image as written in the pod.
     reference: &'a str,
-    /// The logins in the pod's pull secrets.
+    /// The registry credentials from the pod's `imagePullSecrets`.
     logins: Vec<Login>,
     missing_secrets: Vec<&'a str>,
 }
@@ -212,7 +213,7 @@ impl<'a> ImageRequest<'a> {
                 self.record_event(EventType::Normal, "Pulled", message);
                 Ok(image)
             }
-            // As upstream, a pod cannot tell an image that it may not use from a missing one.
+            // As upstream, an image that the pod lacks credentials for is reported as not present.
             Ok(None) if policy == "Never" => {
                 let reason = "ErrImageNeverPull";
                 let message = format!(

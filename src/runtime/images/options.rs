@@ -14,23 +14,24 @@ const LOW_THRESHOLD: u8 = 80;
 /// The flags for image pulls and image garbage collection.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ImageOptions {
-    /// Registry mirrors and credentials, in the format of k3s [default: /etc/clusterd/registries.yaml].
+    /// File with registry mirrors and credentials, in k3s format [default:
+    /// /etc/clusterd/registries.yaml].
     #[arg(long, env = "CLUSTERD_PRIVATE_REGISTRY", value_name = "FILE")]
     pub private_registry: Option<PathBuf>,
     /// Do not fall back to an image's own registry when its mirrors fail.
     #[arg(long)]
     pub disable_default_registry_endpoint: bool,
-    /// The use of Docker's disk at which unused pulled images are removed; 100 turns this off.
+    /// Disk usage in percent at which image garbage collection starts; 100 disables this threshold.
     #[arg(long, value_name = "PERCENT", default_value_t = HIGH_THRESHOLD, value_parser = parse_percent)]
     pub image_gc_high_threshold: u8,
-    /// The use of Docker's disk at which the removal of images stops.
+    /// Disk usage in percent at which image garbage collection stops.
     #[arg(long, value_name = "PERCENT", default_value_t = LOW_THRESHOLD, value_parser = parse_percent)]
     pub image_gc_low_threshold: u8,
-    /// How long an image is kept after its pull, at least.
+    /// Minimum time after its pull before an unused image is garbage collected, such as 2m.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse_flag)]
     #[arg(alias = "minimum-image-ttl-duration")]
     pub image_minimum_gc_age: Duration,
-    /// How long a pulled image may be unused before it is removed; 0 sets no limit.
+    /// Maximum time a pulled image may be unused before it is garbage collected; 0 for no limit.
     #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_flag)]
     pub image_maximum_gc_age: Duration,
 }
@@ -49,7 +50,7 @@ impl Default for ImageOptions {
 }
 
 impl ImageOptions {
-    /// Checks the flags against each other, and the registries file.
+    /// Validates the image flags and the registries file.
     pub(crate) fn validate(&self) -> Result<(), String> {
         let (low, high) = (self.image_gc_low_threshold, self.image_gc_high_threshold);
         if low >= high {

@@ -1,4 +1,5 @@
-//! Pulls an image: from each mirror and then from its own registry, with each login that applies.
+//! Pulls an image from each mirror in turn and then from its own registry, trying all matching
+//! credentials.
 
 use anyhow::{Context, Result, anyhow, ensure};
 
@@ -10,10 +11,10 @@ use crate::runtime::Host;
 use crate::runtime::engine::{EngineError, Image};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 
-/// A name under which an image can be pulled.
+/// An image name on a mirror or on the original registry, with the credentials to try.
 struct PullSource {
     name: String,
-    /// The logins to try, in order; `None` pulls anonymously.
+    /// The registry credentials to try, in order; `None` pulls anonymously.
     logins: Vec<Option<Login>>,
 }
 
@@ -30,7 +31,8 @@ pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<I
     if found.is_some() || !reference.has_digest() {
         return Ok(found);
     }
-    // Docker cannot give an image a name with a digest, so it has only the mirror's name.
+    // Docker cannot tag an image with a digest reference, so an image pulled by digest has only the
+    // mirror's name.
     for mirrored in read_registries(host).await?.mirrored_names(&reference) {
         if let Some(image) = host.engine.image(&mirrored.to_string()).await? {
             return Ok(Some(image));
@@ -43,7 +45,8 @@ pub(super) async fn inspect_pulled_image(host: &Host, name: &str) -> Result<Imag
     host.engine.image(name).await?.context("the image was removed right after the pull")
 }
 
-/// Pulls an image with a pod's logins or the node's, and records who may use it.
+/// Pulls an image with the pod's or the node's registry credentials, and records which credentials grant
+/// access.
 pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Image> {
     let sources = pull_sources(host, name, pod_logins).await?;
     let records = host.images.records.load(&host.config.data_dir).await?;
@@ -67,14 +70,14 @@ pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) 
     pulled.map(|(image, ..)| image)
 }
 
-/// Pulls an image with the node's logins, without a record.
+/// Pulls an image with the node's registry credentials, without creating a pull record.
 pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
     let sources = pull_sources(host, name, &[]).await?;
     Ok(pull_from_sources(host, name, &sources).await?.0)
 }
 
 async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Vec<PullSource>> {
-    // Docker would look for the repository "sha256" on Docker Hub.
+    // Docker would treat an image id as the repository "sha256" on Docker Hub.
     ensure!(!name.starts_with("sha256:"), "an image id cannot be pulled: use a tag or a digest");
     let registries = read_registries(host).await?;
     let node_dir = host.config.data_dir.clone();
@@ -88,7 +91,8 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
     }
     let to_source = |reference: Reference| {
         let mut logins = credentials::matching_logins(pod_logins, &reference);
-        // An expired login of the node must not break pulls of public images.
+        // Fall back to an anonymous pull, so that expired node credentials do not break pulls of public
+        // images.
         let anonymous = logins.is_empty().then_some(None);
         logins.extend(registries.login(&reference.registry));
         logins.extend(credentials::matching_logins(&node_logins, &reference));
@@ -100,7 +104,7 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
     Ok(references.into_iter().map(to_source).collect())
 }
 
-/// Returns the image, and the source and login that it was pulled with.
+/// Tries each mirror or registry in turn. Returns the image, and the source and credentials that worked.
 async fn pull_from_sources<'a>(
     host: &Host,
     name: &str,
@@ -124,7 +128,7 @@ async fn pull_from_sources<'a>(
     Err(anyhow!(failures.join("; ")))
 }
 
-/// Returns the login that succeeded, or the error of the first one.
+/// Pulls from one mirror or registry. Returns the credentials that worked, or the first attempt's error.
 async fn pull_from_source<'a>(
     host: &Host,
     source: &'a PullSource,

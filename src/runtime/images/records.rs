@@ -1,7 +1,9 @@
-//! The persistent record of the images that this node pulled, and of the logins that may use them.
+//! Image pull records: which images this node pulled, and which registry credentials grant access to
+//! them.
 //!
-//! An image without a record is the user's own: every pod may use it, and it is never removed. Records are
-//! kept by image id, so they apply under every name of the image. Logins are stored only as salted hashes.
+//! An image without a record is the user's own: every pod may use it, and it is never removed. Records
+//! are kept by image id, so they apply under every name of the image. Credentials are stored only as
+//! salted hashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -21,12 +23,12 @@ use crate::runtime::engine::Image;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::{files, ids};
 
-/// The name of the file, in the kubelet's directory.
+/// The name of the image pull records file, in the kubelet's directory.
 const FILE_NAME: &str = "pulled-images.json";
-/// Maximum number of login hashes of one image. The pods of an evicted login pull the image again.
+/// Maximum number of credential hashes per image. Pods whose hash was dropped must pull the image again.
 const LOGIN_HASHES_MAX: usize = 200;
 
-/// The records, which are read on first use.
+/// The image pull records, loaded from disk on first use.
 #[derive(Default)]
 pub(super) struct PullRecords(OnceCell<Arc<RecordFile>>);
 
@@ -40,7 +42,7 @@ impl PullRecords {
 pub(super) struct RecordFile {
     path: PathBuf,
     records: Mutex<Records>,
-    /// The hash of the file's content. Its lock orders the writes.
+    /// The hash of the pull records as last saved. The lock serializes writes to the file.
     saved_hash: Mutex<Vec<u8>>,
 }
 
@@ -99,24 +101,25 @@ pub(super) struct ImageRecord {
     /// The canonical names that pulls gave the image. Any other tag is the user's.
     pub names: BTreeSet<String>,
     pub pulled_at_seconds: i64,
-    /// Whether a pull succeeded anonymously or with a login of the node.
+    /// Whether a pull succeeded anonymously or with the node's credentials, so that every pod may use the
+    /// image.
     is_open_to_all_pods: bool,
-    /// The hashes of the logins and pull secrets with which a pull succeeded, oldest first.
+    /// The hashes of the registry credentials and pull secrets with which a pull succeeded, oldest first.
     login_hashes: Vec<String>,
     /// When a pod last used the image. As upstream, a restart resets it.
     #[serde(skip)]
     pub last_used: Option<Timestamp>,
 }
 
-/// A pull with a pull secret that has not been recorded yet. It protects the image between the end of the
-/// pull and its record, also if the pull is cancelled or the process dies.
+/// A marker saved before a pull that uses a pull secret. It keeps other pods from using the image until
+/// the pull is recorded, even if the pull is cancelled or the process dies.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PullIntent {
     repositories: BTreeSet<String>,
-    /// The images of those repositories that were there before the pull.
+    /// The ids of the images that the pulled repositories already had on the node before the pull.
     earlier_ids: BTreeSet<String>,
-    /// Alive while the pull is in progress.
+    /// A weak reference that stays valid while the image pull is in progress.
     #[serde(skip)]
     pull: Weak<()>,
 }
@@ -131,14 +134,15 @@ impl PullIntent {
 
 pub(super) struct CompletedPull<'a> {
     pub image: &'a Image,
-    /// The name in the pod, and the name on the mirror.
+    /// The image's name in the pod spec, and its name on the registry mirror.
     pub names: [&'a str; 2],
     pub login: Option<&'a Login>,
     pub images_before: &'a [Image],
 }
 
 impl Records {
-    /// Whether a pod with these logins may use the image without a pull. If so, this counts as a use.
+    /// Whether a pod with these registry credentials may use the image without a pull. If so, updates its
+    /// last use.
     pub(super) fn authorize_use(
         &mut self,
         image: &Image,
@@ -157,7 +161,7 @@ impl Records {
         is_allowed
     }
 
-    /// Notes that a pull of these names starts. Hold the result until the pull has ended.
+    /// Records a pull intent for these image names. Hold the returned guard until the pull has ended.
     pub(super) fn add_intent<'a>(
         &mut self,
         names: impl Iterator<Item = &'a str>,
@@ -218,13 +222,13 @@ impl Records {
         self.images.is_empty() && self.intents.is_empty()
     }
 
-    /// Counts the intents of pulls that ended without a record.
+    /// Counts the pull intents left behind by failed or interrupted pulls.
     pub(super) fn abandoned_intents(&self) -> usize {
         self.intents.iter().filter(|intent| intent.pull.strong_count() == 0).count()
     }
 
-    /// Replaces abandoned intents with records for the images that they brought. No login may use those
-    /// without a pull, and they own no name, because the user may have pulled them too.
+    /// Converts the intents of interrupted pulls to pull records. Pods must pull those images again to
+    /// use them. The records claim no tags, because the user may have pulled the same images.
     pub(super) fn resolve_abandoned_intents(&mut self, images: &[Image]) {
         for intent in self.intents.extract_if(.., |intent| intent.pull.strong_count() == 0) {
             for image in images.iter().filter(|image| intent.covers(image)) {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The registry of references that name none.
+/// The default registry, for image references without a registry host.
 pub(super) const DOCKER_HUB: &str = "docker.io";
 
 /// An image reference with Docker's defaults applied: `nginx:1` is `docker.io/library/nginx:1`.
@@ -47,7 +47,7 @@ impl fmt::Display for Reference {
     }
 }
 
-/// Returns the one spelling of an image name, for comparisons.
+/// Returns the fully qualified form of an image name, for comparisons.
 pub(super) fn canonical_name(name: &str) -> String {
     Reference::parse(name).to_string()
 }

@@ -16,7 +16,7 @@ use crate::runtime::engine::Credentials;
 use crate::stdx::text;
 
 const DEFAULT_PATH: &str = "/etc/clusterd/registries.yaml";
-/// The key that stands for every registry without an entry of its own.
+/// The wildcard key in `registries.yaml`, which matches every registry without its own entry.
 const ANY_REGISTRY: &str = "*";
 
 /// The mirrors and credentials of registries, by registry host.
@@ -28,7 +28,7 @@ pub(super) struct Registries {
 
 struct Mirror {
     endpoints: Vec<Endpoint>,
-    /// Patterns for a repository's path, with their replacements.
+    /// The mirror's rewrite rules: regular expressions for repository paths, with their replacements.
     rewrites: Vec<(Regex, String)>,
 }
 
@@ -39,7 +39,7 @@ struct Endpoint {
 }
 
 impl Registries {
-    /// Reads the file. Only the file at the default path may be missing.
+    /// Reads `registries.yaml`. A missing file is an error unless the default path is used.
     pub(super) fn load(path: Option<&Path>) -> Result<Self, String> {
         let file = path.unwrap_or(Path::new(DEFAULT_PATH));
         let parsed = match text::read(file) {

@@ -70,7 +70,8 @@ fn new_pod(spec: Value) -> PodModel {
     PodModel::new(Arc::new(serde_json::from_value(pod).unwrap()))
 }
 
-/// Requests an image for a new pod, whose pull secret has this uid and password. Fails with the reason.
+/// Requests an image for a new pod whose pull secret has this uid and password. The error is the waiting
+/// reason.
 async fn request(
     host: &Host,
     image: &str,

@@ -27,10 +27,10 @@ use crate::runtime::volumes::{self, IMAGE_VOLUMES, Volumes};
 use crate::runtime::{Host, labels};
 use crate::stdx::ids;
 
-/// The directory of the extractions, in the kubelet's directory.
+/// The directory of extracted image volumes, in the kubelet's directory.
 const STORE: &str = "image-volumes";
 
-/// Keeps unused extractions from being removed.
+/// A lock guard that blocks garbage collection of extracted image volumes.
 type StoreGuard = Arc<OwnedRwLockReadGuard<()>>;
 
 /// Pulls and extracts the image volumes that a container mounts, and returns their host paths. A volume keeps
@@ -79,7 +79,7 @@ async fn link_extraction(host: &Host, model: &PodModel, image_id: &str, link: &P
     }
     // The link is in `pods/UID/volumes/PLUGIN`. A relative target survives a move of the data directory.
     match tokio::fs::symlink(format!("../../../../{STORE}/{name}"), link).await {
-        // Another container of the pod was faster.
+        // Another container of the pod has already created the volume's symlink.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         linked => Ok(linked?),
     }
@@ -94,20 +94,21 @@ async fn extract_image(
     guard: StoreGuard,
 ) -> Result<()> {
     let (uid, suffix) = (model.pod.uid(), ids::suffix(10));
-    // With these labels the container is removed with its pod if this process dies.
+    // Label the temporary container, so that it is removed with its pod if this process dies.
     let labels = [(labels::NODE, host.config.name.as_str()), (labels::POD_UID, uid)];
     let spec = ContainerSpec {
         name: format!("k8s_image-volume_{uid}_{suffix}"),
         image: image_id.to_owned(),
         labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        // Docker requires a command.
+        // Docker requires a command, even for a container that is never started.
         command: vec!["/never-started".to_owned()],
         ..ContainerSpec::default()
     };
     let id = host.engine.create(&spec).await?;
     let partial = extraction.with_file_name(format!("partial-{suffix}"));
     let unpacked = unpack_container(host, &id, partial.clone(), guard).await;
-    // The export of a container that is removed meanwhile lacks files, but does not fail.
+    // Check that the container still exists: if it is removed during the export, Docker silently omits
+    // files.
     let inspected = host.engine.inspect(&id).await;
     host.engine.remove(&id).await?;
     unpacked?;
@@ -116,7 +117,8 @@ async fn extract_image(
 }
 
 async fn unpack_container(host: &Host, id: &str, root: PathBuf, guard: StoreGuard) -> Result<()> {
-    // End the blocking thread's input when this future is dropped.
+    // Cancel the archive stream when this future is dropped, so that the blocking extraction thread
+    // exits.
     let cancelled = CancellationToken::new();
     let _cancel_on_drop = cancelled.clone().drop_guard();
     let archive = host.engine.export(id).await?.take_until(cancelled.cancelled_owned()).boxed();
@@ -162,7 +164,8 @@ pub(super) async fn image_ids_in_use(host: &Host) -> Result<BTreeSet<String>> {
     run_on_blocking_thread(move || linked_image_ids(&node_dir)).await
 }
 
-/// Removes the extractions that no pod uses, unless a volume is being set up. Returns whether any remain.
+/// Removes the extracted images that no pod mounts, unless a volume is being set up. Returns whether any
+/// remain.
 pub(super) async fn remove_unused_extractions(host: &Host) -> Result<bool> {
     let Ok(guard) = host.images.volume_store.clone().try_write_owned() else { return Ok(true) };
     let node_dir = host.config.data_dir.clone();
@@ -176,7 +179,8 @@ pub(super) async fn remove_unused_extractions(host: &Host) -> Result<bool> {
         for path in
             extractions.iter().filter(|path| !in_use.contains(&image_id_of_extraction(path)))
         {
-            // Rename first, so that an interrupted removal leaves nothing that looks complete.
+            // Rename the directory first, so that a partly removed image is never mistaken for a complete
+            // one.
             let partial = path.with_file_name(format!("partial-{}", ids::suffix(10)));
             fs::rename(path, &partial)?;
             volumes::clean(&partial)?;

@@ -10,7 +10,7 @@ use crate::runtime::eviction::Pressure;
 /// Upstream's reason, message and event reason for one status of a pressure condition.
 struct Wording(&'static str, &'static str, &'static str);
 
-/// Each pressure condition, with its wording for "True" and for "False".
+/// Each node pressure condition, with its reasons and messages for the statuses "True" and "False".
 const PRESSURES: [(Pressure, Wording, Wording); 3] = [
     (
         Pressure::Memory,

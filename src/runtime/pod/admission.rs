@@ -28,7 +28,7 @@ pub(in crate::runtime) struct Shortage {
 }
 
 impl Shortage {
-    /// Returns the amount that other pods would have to release.
+    /// Returns how much of the resource other pods would have to release for the pod to fit.
     pub(in crate::runtime) fn missing(&self) -> i64 {
         self.used.saturating_add(self.requested).saturating_sub(self.capacity)
     }
@@ -47,7 +47,7 @@ impl Shortage {
 pub(in crate::runtime) struct Rejection {
     pub reason: String,
     pub message: String,
-    /// The missing resources, if nothing else keeps the pod from running.
+    /// The insufficient resources, if they are the only reason for rejecting the pod.
     pub shortages: Vec<Shortage>,
 }
 
@@ -70,7 +70,8 @@ pub(in crate::runtime) fn has_allocatable(node: &core::Node) -> bool {
     node.status.as_ref().is_some_and(|status| status.allocatable.is_some())
 }
 
-/// Returns this node's Node. Until that is known, returns one with the local labels and resources.
+/// Returns this node's Node object from the informer cache, or until then one built from local labels and
+/// resources.
 pub(in crate::runtime) fn cached_node(host: &Host) -> Arc<core::Node> {
     let known = host.nodes.get("", &host.config.name);
     known.filter(|node| has_allocatable(node)).unwrap_or_else(|| {
@@ -139,7 +140,7 @@ fn failed_predicate(
         .then_some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))
 }
 
-/// Returns a pod's requests, with one for the resource "pods".
+/// Returns a pod's resource requests, plus a request of 1 for the `pods` resource.
 pub(super) fn requests_with_count(pod: &core::Pod) -> Amounts {
     let mut requests = pod_requests(pod);
     requests.insert("pods".to_owned(), 1);

@@ -15,7 +15,7 @@ pub(in crate::runtime) struct Allocation {
     pub containers: BTreeMap<String, core::ResourceRequirements>,
 }
 
-/// Returns the resources without empty lists, which the API server may drop.
+/// Returns the resource requirements without empty `requests` or `limits`, which the API server may drop.
 fn normalized(resources: Option<&core::ResourceRequirements>) -> core::ResourceRequirements {
     let mut resources = resources.cloned().unwrap_or_default();
     resources.requests.take_if(|list| list.is_empty());
@@ -35,7 +35,7 @@ impl Allocation {
         }
     }
 
-    /// Returns the resources that the kubelet last reported, and the spec's where it reported none.
+    /// Returns the allocated resources from a pod's status, falling back to its spec.
     pub(in crate::runtime) fn from_status(pod: &core::Pod) -> Self {
         let mut allocation = Self::from_spec(pod);
         let Some(status) = &pod.status else { return allocation };

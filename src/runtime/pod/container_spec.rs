@@ -37,7 +37,7 @@ pub fn unsupported(model: &PodModel) -> Option<String> {
         let of = |unit: &PodContainer| {
             let claims = unit.spec.resources.as_ref().and_then(|own| own.claims.as_ref());
             let mut ports = unit.spec.ports.iter().flatten();
-            // A hostNetwork pod binds its ports directly and needs no mapping.
+            // A hostNetwork pod binds its ports directly and needs no hostPort mapping.
             let own_network = !spec.host_network.unwrap_or(false);
             let ipv6 = |ip: &str| own_network && ip.parse::<std::net::Ipv6Addr>().is_ok();
             let fields = [

@@ -19,8 +19,8 @@ use crate::runtime::engine::{Container, ContainerOptions, Device, EngineError};
 const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
 const RUNTIME_LABEL: &str = "io.clusterd.runtime";
 
-/// The limit of open files, as in k3s. Docker's own can be a billion, and some programs allocate memory or
-/// loop for each possible descriptor.
+/// The open files limit (`RLIMIT_NOFILE`) of containers, as in k3s. Docker's default can be a billion,
+/// and some programs allocate memory or loop for each possible descriptor.
 static OPEN_FILES_LIMIT: LazyLock<Option<i64>> = LazyLock::new(|| {
     let kernel_max = std::fs::read_to_string("/proc/sys/fs/nr_open").ok()?;
     Some(kernel_max.trim().parse::<i64>().ok()?.min(1 << 20))
@@ -46,7 +46,7 @@ impl Placement {
         };
         let parent = match host.cgroups().apply_pod(host, &model.pod, limits).await {
             Ok(parent) => parent,
-            // An unreachable engine is no reason to run the pod without a cgroup.
+            // Fail pod setup on a container engine error, instead of running the pod without its cgroup.
             Err(error) if error.is::<EngineError>() => {
                 return Err(error.to_string());
             }
@@ -82,7 +82,8 @@ impl Placement {
         host.cgroups().apply_pod(host, &model.pod, limits).await.map(drop)
     }
 
-    /// The sandbox always uses the default runtime, because the node configures its network namespace.
+    /// Returns the sandbox's container options. It always uses the default OCI runtime, because the node
+    /// configures its network namespace.
     pub(in crate::runtime) fn sandbox_options(&self) -> ContainerOptions {
         ContainerOptions {
             cgroup_parent: self.cgroup_parent.clone(),
@@ -103,7 +104,7 @@ impl Placement {
             stop_timeout: Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs())),
             runtime: self.runtime.clone(),
             open_files_limit: OPEN_FILES_LIMIT.filter(|_| may_raise_limits),
-            // Without a limit of its own, a container gets the low default TasksMax of systemd.
+            // Without an explicit PID limit, a container gets systemd's low default `TasksMax`.
             pids_limit: (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX),
             ..self.sandbox_options()
         }

@@ -18,8 +18,9 @@ pub(in crate::runtime) fn is_critical(pod: &core::Pod) -> bool {
     is_static(pod) || priority(pod) >= SYSTEM_CRITICAL_PRIORITY
 }
 
-/// Returns pods whose requests cover the shortages, or `None` if there are no such pods. As upstream, it
-/// spares Guaranteed pods first, then Burstable ones, and within a class the larger pods.
+/// Returns the pods to preempt to free the missing resources, or `None` if that is impossible. As
+/// upstream, it spares Guaranteed pods first, then Burstable ones, and within a QoS class the larger
+/// pods.
 pub(in crate::runtime) fn select_victims(
     pod: &core::Pod,
     mut candidates: Vec<Arc<core::Pod>>,

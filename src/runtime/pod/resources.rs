@@ -100,7 +100,8 @@ pub(in crate::runtime) struct ContainerResources {
 }
 
 impl ContainerResources {
-    /// As upstream, a missing limit defaults to the pod-level limit, and the CPU request to the CPU limit.
+    /// Computes a container's effective resources. As upstream, a missing limit defaults to the pod-level
+    /// limit, and the CPU request to the CPU limit.
     pub(in crate::runtime) fn new(model: &PodModel, unit: &PodContainer) -> Self {
         let (own, pod_level) = (unit.spec.resources.as_ref(), model.spec().resources.as_ref());
         let limit = |name| limit(own, name).or_else(|| limit(pod_level, name)).unwrap_or(0);

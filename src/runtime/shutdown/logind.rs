@@ -15,12 +15,13 @@ use crate::stdx::tasks::RESTART;
 /// The file that raises logind's `InhibitDelayMaxSec` until the next boot. Its name sorts after the
 /// drop-in of Ubuntu's unattended-upgrades, which sets 30 seconds.
 pub(crate) const LOGIND_DROP_IN: &str = "/run/systemd/logind.conf.d/zz-clusterd.conf";
-/// The delay beyond the grace period, for killing containers and reporting their status.
+/// Extra inhibitor delay beyond the shutdown grace period, for killing containers and reporting their
+/// status.
 const DELAY_MARGIN: Duration = Duration::from_secs(10);
-/// How often and at what interval the delay is read again after logind was told to reload.
+/// How many times logind's `InhibitDelayMaxSec` is polled after a configuration reload.
 const RELOAD_CHECKS: u32 = 25;
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of failed attempts after which a warning is logged, once.
+/// The number of failed attempts to connect to logind after which one warning is logged.
 const WARNING_FAILURES: u32 = 5;
 
 const LOGIND: BusObject = BusObject {
@@ -53,7 +54,8 @@ pub(crate) fn start(host: &SharedHost) {
     });
 }
 
-/// Stops the pods before each shutdown, until the connection fails.
+/// Holds the inhibitor lock and stops the pods before each host shutdown, until the D-Bus connection
+/// fails.
 async fn inhibit_shutdowns(host: &Host) -> Result<()> {
     let bus = systemd::connect().await?;
     let mut signals = LOGIND.signals(&bus, "PrepareForShutdown").await?;
@@ -71,7 +73,7 @@ async fn inhibit_shutdowns(host: &Host) -> Result<()> {
         wait_for_shutdown_state(&bus, &mut signals, true).await?;
         super::stop_pods(host, period).await;
         drop(lock);
-        // The state ends only if the shutdown fails or is cancelled.
+        // logind resets `PreparingForShutdown` only if the shutdown fails or is cancelled.
         wait_for_shutdown_state(&bus, &mut signals, false).await?;
     }
 }
@@ -95,7 +97,8 @@ async fn maximum_delay(bus: &Connection) -> Result<Duration> {
     Ok(Duration::from_micros(u64::try_from(LOGIND.property(bus, "InhibitDelayMaxUSec").await?)?))
 }
 
-/// Raises logind's maximum delay if necessary, and returns the grace period that it allows.
+/// Raises logind's `InhibitDelayMaxSec` if necessary, and returns the shutdown grace period that it
+/// allows.
 async fn negotiate_period(bus: &Connection, wanted: Duration) -> Result<Duration> {
     let mut delay = maximum_delay(bus).await?;
     if delay >= wanted + DELAY_MARGIN {

@@ -25,9 +25,9 @@ pub(crate) use logind::{LOGIND_DROP_IN, start};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(150);
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
-/// By default, the grace period divided by this is reserved for critical pods.
+/// By default, critical pods get one fifth of the shutdown grace period.
 const CRITICAL_DIVISOR: u32 = 5;
-/// How long to wait for a pod beyond its grace period.
+/// How long to wait for a pod to stop after its grace period has expired.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the last status updates of the stopped pods.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,11 +35,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The flags for graceful node shutdown.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ShutdownOptions {
-    /// How long a reboot or power-off may be delayed to stop pods; 0 disables the delay
+    /// How long a reboot or power-off is delayed for pods to terminate; 0 disables graceful shutdown
     #[arg(long, value_name = "DURATION", env = "CLUSTERD_SHUTDOWN_GRACE_PERIOD")]
     #[arg(default_value = "150s", value_parser = duration::parse_flag)]
     shutdown_grace_period: Duration,
-    /// The part of --shutdown-grace-period that is reserved for critical pods [default: a fifth]
+    /// Part of --shutdown-grace-period reserved for critical pods [default: one fifth of it]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     shutdown_grace_period_critical_pods: Option<Duration>,
 }
@@ -68,7 +68,8 @@ impl ShutdownOptions {
         }
     }
 
-    /// Returns the share of `total`, which logind may have shortened, for pods that are not critical.
+    /// Returns the non-critical pods' share of the shutdown grace period `total`, which logind may have
+    /// shortened.
     fn regular_period(&self, total: Duration) -> Duration {
         let configured = self.shutdown_grace_period;
         let critical = self.shutdown_grace_period_critical_pods;
@@ -90,14 +91,14 @@ impl ShutdownState {
         self.0.load(Ordering::SeqCst)
     }
 
-    /// Returns upstream's reason and message if the node accepts no more pods.
+    /// Returns upstream's reason and message for rejecting a new pod while the node shuts down.
     pub(super) fn check_admission(&self) -> Option<(String, String)> {
         let message = "Pod was rejected as the node is shutting down.";
         self.is_shutting_down().then(|| ("NodeShutdown".to_owned(), message.to_owned()))
     }
 }
 
-/// Marks the node as not ready and stops all pods within `total`, the critical ones last.
+/// Marks the node as not ready and stops all pods within the shutdown grace period, critical pods last.
 pub(super) async fn stop_pods(host: &Host, total: Duration) {
     host.shutdown().0.store(true, Ordering::SeqCst);
     host.request_node_status_update();
@@ -120,7 +121,7 @@ pub(super) async fn stop_pods(host: &Host, total: Duration) {
         }
     };
     tokio::time::timeout(STATUS_TIMEOUT, wait_for_statuses).await.ok();
-    tracing::info!(elapsed = ?started.elapsed(), "pods are stopped; the shutdown continues");
+    tracing::info!(elapsed = ?started.elapsed(), "pods stopped; resuming host shutdown");
 }
 
 /// Restarts the stopped pods after a shutdown was cancelled.

@@ -9,12 +9,12 @@ use zbus::{Connection, Message, MessageStream, OwnedVariant};
 use crate::stdx::backoff::Backoff;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
-/// Backoff for reconnecting to the bus, which may start later than this process.
+/// Backoff for reconnecting to the D-Bus system bus, which may start later than this process.
 pub(super) const RECONNECT: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
-/// An interface of an object on the system bus.
+/// An interface of an object on the D-Bus system bus.
 pub(super) struct BusObject {
     pub service: &'static str,
     pub path: &'static str,
@@ -56,7 +56,8 @@ impl BusObject {
         Ok(reply.body().deserialize()?)
     }
 
-    /// Subscribes to a signal. Any client can send one, so read a property to learn what happened.
+    /// Subscribes to a D-Bus signal. Any client can forge one, so callers must confirm it by reading a
+    /// property.
     pub async fn signals(&self, bus: &Connection, member: &str) -> Result<MessageStream> {
         let Self { service, path, interface } = self;
         let rule = format!(

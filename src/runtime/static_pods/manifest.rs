@@ -20,7 +20,7 @@ use crate::stdx::text;
 
 const FILES_MAX: usize = 256;
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The endings of backup and temporary files of editors and package managers.
+/// The file name suffixes of backup and temporary files of editors and package managers.
 const IGNORED_ENDINGS: [&str; 11] = [
     "~",
     "#",
@@ -94,7 +94,8 @@ fn build_pod(document: Value, node: &str, prepare: PreparePod) -> Result<core::P
             "found apiVersion {version:?} and kind {kind:?}, but only a v1 Pod can be a static pod"
         ));
     }
-    // The hash excludes defaults, so that a new release does not restart the pod.
+    // Hash the manifest before defaulting, so that new defaults in a later release do not restart the
+    // pod.
     let mut sorted = document.clone();
     sorted.sort_all_objects();
     let hash = sha256_hex(&[node, "\n", &sorted.to_string()])[..32].to_owned();

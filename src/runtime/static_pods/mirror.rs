@@ -17,7 +17,7 @@ use crate::runtime::{Host, SharedHost};
 use crate::stdx::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
-/// The number of failed rounds after which the errors are logged as warnings, once.
+/// The number of failed mirror pod syncs after which the errors are logged as warnings, once.
 const WARNING_FAILURES: u32 = 7;
 
 /// A write to the API that brings a mirror pod closer to its static pod.
@@ -28,7 +28,7 @@ enum MirrorWrite {
     PatchStatus { revision: u64, patch: Value },
 }
 
-/// Returns the due write for each pod name.
+/// Returns the API write that each mirror pod needs, by pod name.
 fn plan_writes(
     static_pods: &BTreeMap<ObjectKey, Arc<core::Pod>>,
     api_pods: &[Arc<core::Pod>],
@@ -40,13 +40,15 @@ fn plan_writes(
         let (key, hash) = (found.key(), found.annotation(MIRROR_ANNOTATION));
         let write = match static_pods.get(&key) {
             None if hash.is_none() => continue,
-            // Only finalizers keep this pod.
+            // The pod is already deleted and waits only for its finalizers.
             _ if found.metadata.deletion_grace_period_seconds == Some(0) => None,
-            // An ordinary pod has the name. The failed create reports that.
+            // A regular pod has the mirror pod's name. Creating the mirror pod fails and logs the
+            // conflict.
             Some(_) if hash.is_none() && !found.is_deleting() => continue,
             Some(pod) if hash == Some(pod.uid()) && !found.is_deleting() => {
                 let old = found.status.clone().unwrap_or_default();
-                // Admission may have changed the mirror pod's resources, and its class is immutable.
+                // Keep the mirror pod's QoS class: it is immutable, and admission may have changed the
+                // pod's resources.
                 let qos_class = old.qos_class.clone();
                 let new = core::PodStatus { qos_class, ..pod.status.clone().unwrap_or_default() };
                 let patch = status::patch(found.uid(), &old, &new);
@@ -65,7 +67,8 @@ pub(super) async fn sync_mirror_pods(
     host: SharedHost,
     api_pods: Informer<core::Pod>,
 ) -> anyhow::Result<()> {
-    // The merged cache changes with either source, and is synced once both are.
+    // The kubelet's pod cache merges static and API pods, so it signals changes to either and syncs after
+    // both.
     host.pods.synced().await;
     let (mut changes, mut failures) = (host.pods.changes(), 0_u32);
     let mut done = BTreeMap::new();
@@ -73,7 +76,8 @@ pub(super) async fn sync_mirror_pods(
         let mut writes = plan_writes(&host.static_pods().list(), &api_pods.list(""));
         let mut failed = Vec::new();
         for (key, write) in &writes {
-            // The informer may lag, and a patch may change nothing: do not repeat either write.
+            // Do not repeat a mirror pod write: the informer may lag behind it, or the patch may have
+            // been a no-op.
             let is_repeated =
                 done.get(key) == Some(write) && !matches!(write, MirrorWrite::Create(_));
             if is_repeated {

@@ -24,13 +24,13 @@ use crate::stdx::tasks::RESTART;
 pub(crate) const DIRECTORY: &str = "pod-manifests";
 const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
-/// Marks a mirror pod, and holds the uid of its static pod.
+/// The annotation that marks a mirror pod and holds the uid of its static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// Applies the API server's defaults and validation to a new pod.
 pub(crate) type PreparePod = fn(Value) -> Result<Value, String>;
 
-/// Where static pods come from.
+/// The configuration for reading static pod manifests.
 #[derive(Clone)]
 pub(crate) struct ManifestSource {
     /// A manifest file, or a directory of them.
@@ -109,7 +109,8 @@ impl StaticPods {
     }
 }
 
-/// Starts filling `host.pods` from the API and the static pods. It counts as synced once both are known.
+/// Starts merging API pods and static pods into the kubelet's pod cache, which is synced once both are
+/// loaded.
 pub(super) fn merge_pod_sources(host: &Host, api_pods: &Informer<core::Pod>) {
     let (api_pods, merged) = (api_pods.clone(), host.pods.clone());
     let static_pods = host.static_pods().subscribe();
@@ -119,7 +120,7 @@ pub(super) fn merge_pod_sources(host: &Host, api_pods: &Informer<core::Pod>) {
         async move {
             loop {
                 let mut progress = *api_changes.borrow_and_update();
-                // Entries are incomplete during the initial list.
+                // The pod informer's cache is incomplete during its initial list.
                 let mut entries = if progress.synced { api_pods.entries() } else { Vec::new() };
                 entries.retain(|entry| !is_mirror(&entry.object));
                 {

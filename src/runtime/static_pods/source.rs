@@ -24,11 +24,11 @@ use crate::stdx::files;
 /// The file in the kubelet's directory that holds the last valid text of each manifest.
 const VALID_MANIFESTS_FILE: &str = "static-pods.json";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval at which a missing manifest path is looked for.
+/// The poll interval while the manifest path does not exist.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long static pods wait at startup for their mirror pods, which hold their last status.
 const MIRROR_WAIT: Duration = Duration::from_secs(2);
-/// How long a new version of a pod waits for the old one, beyond the old one's grace period.
+/// How long an updated static pod waits for its old version to stop, beyond that version's grace period.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pod that was removed from the manifests and may still be stopping.
@@ -47,7 +47,7 @@ pub(super) struct ManifestWatcher {
     valid: BTreeMap<String, String>,
     wanted: BTreeMap<ObjectKey, core::Pod>,
     stopping: BTreeMap<ObjectKey, StoppingPod>,
-    /// The problems that have been reported and still exist.
+    /// The current manifest errors that have already been reported.
     reported: BTreeSet<String>,
 }
 
@@ -85,7 +85,7 @@ impl ManifestWatcher {
         self.host.config.data_dir.join(VALID_MANIFESTS_FILE)
     }
 
-    /// Reads the manifests and, if they have changed, computes the wanted pods.
+    /// Reads the manifests and, if they have changed, recomputes the desired static pods.
     async fn load_manifests(&mut self) -> anyhow::Result<()> {
         let path = self.source.path.clone();
         let read = run_on_blocking_thread(move || Ok(manifest::read_manifests(&path))).await?;
@@ -116,7 +116,7 @@ impl ManifestWatcher {
         Ok(())
     }
 
-    /// Computes the wanted pods, and returns the problems found.
+    /// Parses the manifests into the desired static pods, and returns the errors found.
     fn parse_manifests(&mut self, files: &ManifestFiles) -> BTreeSet<String> {
         let (node, prepare) = (&self.host.config.name, self.source.prepare);
         let parse = |text: &String| manifest::parse_manifest(text, node, prepare);
@@ -155,8 +155,9 @@ impl ManifestWatcher {
         problems
     }
 
-    /// Withdraws the pods that are no longer wanted, and adds the wanted ones whose predecessor is gone.
-    /// Two versions of a pod must not run together, because they may use the same ports and files.
+    /// Removes the static pods that are no longer desired, and adds each desired one once its old version
+    /// is gone. Two versions of a pod must not run together, because they may use the same ports and
+    /// files.
     fn publish_pods(&mut self) {
         let (host, now) = (&self.host, self.host.clock.monotonic());
         let running = host.static_pods().list();
@@ -170,7 +171,7 @@ impl ManifestWatcher {
                 host.static_pods().remove(key);
             }
         }
-        // The pod worker removes the pod's directory last.
+        // A pod has stopped once its directory is gone, because the pod worker removes that last.
         self.stopping.retain(|_, pod| now < pod.deadline && pod.directory.exists());
         for (key, pod) in &self.wanted {
             if !running.contains_key(key) && !self.stopping.contains_key(key) {
@@ -181,7 +182,8 @@ impl ManifestWatcher {
         host.static_pods().mark_loaded();
     }
 
-    /// Sets the creation time, and takes over the status that an earlier process reported.
+    /// Sets a static pod's creation time, and restores the status that it had before the kubelet
+    /// restarted.
     fn with_initial_state(&self, mut pod: core::Pod) -> core::Pod {
         pod.metadata.creation_timestamp = Some(Time(self.host.clock.now()));
         let mirror: Option<Arc<core::Pod>> = self.api_pods.get_by_key(&pod.key());

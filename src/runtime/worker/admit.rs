@@ -15,9 +15,9 @@ use crate::runtime::pod::admission::{self, Rejection};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::{container_spec, preemption};
 
-/// Timeout for reading the Node from a master; after it the cached Node decides.
+/// Timeout for reading the Node from a master; after it, admission uses the cached Node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a critical pod may preempt others, in case new pods take the released resources.
+/// Maximum preemption rounds for one critical pod, in case new pods take the released resources.
 const PREEMPTIONS_MAX: usize = 3;
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
 

@@ -37,7 +37,7 @@ impl Worker {
         self.sync_derived_state();
     }
 
-    /// Sets the cgroup files of the running containers again, because a reload of systemd resets them.
+    /// Reapplies the memory cgroup settings of running containers, because a systemd reload resets them.
     pub(super) fn refresh_memory_options(&self) {
         for unit in self.model.units.iter().filter(|_| !self.resize.is_in_progress()) {
             let limit = ContainerResources::new(&self.model, unit).memory_limit;

@@ -392,7 +392,7 @@ impl Worker {
         };
         let Plan { mut steps, wake } = plan::plan(&state);
         if self.is_suspended && !self.has_ended_for_good() {
-            // A suspended pod keeps its sandbox and volumes.
+            // A pod suspended for a node shutdown keeps its sandbox and volumes.
             steps.retain(|step| matches!(step, Step::Kill { .. }));
         }
         let finished = steps.contains(&Step::Finished);

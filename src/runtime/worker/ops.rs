@@ -209,7 +209,7 @@ impl StartContainerOperation {
         self.inspect_container(&id).await
     }
 
-    /// Gets the container's environment, images and devices, and combines them for the engine.
+    /// Builds the container's engine spec and options from its environment, images and devices.
     async fn build_container_spec(&self) -> Result<(ContainerSpec, ContainerOptions), StartError> {
         let (host, model, unit) = (&self.host, &self.model, &self.unit);
         let snapshot =
@@ -290,7 +290,7 @@ impl StartContainerOperation {
 
     async fn read_container_inputs(&self) -> Result<Snapshot, String> {
         let services = &self.host.services;
-        // A static pod must start without a master.
+        // Do not wait for the Service informer for a static pod, which must start without a master.
         if !static_pods::is_static(&self.model.pod) {
             let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
             synced.map_err(|_| {

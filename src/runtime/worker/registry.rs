@@ -21,13 +21,13 @@ pub(crate) struct Termination {
     pub reason: String,
     /// The pod's `status.message`.
     pub message: String,
-    /// The reason of the DisruptionTarget condition, if the pod gets one.
+    /// The reason in the pod's DisruptionTarget condition; `None` adds no such condition.
     pub disruption_reason: Option<String>,
     /// An upper bound for the pod's grace period.
     pub grace_seconds: Option<i64>,
 }
 
-/// What the node has asked of a pod worker.
+/// The kubelet's pending requests to a pod worker to terminate or suspend its pod.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StopRequest {
     pub termination: Option<Termination>,
@@ -35,7 +35,7 @@ pub(super) struct StopRequest {
     pub suspension_grace: Option<i64>,
 }
 
-/// How far a pod has stopped.
+/// A pod's progress in stopping: active, suspended or finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Activity {
     Running,
@@ -89,7 +89,8 @@ impl Host {
         list_active_pods(self, &self.pod_states().lock())
     }
 
-    /// Changes the request to a pod's worker. Returns the pod's activity, or `None` if it has no worker.
+    /// Updates the stop request for a pod's worker. Returns the pod's stop progress, or `None` if it has
+    /// no worker.
     fn change_stop_request(
         &self,
         uid: &str,
@@ -149,7 +150,7 @@ impl Registration {
         Self { host: host.clone(), uid: uid.to_owned(), state }
     }
 
-    /// Allocates a pod's resources if `check` accepts it beside the node's other active pods.
+    /// Allocates a pod's resources if the admission check passes, given the node's other active pods.
     pub(super) fn try_allocate<E>(
         &self,
         pod: &Arc<core::Pod>,
@@ -163,7 +164,7 @@ impl Registration {
         Ok(())
     }
 
-    /// Records the current copy of a pod that was admitted earlier.
+    /// Records the allocated resources of an already admitted pod, without an admission check.
     pub(super) fn allocate(&self, pod: &Arc<core::Pod>) {
         *self.state.allocated.lock() = Some(pod.clone());
     }
@@ -196,7 +197,7 @@ impl Registration {
             .send_if_modified(|known| std::mem::replace(known, activity) != activity);
     }
 
-    /// Waits for a new stop request, or for resources that a deferred resize may use.
+    /// Waits for a new stop request, or until another pod frees resources that a deferred resize may use.
     pub(super) async fn woken(&self) {
         self.state.wake.notified().await;
     }

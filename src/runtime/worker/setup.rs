@@ -46,7 +46,7 @@ pub(super) async fn read_env_and_volume_inputs(
     })
 }
 
-/// The sandbox that a pod needs.
+/// The parameters for creating or reusing a pod's sandbox.
 pub(super) struct SandboxRequest {
     /// The attempt number of a new sandbox.
     pub attempt: u32,

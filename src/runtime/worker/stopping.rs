@@ -66,7 +66,8 @@ impl Worker {
         }
     }
 
-    /// Tells the node how far the pod has stopped, and releases its resources once nothing runs.
+    /// Publishes the pod's stop progress to the pod registry, and releases its resources once no
+    /// container runs.
     pub(super) fn publish_activity(&self, is_finished: bool) {
         let is_running = self.has_running_containers();
         if self.gone || (!is_running && self.has_ended_for_good()) {

@@ -16,13 +16,14 @@ const SYSTEMD_PID: &str = "1";
 /// The `Flags` column of a listening socket in `/proc/net/unix`.
 const LISTENING_FLAGS: &str = "00010000";
 
-/// The processes that hold the listening socket.
+/// The processes that have Docker's listening socket open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SocketHolders {
-    /// systemd does not hold it, so a connection starts nothing.
+    /// systemd does not hold the socket, so connecting cannot start the Docker daemon.
     WithoutSystemd,
     OnlySystemd,
-    /// Both hold it. The daemon's `descriptor` in `/proc` is a symlink to `target`.
+    /// systemd and the Docker daemon both hold the socket. The daemon's `descriptor` in `/proc` is a
+    /// symlink to `target`.
     SystemdAndDaemon {
         descriptor: PathBuf,
         target: PathBuf,
@@ -32,7 +33,8 @@ enum SocketHolders {
 /// Tracks whether a connection to Docker's socket would start the daemon.
 #[derive(Default)]
 pub(super) struct SocketActivation {
-    /// `None` until the daemon has been seen to share the socket with systemd.
+    /// The processes holding Docker's socket; `None` until the daemon has been seen to share it with
+    /// systemd.
     holders: Mutex<Option<SocketHolders>>,
 }
 

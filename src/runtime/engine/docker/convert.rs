@@ -330,7 +330,7 @@ pub(super) fn container_create_body(
     spec: &ContainerSpec,
     options: &ContainerOptions,
 ) -> models::ContainerCreateBody {
-    // Docker converts the seconds to nanoseconds, which must not overflow.
+    // Docker converts the stop timeout from seconds to nanoseconds, which must not overflow.
     let seconds =
         |timeout: std::time::Duration| i32::try_from(timeout.as_secs()).unwrap_or(i32::MAX);
     models::ContainerCreateBody {

@@ -14,11 +14,11 @@ use super::{LogQuery, Output, OutputStream, Result, convert};
 
 /// The length of Docker's fixed-width timestamp, with the space after it.
 const TIMESTAMP_BYTES: usize = "2006-01-02T15:04:05.000000000Z ".len();
-/// The size at which Docker splits a line.
+/// The size in bytes at which Docker splits a log line into several entries.
 const ENTRY_BYTES_MAX: usize = 16 * 1024;
-/// The most entries that are read to find where the last lines start.
+/// Maximum number of Docker log entries read to find the start of the lines that `tailLines` requests.
 const TAIL_SEARCH_ENTRIES_MAX: u64 = 8192;
-/// The API version of the first Docker that follows a rotated log without repeating entries.
+/// The first Docker API version that follows a rotated log without repeating entries.
 const EXACT_FOLLOW_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 42 };
 
 pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Result<OutputStream> {
@@ -56,7 +56,7 @@ pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Resul
     Ok(output.boxed())
 }
 
-/// Returns the number of entries that hold the last `lines` lines.
+/// Returns the number of Docker log entries that make up the last `lines` log lines.
 async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64> {
     let mut window = lines.saturating_add(1);
     while lines > 0 && window <= TAIL_SEARCH_ENTRIES_MAX {
@@ -75,7 +75,8 @@ async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64
     Ok(lines)
 }
 
-/// Returns whether each entry in a chunk ends a line. Only a TTY's chunk can hold several entries.
+/// Returns, for each Docker log entry in a chunk, whether it ends a line. Only TTY chunks hold several
+/// entries.
 fn line_end_flags(chunk: LogOutput) -> Vec<bool> {
     let chunk = chunk.into_bytes();
     let inner_bytes = chunk.len() - remove_inner_timestamps(chunk.clone()).len();
@@ -84,7 +85,7 @@ fn line_end_flags(chunk: LogOutput) -> Vec<bool> {
     flags
 }
 
-/// Counts the entries of the last `lines` lines; `None` if the first of them may start before `line_ends`.
+/// Counts the Docker log entries in the last `lines` lines; `None` if more entries must be read to tell.
 fn entries_of_last_lines(line_ends: &[bool], lines: u64) -> Option<u64> {
     let from_end = line_ends.iter().rev().enumerate().skip(1);
     let mut earlier_line_ends = from_end.filter(|(_, is_end)| **is_end);
@@ -114,7 +115,7 @@ fn remove_inner_timestamps(line: Bytes) -> Bytes {
 #[derive(Clone, Default)]
 struct LineAssembler {
     keep_timestamps: bool,
-    /// Lines written after this timestamp may be repeated; `None` if Docker repeats none.
+    /// The timestamp after which Docker may repeat log lines on rotation; `None` if it repeats none.
     followed_since: Option<Vec<u8>>,
     newest_timestamp: Vec<u8>,
     is_inside_line: bool,
@@ -122,13 +123,14 @@ struct LineAssembler {
 }
 
 impl LineAssembler {
-    /// Returns the part of an entry that belongs in the output.
+    /// Processes a Docker log entry and returns the bytes to send to the client, if any.
     fn push(&mut self, entry: Bytes) -> Option<Bytes> {
         let Some(timestamp) = leading_timestamp(&entry) else { return Some(entry) };
         let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
         if starts_line && let Some(since) = &self.followed_since {
             let newest = self.newest_timestamp.as_slice();
-            // After the clock was set back, new lines have old timestamps too.
+            // After the system clock is set back, new log lines have old timestamps and must not be
+            // dropped as duplicates.
             let is_clock_monotonic = || format!("{:.9} ", Timestamp::now()).as_bytes() >= newest;
             self.is_repeated_line =
                 since.as_slice() < timestamp && timestamp <= newest && is_clock_monotonic();

@@ -83,7 +83,8 @@ impl DockerEngine {
         Ok(client)
     }
 
-    /// Sends a request whose connection is upgraded to a process's streams.
+    /// Sends an exec or attach request, and hijacks the HTTP connection for the process's stdin and
+    /// output.
     async fn hijack(&self, path: &str, body: String, tty: bool, id: String) -> Result<Session> {
         let version = self.client().await?.client_version();
         hijack::session(&self.path, &format!("/v{version}{path}"), body.into(), tty, id).await
@@ -151,7 +152,8 @@ impl Engine for DockerEngine {
     }
 
     async fn info(&self) -> Result<EngineInfo> {
-        // The kubelet calls this on each reconnection, and an upgraded Docker may refuse the old API version.
+        // Renegotiate the API version on each reconnection, because an upgraded Docker may refuse the old
+        // one.
         *self.client.lock() = None;
         let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
         Ok(convert::to_engine_info(info))
@@ -211,7 +213,7 @@ impl Engine for DockerEngine {
         let created =
             client.create_container(Some(options), body).await.map_err(convert::to_engine_error)?;
         for warning in created.warnings {
-            tracing::debug!(container = %spec.name, %warning, "Docker warned on container create");
+            tracing::debug!(container = %spec.name, %warning, "created container with warning");
         }
         Ok(created.id)
     }
@@ -260,7 +262,8 @@ impl Engine for DockerEngine {
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
-        // bollard sends the request when the stream is first polled. Docker replays the events until then.
+        // bollard subscribes only when the stream is first polled, so ask Docker to replay the events
+        // since now.
         let now = jiff::Timestamp::now();
         let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
         let options =

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
     use bollard::models::ProgressDetail;
 
-    /// Simulates a pull that reports one byte count each minute.
+    /// Simulates an image pull that reports its downloaded bytes once a minute.
     async fn pull_with_byte_counts(counts: Vec<i64>) -> Result<()> {
         let messages = futures::stream::iter(counts).then(|count| async move {
             tokio::time::sleep(Duration::from_secs(60)).await;

@@ -1,4 +1,4 @@
-//! What a node shutdown does to pods, and what becomes of them afterwards.
+//! Tests of pod termination and recovery in a graceful node shutdown.
 
 use super::*;
 use crate::runtime::shutdown::{resume_pods, stop_pods};

@@ -38,7 +38,7 @@ const IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// The reason for which the node has not accepted a resize.
 struct Refusal {
-    /// "Deferred" or "Infeasible".
+    /// The reason in the PodResizePending condition: "Deferred" or "Infeasible".
     reason: &'static str,
     message: String,
     generation: Option<i64>,
@@ -47,30 +47,31 @@ struct Refusal {
 /// The state of a pod's resize.
 #[derive(Default)]
 pub(super) struct ResizeState {
-    /// The pod as the API has it, while its resources differ from the allocated ones.
+    /// The pod from the API server, kept while its desired resources differ from the allocated ones.
     requested: Option<Arc<core::Pod>>,
     refusal: Option<Refusal>,
     accepted: Option<AcceptedResize>,
-    /// The containers that do not have the allocated resources, by name.
+    /// The containers that the allocated resources have not been applied to yet, by name.
     outdated: BTreeMap<String, OutdatedContainer>,
-    /// Whether the pod's cgroup has room for restarted containers.
+    /// Whether the pod cgroup's limits have been raised for the containers that the resize restarts.
     is_pod_prepared: bool,
-    /// The first error since the resize was accepted. Later ones would only repeat it with other numbers.
+    /// The first error since the resize was accepted. Retries would repeat it with only the numbers
+    /// changed.
     error: Option<String>,
     retry_at: Option<Timestamp>,
     operation: Option<oneshot::Receiver<ResizeOutcome>>,
 }
 
 impl ResizeState {
-    /// Returns the initial state, and the pod with the resources that its status reports.
+    /// Returns the initial resize state, and the pod with the allocated resources from its status.
     pub(super) fn from_status(pod: Arc<core::Pod>) -> (Self, Arc<core::Pod>) {
         let mut state = Self::default();
         let allocated = state.keep_allocation(&Allocation::from_status(&pod), pod);
         (state, allocated)
     }
 
-    /// Returns an updated pod with the resources of `allocated`. Records the update as a request if it
-    /// asks for others.
+    /// Returns the updated pod with its allocated resources. If its spec asks for others, records a
+    /// resize request.
     pub(super) fn separate_request(
         &mut self,
         allocated: &core::Pod,
@@ -92,7 +93,7 @@ impl ResizeState {
         self.accepted.is_some()
     }
 
-    /// Waits for the running operation; forever if there is none.
+    /// Waits for the running resize operation; never returns if there is none.
     pub(super) async fn wait_for_operation(&mut self) -> ResizeOutcome {
         let Some(operation) = &mut self.operation else { return std::future::pending().await };
         let outcome = operation.await;
@@ -153,7 +154,7 @@ impl Worker {
         self.update_outdated_containers();
         let is_wanted = self.resize.requested.is_some() || self.resize.is_in_progress();
         self.registration.set_deferred_resize(self.resize.requested.is_some());
-        // An adopted pod is set up first, which restores its cgroup.
+        // After a kubelet restart, pod setup must restore the pod's cgroup before a resize continues.
         let is_adopting = self.sandbox_state() == plan::Sandbox::Found;
         if !is_wanted || !self.busy.is_empty() || is_adopting {
             return None;
@@ -171,7 +172,8 @@ impl Worker {
         self.resize.retry_at.or(self.resize.refusal.as_ref().map(|_| now + DEFERRED_RETRY))
     }
 
-    /// Forgets the outdated containers that have been replaced, and marks those that await their restart.
+    /// Stops tracking containers that were replaced since the resize, and marks those still awaiting a
+    /// restart.
     fn update_outdated_containers(&mut self) {
         let (attempts, waiting) = (&self.attempts, &mut self.waiting);
         let count = self.resize.outdated.len();
@@ -179,7 +181,8 @@ impl Worker {
             let newest = plan::newest(attempts, name).filter(|newest| newest.id == outdated.id);
             let is_restarting = newest.is_some() && outdated.needs_restart;
             if is_restarting && !plan::is_running(newest) {
-                // The API server refuses to see a container run again after it has succeeded.
+                // Report the container as waiting: the API server rejects a change from succeeded back to
+                // running.
                 let reason = "ContainerCreating".to_owned();
                 waiting.entry(name.clone()).or_insert(Waiting { reason, message: String::new() });
             }
@@ -194,7 +197,7 @@ impl Worker {
         let (node, held) = (admission::cached_node(&self.host), pod_requests(&self.model.pod));
         let allocated = self.registration.try_allocate(&requested, |others| {
             let mut shortages = admission::find_shortages(&requested, others, &node);
-            // A request that does not grow needs no room, even on an overcommitted node.
+            // A resource request that does not increase always fits, even on an overcommitted node.
             shortages.retain(|one| one.requested > held.get(&one.resource).copied().unwrap_or(0));
             shortages.retain(|one| one.resource != "pods");
             shortages.sort_by_key(|one| one.requested <= one.capacity);
@@ -257,7 +260,8 @@ impl Worker {
         };
         self.record_resize_event(&requested, "ResizeStarted", "started", None);
         self.set_allocated_pod(requested);
-        // The downward API exposes the resources, and they may be what a failed start was missing.
+        // Refresh downward API volumes with the new resources, which may also fix a failed container
+        // start.
         self.stale_volumes = true;
         self.retry_at.clear();
         self.registration.set_deferred_resize(false);
@@ -352,7 +356,8 @@ impl Worker {
         self.host.pod_event(&self.model, kind, reason, format!("Pod resize {step}: {summary}"));
     }
 
-    /// Adds the resize conditions, the pod-level resources and the resources of outdated containers.
+    /// Adds to a pod's status the resize conditions, pod-level resources and resources of containers not
+    /// yet resized.
     pub(super) fn add_resize_status(&self, status: &mut core::PodStatus) {
         let (resize, pod) = (&self.resize, &self.model.pod);
         let statuses =
@@ -376,7 +381,7 @@ impl Worker {
             let Refusal { reason, message, generation } = refusal;
             TrueCondition { kind: PENDING, reason, message, generation: *generation }
         });
-        // A request that waits for another operation of the pod also counts as in progress.
+        // A resize that waits for another operation of the pod also counts as in progress.
         let waiting = resize.requested.as_ref().filter(|_| pending.is_none());
         let generation = resize.accepted.as_ref().map(|accepted| accepted.generation);
         let in_progress =

@@ -23,7 +23,7 @@ pub(super) struct OutdatedContainer {
     pub id: String,
     /// The resources to report in the container's status.
     pub reported: core::ResourceRequirements,
-    /// The values that the container's cgroup has.
+    /// The resources currently applied to the container's cgroup.
     pub actual: ContainerResources,
     /// Whether the container's `resizePolicy` requires a restart.
     pub needs_restart: bool,
@@ -33,11 +33,12 @@ pub(super) struct OutdatedContainer {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AcceptedResize {
-    /// The pod's generation that asked for the resize.
+    /// The pod's `metadata.generation` at which the resize was requested.
     pub generation: Option<i64>,
     /// The pod-level resources to report until the resize completes.
     pub reported: core::ResourceRequirements,
-    /// Limits for the pod's cgroup that hold both the old and the new containers.
+    /// The pod cgroup's limits during the resize, high enough for both the old and the new container
+    /// resources.
     pub interim_limits: CgroupLimits,
 }
 
@@ -46,7 +47,7 @@ pub(super) struct AcceptedResize {
 pub(super) struct Checkpoint {
     pub allocation: Allocation,
     pub accepted: Option<AcceptedResize>,
-    /// The outdated containers, by name.
+    /// The containers that have not been resized yet, by name.
     pub outdated: BTreeMap<String, OutdatedContainer>,
 }
 
@@ -80,16 +81,16 @@ pub(in crate::runtime::worker) struct ResizeOutcome {
     pub(super) error: Option<String>,
 }
 
-/// One attempt to apply the allocated resources. It can be repeated after a failure or a crash.
+/// One attempt to apply a resize to the pod's cgroups. It can be repeated after a failure or a crash.
 pub(super) struct ResizeOperation {
     pub host: SharedHost,
     pub model: Arc<PodModel>,
     pub placement: Placement,
     pub checkpoint: Checkpoint,
-    /// The running containers to update in place, with their present values.
+    /// The running containers to resize in place, with their current resources.
     pub in_place: Vec<(PodContainer, Container, ContainerResources)>,
     pub interim_limits: CgroupLimits,
-    /// The pod's final limits; `None` while a container that must restart still runs.
+    /// The pod cgroup's limits after the resize; `None` while a container that must restart still runs.
     pub final_limits: Option<CgroupLimits>,
 }
 
@@ -104,7 +105,8 @@ impl ResizeOperation {
         }
     }
 
-    /// The pod's limits rise first and fall last, because a container's cannot exceed them.
+    /// Applies the resize. The pod cgroup's limits are raised first and lowered last, because container
+    /// limits cannot exceed them.
     async fn apply(&mut self, updated: &mut Vec<String>) -> anyhow::Result<()> {
         let (host, model) = (&self.host, &self.model);
         self.checkpoint.write(host, model).await?;

@@ -34,7 +34,7 @@ pub(in crate::runtime::worker) struct TrueCondition<'a> {
 }
 
 impl TrueCondition<'_> {
-    /// Adds the condition, or updates it and keeps its transition time.
+    /// Sets this condition in a pod's status, keeping the `lastTransitionTime` of an existing one.
     pub(in crate::runtime::worker) fn set_in(&self, status: &mut core::PodStatus, now: Timestamp) {
         let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let all = status.conditions.get_or_insert_default();

@@ -21,7 +21,7 @@ use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
 pub(super) use conditions::TrueCondition;
 
-/// The start of `status.message` of a pod that the node has not admitted.
+/// The prefix of `status.message` for a pod that kubelet admission has rejected.
 pub(in crate::runtime) const REJECTED: &str = "Pod was rejected: ";
 
 /// The reason and message of a container's Waiting state.
