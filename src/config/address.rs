@@ -141,7 +141,10 @@ pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), 
     let node_ip = match server.node_ip {
         // With `--disable-agent` the IP is only advertised, so it may be a NAT gateway's.
         Some(ip) if server.disable_agent => ip,
-        Some(ip) => require_local("--node-ip", ip).await.map(|()| ip)?,
+        Some(ip) => {
+            warn_unless_local(ip).await;
+            ip
+        }
         None => {
             let urls: Vec<String> = server.join.iter().cloned().collect();
             choose(move || toward_masters(&urls).or_else(on_default_route).or(bound)).await
@@ -154,11 +157,17 @@ pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), 
     Ok(())
 }
 
-/// Fails if the agent's `--node-ip` is not an address of this machine.
-pub(crate) async fn check_agent_address(agent: &Agent) -> Result<(), Error> {
-    match agent.node_ip {
-        Some(ip) => require_local("--node-ip", ip).await,
-        None => Ok(()),
+/// Warns if the agent's `--node-ip` is not an address of this machine.
+pub(crate) async fn check_agent_address(agent: &Agent) {
+    if let Some(ip) = agent.node_ip {
+        warn_unless_local(ip).await;
+    }
+}
+
+/// Warns about a node IP that no interface has. It is accepted, because 1:1 NAT can forward it.
+async fn warn_unless_local(ip: IpAddr) {
+    if let Err(error) = require_local("--node-ip", ip).await {
+        tracing::warn!("{error}");
     }
 }
 

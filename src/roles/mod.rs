@@ -55,7 +55,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             let cli::AgentOptions { options, kubelet_port, kubelet } = *options;
             start_logging(options.log_format, options.verbose);
             run_service(merged.as_ref(), async {
-                address::check_agent_address(&options).await.map_err(with_origins)?;
+                address::check_agent_address(&options).await;
                 agent::run(options, kubelet_port, kubelet).await
             })
         }

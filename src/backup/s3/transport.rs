@@ -68,10 +68,20 @@ impl Transport {
                 .connect_timeout(CONNECT_TIMEOUT)
                 .read_timeout(read_timeout);
             // Unit tests cannot remove a developer's proxy from their own environment.
-            if cfg!(test) { builder.no_proxy().build() } else { builder.build() }
+            if cfg!(test) || is_localhost(url) {
+                builder.no_proxy().build()
+            } else {
+                builder.build()
+            }
         };
         Ok(Self { uploads: client(UPLOAD_TIMEOUT)?, others: client(stall_timeout)? })
     }
+}
+
+/// Whether `url` names this machine, which a proxy on another machine cannot reach.
+fn is_localhost(url: &str) -> bool {
+    url::Url::parse(url)
+        .is_ok_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")))
 }
 
 fn trusted_roots(ca_file: Option<&Path>) -> anyhow::Result<RootCertStore> {

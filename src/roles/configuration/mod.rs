@@ -251,9 +251,6 @@ fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<
     if server.snapshot_schedule.is_some() {
         read_passphrase_file(server.snapshot_passphrase_file.as_deref())
             .map_err(|error| invalid("--snapshot-passphrase-file", error))?;
-    } else if server.snapshot_passphrase_file.is_some() {
-        warnings
-            .push("--snapshot-passphrase-file has no effect without --snapshot-schedule".into());
     }
     let is_new = !server.data_dir.join(crate::api::masters::files::CLUSTER).exists();
     if is_new && server.token_file.is_some() && server.join.is_none() {

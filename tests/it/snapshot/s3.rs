@@ -129,8 +129,13 @@ fn snapshots_can_be_stored_in_seaweedfs() {
     }
 }
 
+/// Listens on a loopback address other than 127.0.0.1, for which no proxy would be used.
 fn loopback_listener() -> TcpListener {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener_on("127.0.0.2:0")
+}
+
+fn listener_on(address: &str) -> TcpListener {
+    let listener = TcpListener::bind(address).unwrap();
     listener.set_nonblocking(true).unwrap();
     listener
 }
@@ -159,8 +164,13 @@ fn proxy_variables_are_honored() {
     assert!(line.starts_with(&format!("CONNECT {address} ")), "{line}");
     let line = first_line_sent(list("http").env("HTTP_PROXY", &proxy_url), &proxy);
     assert!(line.starts_with(&format!("GET http://{address}/backups?")), "{line}");
-    let excluded = [("HTTP_PROXY", &*proxy_url), ("NO_PROXY", "127.0.0.1")];
+    let excluded = [("HTTP_PROXY", &*proxy_url), ("NO_PROXY", "127.0.0.2")];
     let line = first_line_sent(list("http").envs(excluded), &server);
+    assert!(line.starts_with("GET /backups?"), "{line}");
+    let local = listener_on("127.0.0.1:0");
+    let endpoint = format!("http://{}", local.local_addr().unwrap());
+    let mut list = host.command(&format!("snapshot ls {}", dir_flag(&endpoint)));
+    let line = first_line_sent(list.env("HTTP_PROXY", &proxy_url), &local);
     assert!(line.starts_with("GET /backups?"), "{line}");
 }
 
