@@ -186,7 +186,7 @@ fn check_network(options: &HostOptions) -> Result<String, String> {
 
 /// Returns whether Docker is usable, and the recommendations for its configuration.
 async fn check_docker(host: &str) -> (Result<String, String>, Vec<CheckResult>) {
-    let hint = "install Docker Engine and start it (scripts/up does), or set --docker-host";
+    let hint = "install Docker Engine and start it, or set --docker-host";
     let query = async {
         let engine = DockerEngine::new(host)?;
         crate::runtime::engine::Result::Ok((engine.info().await?, engine.features().await?))

@@ -14,7 +14,15 @@ type Settings = Map<String, Value>;
 /// Separates the name of the configuration file from the number of a backup.
 const BACKUP_INFIX: &str = ".backup-";
 /// Pairs of a clusterd configuration key and its k3s equivalent.
-const ALIASES: [(&str, &str); 2] = [("join", "server"), ("token-file", "token")];
+const ALIASES: [(&str, &str); 7] = [
+    ("join", "server"),
+    ("token-file", "token"),
+    ("https-port", "https-listen-port"),
+    ("pod-network", "flannel-backend"),
+    ("snapshot-retention", "etcd-snapshot-retention"),
+    ("snapshot-dir", "etcd-snapshot-dir"),
+    ("snapshot-schedule", "etcd-snapshot-schedule-cron"),
+];
 
 /// A prepared change of the configuration file.
 pub(super) struct ConfigUpdate {
