@@ -17,8 +17,8 @@ use self::rbac::rule::Rule;
 use super::authn::{ANONYMOUS, MASTERS};
 use super::context::Attributes;
 use super::objects::SharedObjects;
-use crate::object::selector::parse_fields;
 use crate::object::Status;
+use crate::object::selector::parse_fields;
 use crate::stdx::tasks::Tasks;
 
 /// An authorizer's decision, with its reason.

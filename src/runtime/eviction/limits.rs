@@ -28,7 +28,9 @@ pub(super) async fn enforce_storage_limits(host: SharedHost) -> anyhow::Result<(
     loop {
         tokio::time::sleep((spent * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         spent = Duration::ZERO;
-        for pod in host.active_pods().into_iter().filter(|pod| !is_critical(pod)) {
+        for pod in
+            host.active_pods().into_iter().filter(|pod| !is_critical(pod) && host.has_worker(pod))
+        {
             let started = tokio::time::Instant::now();
             let violation = check_pod(&host, &pod).await;
             spent += started.elapsed();

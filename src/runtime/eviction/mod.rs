@@ -135,7 +135,7 @@ impl PressureMonitor {
         let (host, signal) = (self.host.clone(), shortage.threshold.signal);
         let is_disk = signal.pressure() == Pressure::Disk;
         let mut pods = host.active_pods();
-        pods.retain(|pod| !is_critical(pod));
+        pods.retain(|pod| !is_critical(pod) && host.has_worker(pod));
         let now = host.clock.monotonic();
         let is_recent = |at: Duration| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL;
         if pods.is_empty() && (!is_disk || self.reclaimed_at.is_some_and(is_recent)) {

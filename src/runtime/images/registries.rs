@@ -104,6 +104,8 @@ fn entries<'a>(map: &'a Value, place: &str) -> Result<Vec<(&'a String, &'a Value
 fn check_keys(map: &Value, place: &str, known: &[&str]) -> Result<(), String> {
     match entries(map, place)?.into_iter().find(|(key, _)| !known.contains(&key.as_str())) {
         Some((key, _)) => {
+            // Without a space after the colon, the key includes a value, which may be secret.
+            let key = key.split([':', '=', ' ']).next().unwrap_or_default();
             Err(format!("{place} has the unknown key {key:?}: use {}", known.join(", ")))
         }
         None => Ok(()),

@@ -158,7 +158,7 @@ fn resolve_seccomp_profile(
                     "seccompProfile: {name:?} must be a relative path within the node's seccomp directory"
                 ));
             }
-            crate::stdx::text::read(&dir.join(relative))
+            crate::stdx::text::read(dir.join(relative))
                 .map_err(|error| format!("cannot load seccomp profile {name:?}: {error}"))
         }
         other => Err(format!("unknown seccomp profile type {other:?}")),

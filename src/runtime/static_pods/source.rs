@@ -68,16 +68,35 @@ impl ManifestWatcher {
     pub async fn run(mut self) -> anyhow::Result<()> {
         let stored = tokio::fs::read(self.valid_manifests_path()).await.unwrap_or_default();
         self.valid = serde_json::from_slice(&stored).unwrap_or_default();
+        let (node, prepare) = (&self.host.config.name, self.source.prepare);
+        let parse = |text: &String| manifest::parse_manifest(text, node, prepare).ok();
+        let mut stored_pods: Vec<core::Pod> =
+            self.valid.values().filter_map(parse).flatten().collect();
         loop {
             let is_unused = self.valid.is_empty() && !self.source.path.exists();
             if !is_unused {
                 self.load_manifests().await?;
             }
+            self.wait_for_replaced_pods(std::mem::take(&mut stored_pods));
             if !self.wanted.is_empty() && !self.host.static_pods().is_loaded() {
                 tokio::time::timeout(MIRROR_WAIT, self.api_pods.synced()).await.ok();
             }
             self.publish_pods();
             tokio::time::sleep(if is_unused { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    /// Marks the pods whose manifests changed while the kubelet was stopped as stopping, so that their
+    /// new versions do not run beside them.
+    fn wait_for_replaced_pods(&mut self, stored_pods: Vec<core::Pod>) {
+        for pod in stored_pods {
+            let (key, directory) = (pod.key(), self.host.config.pod_dir(pod.uid()));
+            if self.wanted.get(&key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
+                let grace = PodModel::new(Arc::new(pod)).grace_seconds().unsigned_abs();
+                let deadline = (self.host.clock.monotonic() + REMOVAL_TIMEOUT)
+                    .saturating_add(Duration::from_secs(grace));
+                self.stopping.insert(key, StoppingPod { directory, deadline });
+            }
         }
     }
 

@@ -19,6 +19,8 @@ use crate::runtime::pod::{container_spec, preemption};
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum preemption rounds for one critical pod, in case new pods take the released resources.
 const PREEMPTIONS_MAX: usize = 3;
+/// How long to wait for a preempted pod beyond its grace period.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
 
 impl Worker {
@@ -98,5 +100,8 @@ async fn preempt(host: &Host, victim: Arc<core::Pod>) {
         disruption_reason: Some("TerminationByKubelet".to_owned()),
         grace_seconds: None,
     };
-    host.terminate_pod(victim.pod.uid(), termination).await;
+    // The victim's resources are free once its containers stop, even if its volumes cannot be unmounted.
+    let grace = Duration::from_secs(victim.grace_seconds().unsigned_abs());
+    let terminated = host.terminate_pod(victim.pod.uid(), termination);
+    tokio::time::timeout(grace.saturating_add(TEARDOWN_TIMEOUT), terminated).await.ok();
 }

@@ -89,6 +89,11 @@ impl Host {
         list_active_pods(self, &self.pod_states().lock())
     }
 
+    /// Whether a pod has a worker, without which it cannot be stopped.
+    pub(crate) fn has_worker(&self, pod: &core::Pod) -> bool {
+        self.pod_states().lock().contains_key(pod.uid())
+    }
+
     /// Updates the stop request for a pod's worker. Returns the pod's stop progress, or `None` if it has
     /// no worker.
     fn change_stop_request(

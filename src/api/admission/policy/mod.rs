@@ -120,7 +120,10 @@ impl Policy {
         reason: &str,
     ) -> Option<Denial> {
         if self.ignores_failures() {
-            tracing::debug!(policy = self.name, "ignored a failed admission policy");
+            tracing::debug!(
+                policy = self.name,
+                "admission policy evaluation failed; ignored because failurePolicy is Ignore"
+            );
             return None;
         }
         Some(self.deny(binding, message, reason))

@@ -39,7 +39,7 @@ async fn a_static_pod_runs_and_restarts_without_a_master_and_is_mirrored_later()
     tasks.shutdown().await;
     let tasks = start_kubelet(&fixture, client);
     sleep_seconds(400).await;
-    assert_eq!(mirror_pods(&fixture), [mirror.clone()], "a restart writes nothing");
+    assert_eq!(mirror_pods(&fixture), std::slice::from_ref(&mirror), "a restart writes nothing");
     fixture.delete_pod("web-n1", None).await;
     sleep_seconds(10).await;
     let recreated = fixture.wait_for_pod("web-n1", |pod| pod_phase(pod) == "Running").await;
