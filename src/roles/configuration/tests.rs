@@ -133,7 +133,10 @@ fn the_command_line_overrides_the_file_and_becomes_keys() {
     assert_eq!((server.https_port, server.node_name.as_deref()), (1, Some("file")));
     assert_eq!(server.tls_san, ["b", "c"]);
     let mut given = load_role("server", file, &flags).unwrap().given;
-    given.remove("docker-host");
+    // These keys come from the environment of the test run.
+    for key in ["docker-host", "eviction-hard", "shutdown-grace-period"] {
+        given.remove(key);
+    }
     let expected = serde_json::json!({"https-port": "1", "tls-san": ["b", "c"], "debug": true,
         "disable-agent": true, "service-cidr": "10.9.0.0/16"});
     assert_eq!(Value::Object(given), expected);
