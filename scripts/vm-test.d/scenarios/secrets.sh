@@ -6,7 +6,8 @@ scenario() {
   install_server
   secret=$(tr -d - </proc/sys/kernel/random/uuid)
   echo "$secret" >/run/secret
-  ctl create secret generic planted --from-file=value=/run/secret >/dev/null
+  echo "{apiVersion: v1, kind: Secret, metadata: {name: planted}, data: {value: $(base64 /run/secret)}}" |
+    ctl apply -f - >/dev/null
   create_pod reader "$IDLE" 'volumes: [{name: secret, secret: {secretName: planted}}]' \
     'volumeMounts: [{name: secret, mountPath: /secret}]'
   wait_for_pod reader

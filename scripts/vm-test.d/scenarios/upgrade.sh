@@ -6,7 +6,7 @@ scenario() {
   install /opt/vm-test/previous-release /usr/local/bin/clusterd
   printf '%s\n' '[Service]' Type=notify 'ExecStart=/usr/local/bin/clusterd server' >/etc/systemd/system/clusterd.service
   systemctl start clusterd
-  ctl create secret generic kept --from-literal=key=value >/dev/null
+  echo '{apiVersion: v1, kind: Secret, metadata: {name: kept}, stringData: {key: value}}' | ctl apply -f - >/dev/null
   create_pod reader "$IDLE" 'volumes: [{name: secret, secret: {secretName: kept}}]' \
     'volumeMounts: [{name: secret, mountPath: /secret}]'
   deploy_sample
