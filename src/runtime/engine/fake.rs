@@ -91,6 +91,8 @@ struct FakeState {
     pulls: Vec<(String, Option<Credentials>)>,
     /// The password that a pull needs, by image name.
     passwords: BTreeMap<String, String>,
+    /// The id that a pull gives an image instead of its own, by image name.
+    pulled_ids: BTreeMap<String, String>,
     features: EngineFeatures,
     /// The options of each container, by id.
     options: BTreeMap<String, ContainerOptions>,
@@ -119,6 +121,13 @@ impl FakeEngine {
     pub fn allow_pull_with_password(&self, name: &str, password: &str) {
         self.allow_pull(name);
         self.state.lock().passwords.insert(name.to_owned(), password.to_owned());
+    }
+
+    /// Makes pulls of this name succeed and yield the image with this id.
+    #[cfg(test)]
+    pub(crate) fn allow_pull_with_id(&self, name: &str, id: &str) {
+        self.allow_pull(name);
+        self.state.lock().pulled_ids.insert(name.to_owned(), id.to_owned());
     }
 
     /// Sets the result of [`Engine::features`]. The default is no cgroup driver and the runtime "runc".
@@ -248,7 +257,7 @@ impl FakeEngine {
 
 impl FakeState {
     fn add_image(&mut self, name: &str) {
-        let id = format!("sha256:{name}");
+        let id = self.pulled_ids.get(name).cloned().unwrap_or_else(|| format!("sha256:{name}"));
         let tags = vec![name.to_owned()];
         let image = Image { id, tags, size: 1000, has_command: true, ..Image::default() };
         self.images.insert(name.to_owned(), image);

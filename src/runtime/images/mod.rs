@@ -246,7 +246,7 @@ impl<'a> ImageRequest<'a> {
         }
         let Some(image) = found else { return Ok(None) };
         let records = host.images.records.load(&host.config.data_dir).await?;
-        let is_allowed = records.lock().authorize_use(&image, &self.logins, host.clock.now());
+        let is_allowed = records.lock().authorize_use(&image, name, &self.logins, host.clock.now());
         Ok(is_allowed.then_some(image))
     }
 

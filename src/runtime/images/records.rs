@@ -2,8 +2,9 @@
 //! them.
 //!
 //! An image without a record is the user's own: every pod may use it, and it is never removed. Records
-//! are kept by image id, so they apply under every name of the image. Credentials are stored only as
-//! salted hashes.
+//! are kept by image id, so they apply under every name of the image. As upstream, a pull grants access
+//! only under the name of its repository, because Docker does not download an image id that it already
+//! has. Credentials are stored only as salted hashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -25,7 +26,7 @@ use crate::stdx::{files, ids};
 
 /// The name of the image pull records file, in the kubelet's directory.
 const FILE_NAME: &str = "pulled-images.json";
-/// Maximum number of credential hashes per image. Pods whose hash was dropped must pull the image again.
+/// Maximum number of credential hashes per grant. Pods whose hash was dropped must pull the image again.
 const LOGIN_HASHES_MAX: usize = 200;
 
 /// The image pull records, loaded from disk on first use.
@@ -101,14 +102,38 @@ pub(super) struct ImageRecord {
     /// The canonical names that pulls gave the image. Any other tag is the user's.
     pub names: BTreeSet<String>,
     pub pulled_at_seconds: i64,
+    /// The repository of the pull that brought the image to the node.
+    repository: String,
+    /// Who may use the image under `repository`, by its id, and under names that no pod pulled.
+    #[serde(flatten)]
+    grant: Grant,
+    /// Who may use the image under the other repositories that pods pulled it from.
+    other_grants: BTreeMap<String, Grant>,
+    /// When a pod last used the image. As upstream, a restart resets it.
+    #[serde(skip)]
+    pub last_used: Option<Timestamp>,
+}
+
+impl ImageRecord {
+    /// Returns the grant that a pull from this repository extends.
+    fn grant_for_pull(&mut self, repository: String) -> &mut Grant {
+        if self.repository.is_empty() || self.repository == repository {
+            self.repository = repository;
+            return &mut self.grant;
+        }
+        self.other_grants.entry(repository).or_default()
+    }
+}
+
+/// The pods that may use an image without pulling it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Grant {
     /// Whether a pull succeeded anonymously or with the node's credentials, so that every pod may use the
     /// image.
     is_open_to_all_pods: bool,
     /// The hashes of the registry credentials and pull secrets with which a pull succeeded, oldest first.
     login_hashes: Vec<String>,
-    /// When a pod last used the image. As upstream, a restart resets it.
-    #[serde(skip)]
-    pub last_used: Option<Timestamp>,
 }
 
 /// A marker saved before a pull that uses a pull secret. It keeps other pods from using the image until
@@ -126,9 +151,15 @@ struct PullIntent {
 
 impl PullIntent {
     fn covers(&self, image: &Image) -> bool {
-        let mut names = image.tags.iter().chain(&image.digests);
-        !self.earlier_ids.contains(&image.id)
-            && names.any(|name| self.repositories.contains(&Reference::parse(name).repository()))
+        self.repository_of(image).is_some()
+    }
+
+    /// Returns the repository from which this pull may have brought the image to the node.
+    fn repository_of(&self, image: &Image) -> Option<String> {
+        let names = image.tags.iter().chain(&image.digests);
+        let mut repositories = names.map(|name| Reference::parse(name).repository());
+        let found = repositories.find(|repository| self.repositories.contains(repository));
+        found.filter(|_| !self.earlier_ids.contains(&image.id))
     }
 }
 
@@ -141,11 +172,12 @@ pub(super) struct CompletedPull<'a> {
 }
 
 impl Records {
-    /// Whether a pod with these registry credentials may use the image without a pull. If so, updates its
-    /// last use.
+    /// Whether a pod with these registry credentials may use the image as `name` without a pull. If so,
+    /// updates its last use.
     pub(super) fn authorize_use(
         &mut self,
         image: &Image,
+        name: &str,
         logins: &[Login],
         now: Timestamp,
     ) -> bool {
@@ -153,8 +185,10 @@ impl Records {
             return !self.intents.iter().any(|intent| intent.covers(image));
         };
         let mut hashes = logins.iter().flat_map(|login| login_hashes(&self.salt, login));
+        let repository = Reference::parse(name).repository();
+        let grant = record.other_grants.get(&repository).unwrap_or(&record.grant);
         let is_allowed =
-            record.is_open_to_all_pods || hashes.any(|hash| record.login_hashes.contains(&hash));
+            grant.is_open_to_all_pods || hashes.any(|hash| grant.login_hashes.contains(&hash));
         if is_allowed {
             record.last_used = Some(now);
         }
@@ -190,32 +224,35 @@ impl Records {
         }
         let id = &pull.image.id;
         let before = pull.images_before.iter().find(|image| image.id == *id);
-        let is_pulled_by_us = before.is_none()
-            || self.images.contains_key(id)
-            || self.intents.iter().any(|intent| intent.covers(pull.image));
-        if !is_pulled_by_us {
+        let unrecorded = self.intents.iter().find_map(|intent| intent.repository_of(pull.image));
+        if before.is_some() && !self.images.contains_key(id) && unrecorded.is_none() {
+            // The image is the user's own.
             return;
         }
-        let new_record =
-            || ImageRecord { pulled_at_seconds: now.as_second(), ..ImageRecord::default() };
+        let new_record = || ImageRecord {
+            pulled_at_seconds: now.as_second(),
+            repository: unrecorded.unwrap_or_default(),
+            ..ImageRecord::default()
+        };
         let record = self.images.entry(id.clone()).or_insert_with(new_record);
         let earlier_tags: Vec<String> =
             before.iter().flat_map(|image| &image.tags).map(|tag| canonical_name(tag)).collect();
         let names = pull.names.map(canonical_name).into_iter();
         record.names.extend(names.filter(|name| !earlier_tags.contains(name)));
         record.last_used = Some(now);
+        let grant = record.grant_for_pull(Reference::parse(pull.names[0]).repository());
         let Some(login) = pull.login.filter(|login| login.secret_uid.is_some()) else {
-            record.is_open_to_all_pods = true;
-            record.login_hashes.clear();
+            grant.is_open_to_all_pods = true;
+            grant.login_hashes.clear();
             return;
         };
         for hash in login_hashes(&self.salt, login) {
-            if !record.is_open_to_all_pods && !record.login_hashes.contains(&hash) {
-                record.login_hashes.push(hash);
+            if !grant.is_open_to_all_pods && !grant.login_hashes.contains(&hash) {
+                grant.login_hashes.push(hash);
             }
         }
-        let excess = record.login_hashes.len().saturating_sub(LOGIN_HASHES_MAX);
-        record.login_hashes.drain(..excess);
+        let excess = grant.login_hashes.len().saturating_sub(LOGIN_HASHES_MAX);
+        grant.login_hashes.drain(..excess);
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -231,8 +268,10 @@ impl Records {
     /// use them. The records claim no tags, because the user may have pulled the same images.
     pub(super) fn resolve_abandoned_intents(&mut self, images: &[Image]) {
         for intent in self.intents.extract_if(.., |intent| intent.pull.strong_count() == 0) {
-            for image in images.iter().filter(|image| intent.covers(image)) {
-                self.images.entry(image.id.clone()).or_default();
+            for image in images {
+                let Some(repository) = intent.repository_of(image) else { continue };
+                let record = ImageRecord { repository, ..ImageRecord::default() };
+                self.images.entry(image.id.clone()).or_insert(record);
             }
         }
     }

@@ -112,6 +112,58 @@ async fn a_private_image_is_usable_only_with_a_login_that_pulled_it() {
     assert!(file.contains(PRIVATE) && !file.contains("right-password"), "{file}");
 }
 
+/// Asserts that a pod without a pull secret gets the image neither for a container nor as a volume.
+async fn assert_refused(host: &Host, name: &str) {
+    for (policy, reason) in [("IfNotPresent", "ErrImagePull"), ("Never", "ErrImageNeverPull")] {
+        assert_eq!(request(host, name, policy, None).await.unwrap_err(), reason, "{name}");
+        let model = new_pod(json!({
+            "volumes": [{"name": "v", "image": {"reference": name, "pullPolicy": policy}}],
+            "containers": [{"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]}));
+        let mounted = volumes::ensure(host, &model, &model.units[0], &BTreeMap::new()).await;
+        assert_eq!(mounted.unwrap_err().waiting.reason, reason, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_pull_from_another_repository_does_not_open_a_private_image() {
+    let fixture = Fixture::new();
+    let host = fixture.host(ImageOptions::default());
+    let (id, secret) = (format!("sha256:{PRIVATE}"), Some(("a", "right-password")));
+    request(&host, PRIVATE, "IfNotPresent", secret).await.unwrap();
+    fixture.engine.tag_image(PRIVATE, "other:1").await.unwrap();
+    assert_refused(&host, &id).await;
+    fixture.engine.allow_pull_with_id("copy.test/app:1", &id);
+    request(&host, "copy.test/app:1", "IfNotPresent", None).await.unwrap();
+    for host in [host, fixture.host(ImageOptions::default())] {
+        request(&host, "copy.test/app:1", "Never", None).await.unwrap();
+        for name in [PRIVATE, id.as_str(), "other:1"] {
+            assert_refused(&host, name).await;
+            request(&host, name, "Never", secret).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pull_from_another_repository_does_not_open_an_image_whose_pull_was_interrupted() {
+    for is_intent_resolved in [false, true] {
+        let fixture = Fixture::new();
+        let host = fixture.host(ImageOptions::default());
+        let (name, id) = ("reg.test/late:1", "sha256:reg.test/late:1");
+        let records = host.images.records.load(fixture.dir.path()).await.unwrap();
+        records.lock().add_intent([name].into_iter(), &[]);
+        fixture.engine.allow_pull(name);
+        fixture.engine.pull(name, None).await.unwrap();
+        fixture.engine.allow_pull_with_password(name, "right-password");
+        if is_intent_resolved {
+            gc::collect_images(&host).await.unwrap();
+        }
+        fixture.engine.allow_pull_with_id("copy.test/app:1", id);
+        request(&host, "copy.test/app:1", "IfNotPresent", None).await.unwrap();
+        assert_refused(&host, name).await;
+        assert_refused(&host, id).await;
+    }
+}
+
 #[tokio::test]
 async fn a_private_image_is_protected_after_a_crash_during_its_pull() {
     let fixture = Fixture::new();
