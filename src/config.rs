@@ -27,7 +27,7 @@ use crate::stdx::cidr::Cidr;
 
 pub use agent::Agent;
 pub use etcd::EtcdListen;
-pub(crate) use file::{files, read_entries};
+pub(crate) use file::{files, read_entries, read_entries_with_text};
 pub(crate) use flags::{Flags, cluster_domain};
 pub(crate) use machine::MachineOptions;
 pub use paths::LocalPaths;

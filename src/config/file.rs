@@ -75,10 +75,26 @@ pub(crate) fn read_entries(path: &Path, must_exist: bool) -> Result<Vec<Entry>, 
     if paths.is_empty() && must_exist {
         paths.push(path.to_owned());
     }
+    merge_entries(paths, |file| crate::stdx::text::read(file))
+}
+
+/// Like [`read_entries`], as if the file at `path` had the content `text`.
+pub(crate) fn read_entries_with_text(path: &Path, text: &str) -> Result<Vec<Entry>, Error> {
+    let drop_ins = files(path)?.into_iter().filter(|file| file != path);
+    let paths = std::iter::once(path.to_owned()).chain(drop_ins).collect();
+    merge_entries(paths, |file| match file == path {
+        true => Ok(text.to_owned()),
+        false => crate::stdx::text::read(file),
+    })
+}
+
+fn merge_entries(
+    paths: Vec<PathBuf>,
+    read: impl Fn(&Path) -> std::io::Result<String>,
+) -> Result<Vec<Entry>, Error> {
     let mut entries: Vec<Entry> = Vec::new();
     for (file_index, path) in paths.into_iter().enumerate() {
-        let text = crate::stdx::text::read(&path)
-            .map_err(|source| Error::Read { path: path.clone(), source })?;
+        let text = read(&path).map_err(|source| Error::Read { path: path.clone(), source })?;
         let keys = parse_keys(&text).map_err(|what| Error::File { path: path.clone(), what })?;
         for (written, node) in keys {
             let key = written.trim_end_matches('+').to_owned();

@@ -125,6 +125,7 @@ fn a_refused_installation_writes_nothing() {
     refused(2, &format!("{INSTALL} --no-such-flag {JOIN}"), "--no-such-flag");
     refused(64, &format!("{INSTALL} --node-taint gpu {JOIN}"), "node-taint");
     refused(64, &format!("{INSTALL} --join https://127.0.0.1:1"), "needs a token");
+    refused(64, &format!("{INSTALL} --join https://127.0.0.1:1 --token-file none"), "token-file");
     refused(64, &format!("CLUSTERD_TOKEN={SECRET} {INSTALL} --join https://127.0.0.1:1"), "token");
     // The simulated host has no Docker.
     refused(1, &format!("$CLUSTERD install agent --data-dir data {JOIN}"), "--skip-checks");

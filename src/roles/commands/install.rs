@@ -100,7 +100,7 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     if token.is_some() {
         settings.insert("token-file".to_owned(), service::TOKEN_FILE.into());
     }
-    let update = ConfigUpdate::prepare(&installation.config, &settings)?;
+    let update = ConfigUpdate::prepare(role.subcommand(), &installation.config, &settings)?;
     if !skip_checks {
         let (report, failed) = check::check_prerequisites(&checks).await?;
         println!("{report}");
@@ -206,8 +206,8 @@ fn join_token(configuration: &Configuration, data_dir: &Path) -> anyhow::Result<
         RoleOptions::Agent(agent) => (true, &agent.options.token_file),
     };
     let given = configuration.given.get("token-file").and_then(|path| path.as_str());
-    let text = if joins || given.is_some() { read_token(given.map(Path::new))? } else { None };
-    let Some(text) = text else {
+    let text = if joins || given.is_some() { read_token(given.map(Path::new)) } else { Ok(None) };
+    let Some(text) = text.map_err(|error| config::Error::Value(format!("{error:#}")))? else {
         if joins && token_file.is_none() && Role::from_data_dir(data_dir).is_none() {
             let problem = "--join needs a token in --token-file or $CLUSTERD_TOKEN: create one \
                            on a master with `clusterd token create`, or for a server with \

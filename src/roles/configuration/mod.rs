@@ -7,7 +7,7 @@
 mod tests;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
@@ -95,6 +95,15 @@ pub(crate) fn load_for_install(role: &str, flags: &[OsString]) -> Result<Configu
     })
 }
 
+/// Validates `text` as the configuration file at `path`, together with its drop-in files, as a service
+/// without flags reads it.
+pub(crate) fn validate_file(role: &str, path: &Path, text: &str) -> Result<(), LoadError> {
+    let root = Cli::command();
+    let entries = config::read_entries_with_text(path, text)?;
+    let merged = Merged::new(Settings::new(), &entries, &flags_of_both_roles(&root, role));
+    parse_merged(root, role, merged).map(drop)
+}
+
 /// Parses the process's arguments, including the program name.
 pub(crate) fn load(arguments: &[OsString]) -> Result<ParsedCommand, LoadError> {
     parse(arguments, true)
@@ -108,7 +117,6 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         let cli = Cli::from_arg_matches(&root.try_get_matches_from(arguments)?)?;
         return Ok(ParsedCommand { cli, merged: None });
     };
-    let flags = Flags::new(command);
     let given = match given_settings(command, &arguments[1..]) {
         Ok(given) => given,
         // Parse with the unmodified clap definition, which prints the complete help and usage.
@@ -116,7 +124,17 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
             return Err(root.try_get_matches_from(arguments).err().unwrap_or(error).into());
         }
     };
-    let mut merged = merge_files(&root, name, given, named_file_must_exist)?;
+    let merged = merge_files(&root, name, given, named_file_must_exist)?;
+    parse_merged(root, name, merged)
+}
+
+/// Parses and validates the merged flags of the subcommand `name`.
+fn parse_merged(
+    root: clap::Command,
+    name: &str,
+    mut merged: Merged,
+) -> Result<ParsedCommand, LoadError> {
+    let flags = role_flags(&root, name);
     if !["server", "agent"].contains(&name) {
         merged.restrict_to(&flags);
     }
@@ -217,10 +235,14 @@ fn merge_files(
         }
         entries => entries?,
     };
+    Ok(Merged::new(given, &entries, &flags_of_both_roles(root, name)))
+}
+
+fn flags_of_both_roles(root: &clap::Command, name: &str) -> RoleFlags {
     let flags = |role: &str| role_flags(root, role);
     let is_server = name != "agent";
     let (own, other) = if is_server { ("server", "agent") } else { ("agent", "server") };
-    Ok(Merged::new(given, &entries, &RoleFlags { own: flags(own), other: flags(other), is_server }))
+    RoleFlags { own: flags(own), other: flags(other), is_server }
 }
 
 fn role_flags(root: &clap::Command, role: &str) -> Flags {

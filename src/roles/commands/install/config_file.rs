@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::service::{HEADER, write_private_file};
 use crate::config;
+use crate::roles::configuration;
 use crate::stdx::text;
 
 type Settings = Map<String, Value>;
@@ -32,8 +33,9 @@ pub(super) struct ConfigUpdate {
 }
 
 impl ConfigUpdate {
-    /// Computes the file's new content. Fails if a drop-in would override one of the `settings`.
-    pub(super) fn prepare(path: &Path, settings: &Settings) -> anyhow::Result<Self> {
+    /// Computes the file's new content. Fails if a drop-in would override one of the `settings`, or if
+    /// `role` would refuse the result.
+    pub(super) fn prepare(role: &str, path: &Path, settings: &Settings) -> anyhow::Result<Self> {
         for drop_in in config::files(path)?.iter().filter(|file| *file != path) {
             let theirs = parse(&read(drop_in)?).with_context(|| drop_in.display().to_string())?;
             let overrides = |key: &str, value| {
@@ -52,6 +54,14 @@ impl ConfigUpdate {
                 Some(format!("{HEADER}\n{hint}\n{}", to_yaml(settings)?))
             }
         };
+        // A flag overrides the keys that set it, but a saved flag can conflict with them.
+        let content = text.clone().map_or_else(|| read(path), Ok)?;
+        configuration::validate_file(role, path, &content).map_err(|error| {
+            config::Error::Value(format!(
+                "nothing was installed, because the service would refuse its configuration once the \
+                 flags are saved: {error}"
+            ))
+        })?;
         Ok(Self { path: path.to_owned(), text })
     }
 
@@ -170,6 +180,44 @@ mod tests {
         let new = merged(old, &json!({"tls-san": ["c"], "join": "https://m"})).unwrap();
         assert_eq!(new, "# rack 4\n# why\nnode-name: n1 # short\njoin: https://m\ntls-san:\n- c\n");
         assert_eq!(merged("# empty\n", &json!({"a": "b"})).unwrap(), "# empty\na: b\n");
+    }
+
+    #[test]
+    fn a_flag_replaces_its_k3s_key() {
+        for (k3s_key, flag) in [
+            ("server", "join"),
+            ("token", "token-file"),
+            ("https-listen-port", "https-port"),
+            ("flannel-backend", "pod-network"),
+            ("etcd-snapshot-retention", "snapshot-retention"),
+            ("etcd-snapshot-dir", "snapshot-dir"),
+            ("etcd-snapshot-schedule-cron", "snapshot-schedule"),
+        ] {
+            let new = merged(&format!("{k3s_key}: old\na: b\n"), &json!({flag: "new"}));
+            assert_eq!(new.unwrap(), format!("a: b\n{flag}: new\n"));
+        }
+    }
+
+    #[test]
+    fn a_flag_that_conflicts_with_a_kept_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.yaml");
+        let prepare = |flag: &str, value: &str| {
+            ConfigUpdate::prepare("server", &path, json!({flag: value}).as_object().unwrap())
+        };
+        prepare("kubelet-port", "10252").unwrap();
+        assert!(!path.exists());
+        for (key, old, flag, value) in [
+            ("kubelet-arg", "[port=10251]", "kubelet-port", "10252"),
+            ("etcd-s3-retention", "3", "snapshot-retention", "5"),
+        ] {
+            std::fs::write(&path, format!("{key}: {old}\n")).unwrap();
+            let error = prepare(flag, value).err().unwrap();
+            let message = error.to_string();
+            assert!(error.is::<config::Error>(), "{message}");
+            assert!(message.contains(key) && message.contains(flag), "{message}");
+            assert!(prepare("node-name", "n1").unwrap().text.is_some());
+        }
     }
 
     #[test]
