@@ -213,3 +213,10 @@ fn uninstall_uses_the_file_of_either_role() {
     assert_eq!((options.host.node_name.as_str(), options.volumes), ("n", false));
     assert_eq!(options.host.cluster_dns.to_string(), "10.9.0.10");
 }
+
+#[tokio::test]
+async fn a_node_ip_behind_nat_is_accepted() {
+    let mut options = server("node-ip: 203.0.113.77");
+    config::address::resolve_server_addresses(&mut options).await.unwrap();
+    assert_eq!(options.node_ip, Some([203, 0, 113, 77].into()));
+}

@@ -184,6 +184,24 @@ async fn a_critical_pod_preempts_a_pod_that_holds_its_resources() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn preemption_gives_up_on_a_pod_that_does_not_stop() {
+    let fixture = fixture();
+    let (node, _, memory) = fixture.start_node_with_host().await;
+    fixture.run_pod("large", spec_with_memory(memory)).await;
+    fixture.engine.hold("stop");
+    let mut spec = spec_with_memory(32);
+    spec["priority"] = json!(2_000_000_000);
+    fixture.create_pod("critical", spec).await;
+    tokio::time::sleep(Duration::from_secs(300)).await;
+    let rejected = fixture.wait_for_pod("critical", |pod| pod_phase(pod) == "Failed").await;
+    assert_eq!(rejected["status"]["reason"], "OutOfmemory");
+    fixture.engine.release();
+    let victim = fixture.wait_for_pod("large", |pod| pod_phase(pod) == "Failed").await;
+    assert_eq!(victim["status"]["reason"], "Preempting");
+    node.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_terminated_pod_fails_once_its_containers_have_stopped() {
     let fixture = fixture();
     let (node, host, _) = fixture.start_node_with_host().await;

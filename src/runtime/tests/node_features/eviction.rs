@@ -94,3 +94,25 @@ async fn only_pods_over_their_storage_limits_are_evicted() {
     assert!(fixture.container_of("within").is_some() && !file.exists());
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_not_evicted_until_it_has_a_worker() {
+    let fixture = Fixture::with_simulated_clock();
+    let flags = "--eviction-hard pid.available<500";
+    let host = fixture.start_node_with_flags(flags);
+    fixture.start_pod("web", |_| {}).await;
+    host.tasks.shutdown().await;
+    // A restarted kubelet starts pod workers only after it has listed the containers.
+    fixture.engine.set_unreachable(true);
+    let host = fixture.start_node_with_flags(flags);
+    set_available(&host, Signal::Pids, 499);
+    sleep_seconds(60).await;
+    assert_eq!(host.active_pods().len(), 1);
+    let events = fixture.event_messages();
+    assert!(!events.iter().any(|event| event.starts_with("Evict")), "{events:#?}");
+    fixture.engine.set_unreachable(false);
+    sleep_seconds(30).await;
+    let pod = fixture.wait_for_pod("web", |pod| pod_phase(pod) == "Failed").await;
+    assert_eq!(pod["status"]["reason"], "Evicted");
+    host.tasks.shutdown().await;
+}

@@ -77,3 +77,22 @@ async fn a_manifest_can_be_broken_changed_removed_and_restored() {
     }
     tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_edited_during_a_restart_starts_after_its_old_version_has_stopped() {
+    let fixture = Fixture::with_simulated_clock();
+    write_manifest(&fixture, "old");
+    let tasks = start_kubelet(&fixture, fixture.client.clone());
+    sleep_seconds(10).await;
+    tasks.shutdown().await;
+    write_manifest(&fixture, "new");
+    let running = || ["old", "new"].map(|name| fixture.container_of(name).is_some());
+    fixture.engine.hold("stop");
+    let tasks = start_kubelet(&fixture, fixture.client.clone());
+    sleep_seconds(10).await;
+    assert_eq!(running(), [true, false]);
+    fixture.engine.release();
+    sleep_seconds(20).await;
+    assert_eq!(running(), [false, true]);
+    tasks.shutdown().await;
+}
