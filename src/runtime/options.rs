@@ -25,6 +25,10 @@ pub(crate) struct KubeletOptions {
     /// resolv.conf file for pods and the cluster DNS; "" for none [default: the host's]
     #[arg(long, value_name = "FILE", value_parser = parse_resolv_conf)]
     pub resolv_conf: Option<PathBuf>,
+    /// Unsafe sysctls that pods may set: names, or prefixes followed by *
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
+    #[arg(value_parser = super::pod::sysctls::parse_pattern)]
+    pub allowed_unsafe_sysctls: Vec<String>,
     #[command(flatten)]
     pub cgroups: CgroupOptions,
     #[command(flatten)]
@@ -41,6 +45,7 @@ impl Default for KubeletOptions {
             max_pods: DEFAULT_MAX_PODS,
             pod_manifest_path: None,
             resolv_conf: None,
+            allowed_unsafe_sysctls: Vec::new(),
             cgroups: CgroupOptions::default(),
             eviction: EvictionOptions::default(),
             images: ImageOptions::default(),

@@ -113,7 +113,10 @@ pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> Cont
     let context = spec.security_context.as_ref();
     let host_network = model.host_network();
     let sysctls = context.and_then(|context| context.sysctls.as_ref());
-    let sysctls = sysctls.into_iter().flatten().map(|one| (one.name.clone(), one.value.clone()));
+    let sysctls = sysctls
+        .into_iter()
+        .flatten()
+        .map(|one| (super::sysctls::normalize(&one.name), one.value.clone()));
     let namespace_for = |host: Option<bool>| match host {
         Some(true) => Namespace::Host,
         _ => Namespace::Shared,

@@ -12,3 +12,4 @@ pub(super) mod placement;
 pub(super) mod preemption;
 pub mod resources;
 pub mod security;
+pub(super) mod sysctls;

@@ -13,7 +13,7 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::Host;
 use crate::runtime::pod::admission::{self, Rejection};
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::pod::{container_spec, preemption};
+use crate::runtime::pod::{container_spec, preemption, sysctls};
 
 /// Timeout for reading the Node from a master; after it, admission uses the cached Node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,6 +79,7 @@ impl Worker {
         if let Some((reason, message)) = self.host.check_node_admission(pod) {
             return Err(Rejection::new(reason, message));
         }
+        sysctls::check(pod, &self.host.options().allowed_unsafe_sysctls)?;
         self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
     }
 }

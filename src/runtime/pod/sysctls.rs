@@ -1,0 +1,96 @@
+//! The sysctls that a pod may set on this node.
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::admission::Rejection;
+
+/// Upstream's safe sysctls: they cannot affect other pods or the node.
+const SAFE: [&str; 12] = [
+    "kernel.shm_rmid_forced",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
+];
+
+/// Prefixes of the sysctls that belong to a network or IPC namespace.
+const NAMESPACED: [&str; 5] = ["net.", "kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+
+/// Returns the name with dots as separators. In the form with slashes, a dot is part of a segment.
+pub(super) fn normalize(name: &str) -> String {
+    if name.chars().find(|c| matches!(c, '.' | '/')) != Some('/') {
+        return name.to_owned();
+    }
+    name.split('/').map(|segment| segment.replace('.', "/")).collect::<Vec<_>>().join(".")
+}
+
+/// Parses an item of `--allowed-unsafe-sysctls`: a name, or a prefix followed by `*`.
+pub(in crate::runtime) fn parse_pattern(text: &str) -> Result<String, String> {
+    let pattern = normalize(text.trim());
+    let prefix = pattern.strip_suffix('*').unwrap_or(&pattern);
+    let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-./".contains(c);
+    if !prefix.chars().all(is_valid) {
+        return Err("expected a sysctl name, or a prefix followed by *".to_owned());
+    }
+    if !NAMESPACED.iter().any(|known| prefix.starts_with(known)) {
+        let known = NAMESPACED.join("*, ");
+        return Err(format!("a pod can set only namespaced sysctls: {known}*"));
+    }
+    Ok(pattern)
+}
+
+/// Rejects a pod that sets a sysctl which is neither safe nor matched by one of the `allowed` patterns.
+pub(in crate::runtime) fn check(pod: &core::Pod, allowed: &[String]) -> Result<(), Rejection> {
+    let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    for sysctl in context.and_then(|context| context.sysctls.as_deref()).unwrap_or_default() {
+        let name = normalize(&sysctl.name);
+        let matches = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == *pattern,
+        };
+        if !SAFE.contains(&name.as_str()) && !allowed.iter().any(matches) {
+            let message = format!("forbidden sysctl: {name:?} not allowlisted");
+            return Err(Rejection::new("SysctlForbidden", message));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn rejection(name: &str, patterns: &[&str]) -> Option<String> {
+        let context = json!({"sysctls": [{"name": name, "value": "1"}]});
+        let pod = json!({"spec": {"containers": [], "securityContext": context}});
+        let allowed: Vec<_> = patterns.iter().map(|text| parse_pattern(text).unwrap()).collect();
+        check(&serde_json::from_value(pod).unwrap(), &allowed).err().map(|found| found.reason)
+    }
+
+    #[test]
+    fn an_unsafe_sysctl_needs_a_matching_pattern() {
+        let forbidden = Some("SysctlForbidden".to_owned());
+        assert_eq!(rejection("kernel/shm_rmid_forced", &[]), None);
+        assert_eq!(rejection("kernel.msgmax", &[]), forbidden);
+        assert_eq!(rejection("kernel.msgmax", &["kernel.msg", "net.*"]), forbidden);
+        assert_eq!(rejection("kernel.msgmax", &["kernel.msg*"]), None);
+        assert_eq!(rejection("net/core/somaxconn", &["net.core.somaxconn"]), None);
+    }
+
+    #[test]
+    fn only_namespaced_sysctls_can_be_allowed() {
+        for text in ["*", "kernel.*", "vm.max_map_count", "net.*.forwarding", ""] {
+            assert!(parse_pattern(text).is_err(), "{text}");
+        }
+        assert_eq!(normalize("net/ipv4/conf/eth0.7/rp_filter"), "net.ipv4.conf.eth0/7.rp_filter");
+    }
+}
