@@ -111,7 +111,8 @@ pub fn empty_dir(
         }
         other => return Err(format!("unknown storage medium {other:?}")),
     }
-    let mut mode = 0o777;
+    // As upstream, a tmpfs keeps the sticky bit that it is mounted with.
+    let mut mode = if in_memory { 0o1777 } else { 0o777 };
     if let Some(group) = group.and_then(|group| u32::try_from(group).ok()) {
         chown(path, None, Some(group)).map_err(text)?;
         mode |= 0o2000;
