@@ -28,7 +28,10 @@ wait_for_guest() {
 # launch BACKING_FILE FORMAT [QEMU OPTION...]: starts QEMU on a new copy-on-write disk.
 launch() {
   local port cpu=(-accel tcg -cpu Westmere)
-  [ "$ACCELERATOR" = tcg ] || cpu=(-accel kvm -cpu host)
+  case $ACCELERATOR in
+    kvm) cpu=(-accel kvm -cpu host) ;;
+    icount) cpu+=(-icount shift=0) ;;
+  esac
   rm -rf "$MACHINE"
   mkdir -p "$MACHINE/share"
   qemu-img create -q -f qcow2 -b "$1" -F "$2" "$MACHINE/disk.qcow2"
