@@ -416,7 +416,9 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
                 if !rerun && !state.model.restarts(unit, *code) {
                     return;
                 }
-                match back_off(state.restarts.get(name).copied(), *finished_at, state.now) {
+                // As upstream, a new image starts at once, and with the initial delay if it fails too.
+                let known = state.restarts.get(name).filter(|_| !is_outdated(unit, container));
+                match back_off(known.copied(), *finished_at, state.now) {
                     Ok(restarts) => plan.steps.push(start(Some(restarts))),
                     Err((delay, until)) => {
                         plan.steps.push(Step::BackOff { name: name.to_owned(), delay, until });
@@ -426,6 +428,11 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
             }
         },
     }
+}
+
+/// Whether the pod's spec has changed since the container was created.
+fn is_outdated(unit: &PodContainer, container: &Container) -> bool {
+    container.labels.get(labels::HASH).is_some_and(|hash| *hash != unit.hash())
 }
 
 /// Returns the event message and the failed probe if a running container must be killed.
@@ -442,7 +449,7 @@ fn kill_reason(
     if unit.kind == ContainerKind::Ephemeral {
         return None;
     }
-    if container.labels.get(labels::HASH).is_some_and(|hash| *hash != unit.hash()) {
+    if is_outdated(unit, container) {
         return Some((format!("Container {name} definition changed, will be restarted"), None));
     }
     let failed = state.health.get(&container.id)?.failed?;

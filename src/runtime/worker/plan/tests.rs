@@ -243,6 +243,18 @@ fn a_failed_probe_or_a_new_image_kills_the_container() {
 }
 
 #[test]
+fn a_new_image_resets_the_restart_backoff() {
+    let mut case = PlanTestCase::new(json!({"containers": [{"name": "a"}]}))
+        .with_container("a", exited_state(1, 999));
+    let backoff = RestartBackoff { delay: RESTART_DELAY_MAX, since: timestamp_at(990) };
+    case.restarts.insert("a".to_owned(), backoff);
+    assert!(matches!(case.plan().steps[..], [Step::BackOff { .. }]));
+    case.model = pod_model_from_spec(json!({"containers": [{"name": "a", "image": "other"}]}));
+    let restarts = Some(RestartBackoff { delay: RESTART_DELAY, since: case.now });
+    assert_eq!(case.plan().steps, [Step::Start { name: "a".to_owned(), attempt: 1, restarts }]);
+}
+
+#[test]
 fn termination_stops_containers_then_sidecars_in_reverse_then_the_sandbox() {
     let spec = json!({
         "initContainers": [
