@@ -180,7 +180,14 @@ pub async fn run_once(
             Err(error) => return Outcome::Error(error),
         };
         return match get.send().await {
-            Ok(response) if (200..400).contains(&response.code) => Outcome::Success,
+            Ok(response) if (200..300).contains(&response.code) => Outcome::Success,
+            // A redirect that is not followed succeeds, but may hide that nothing was checked.
+            Ok(response) if (300..400).contains(&response.code) => {
+                let text = format!("Probe terminated redirects, Response body: {}", response.body);
+                let (model, unit) = (&subject.model, &subject.unit);
+                host.record_container_event(model, unit, EventType::Warning, "ProbeWarning", text);
+                Outcome::Success
+            }
             Ok(response) => {
                 Outcome::Failure(format!("HTTP probe failed with statuscode: {}", response.code))
             }
