@@ -113,9 +113,6 @@ pub fn security_options(
         let bare = |name: &String| name.trim_start_matches("CAP_").to_owned();
         list.map(|list| list.iter().map(bare).collect()).unwrap_or_default()
     };
-    if own.and_then(|own| own.windows_options.as_ref()).is_some() {
-        return Err("securityContext.windowsOptions is not supported by this node".to_owned());
-    }
     let unmasked_proc = match own.and_then(|own| own.proc_mount.as_deref()) {
         None | Some("Default") => false,
         Some(_) => true,
@@ -251,6 +248,14 @@ mod tests {
         let escape = json!({"type": "Localhost", "localhostProfile": "../x"});
         let model = pod_with_security_contexts(json!({}), json!({ "seccompProfile": escape }));
         assert!(security_options(&model, &model.units[0], &engine, dir).is_err());
+    }
+
+    #[test]
+    fn windows_options_do_not_apply_on_linux() {
+        let own = json!({"windowsOptions": {"runAsUserName": "ContainerUser"}});
+        let model = pod_with_security_contexts(json!({}), own);
+        let (engine, dir) = (EngineInfo::default(), std::path::Path::new("/none"));
+        assert!(security_options(&model, &model.units[0], &engine, dir).is_ok());
     }
 
     #[test]
