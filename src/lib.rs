@@ -25,6 +25,7 @@
 //! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
 //! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |
 //! | L5 | [`net`] | pod network, routes between nodes, Service proxy in nftables, DNS |
+//! | L5 | `ingress` | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
 //! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
 //! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
 //! | L5 | `ctl` | the command-line client |
@@ -124,6 +125,7 @@ pub mod config;
 pub mod controllers;
 mod ctl;
 pub mod etcd;
+mod ingress;
 mod membership;
 pub mod net;
 pub mod object;

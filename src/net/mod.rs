@@ -36,11 +36,14 @@
 
 pub mod dns;
 pub(crate) mod firewall;
+pub(crate) mod ipvs;
 pub(crate) mod modules;
 pub mod netlink;
 pub mod nft;
+pub(crate) mod options;
 pub mod peers;
 pub mod podnet;
+pub(crate) mod policy;
 pub mod proxy;
 pub mod service_sync;
 

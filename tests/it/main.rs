@@ -1,5 +1,6 @@
 //! The one integration binary (each more would link RocksDB again).
 
+mod acme;
 mod api;
 mod api_layers;
 mod certificate;
@@ -10,14 +11,19 @@ mod custom;
 mod e2e;
 mod etcd;
 mod extensions;
+mod gateway;
 mod host;
 mod hosts;
 mod images;
+mod ingress;
+mod ingress_features;
 mod input;
 mod install;
+mod ipvs;
 mod join;
 mod masters;
 mod net;
+mod network_policy;
 mod node;
 mod operations;
 mod pod_resources;

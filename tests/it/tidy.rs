@@ -13,7 +13,7 @@ const LAYERS: &[&[&str]] = &[
     &["store", "client"],
     &["api", "etcd"],
     &["reconcile"],
-    &["controllers", "scheduler", "runtime", "net", "ctl", "membership", "backup"],
+    &["controllers", "scheduler", "runtime", "net", "ingress", "ctl", "membership", "backup"],
     &["config", "roles", "main", "lib"],
 ];
 

@@ -1,0 +1,1 @@
+//! Route filters and ingress-nginx annotations.

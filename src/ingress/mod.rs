@@ -1,0 +1,10 @@
+//! The built-in ingress controller and Gateway API implementation.
+
+pub(crate) mod acme;
+pub(crate) mod control;
+pub(crate) mod filters;
+pub(crate) mod gateway;
+pub(crate) mod node;
+pub(crate) mod options;
+pub(crate) mod proxy;
+pub(crate) mod table;

@@ -1,0 +1,1 @@
+//! The ingress flags, which servers and agents share.

@@ -1,0 +1,1 @@
+//! The network flags, which servers and agents share.
