@@ -129,6 +129,50 @@ impl<'a> Expr<'a> {
         self.protocol(1).compare(1, 0, &[protocol])
     }
 
+    /// Matches if a register holds `value`.
+    pub(crate) fn equals(&mut self, register: u32, value: &[u8]) -> &mut Self {
+        self.compare(register, 0, value)
+    }
+
+    /// Matches the destination ports `first..=last`. The rule must match a protocol first.
+    pub(crate) fn has_destination_port(&mut self, first: u16, last: u16) -> &mut Self {
+        const LESS_OR_EQUAL: u32 = 3;
+        const GREATER_OR_EQUAL: u32 = 5;
+        let (low, high) = (first.to_be_bytes(), last.to_be_bytes());
+        match (first, last) {
+            (0, u16::MAX) => self,
+            _ if first == last => self.destination_port(1).equals(1, &low),
+            _ => self.destination_port(1).compare(1, GREATER_OR_EQUAL, &low).compare(
+                1,
+                LESS_OR_EQUAL,
+                &high,
+            ),
+        }
+    }
+
+    /// Matches packets of a connection that has seen a reply, and ICMP errors about a connection.
+    pub(crate) fn is_established_or_related(&mut self) -> &mut Self {
+        const STATE: u32 = 0;
+        const ESTABLISHED_OR_RELATED: u32 = 0b110;
+        self.push_expression("ct", |data| {
+            data.be32(2, STATE).be32(1, 1);
+        })
+        .mask(1, &ESTABLISHED_OR_RELATED.to_ne_bytes())
+        .compare(1, 1, &[0; 4])
+    }
+
+    /// Matches if the route to the source does not use the input interface (`fib saddr . iif oif missing`).
+    pub(crate) fn fails_reverse_path_check(&mut self) -> &mut Self {
+        const OUTPUT_INTERFACE: u32 = 1;
+        const SOURCE: u32 = 1;
+        const INPUT_INTERFACE: u32 = 1 << 3;
+        const PRESENT: u32 = 1 << 5;
+        self.push_expression("fib", |data| {
+            data.be32(1, 1).be32(2, OUTPUT_INTERFACE).be32(3, SOURCE | INPUT_INTERFACE | PRESENT);
+        })
+        .equals(1, &[0])
+    }
+
     /// Loads a field of the connection's original or reply tuple. `key` is an `NFT_CT_` value.
     fn load_tuple_field(&mut self, key: u32, reply: bool, to: u32) -> &mut Self {
         self.push_expression("ct", |data| {

@@ -1,13 +1,15 @@
 //! nftables over netlink: builds transactions and lists chains, rules and set elements.
 //!
-//! All of our rules are in one table (`ip clusterd`), so they can be listed, replaced or removed
-//! atomically without touching other programs' rules. The only exception is three rules in iptables'
-//! `filter` table (`podnet::docker_user`).
+//! Our rules are in our own tables (`ip clusterd` and `ip clusterd-policy`), so they can be listed,
+//! replaced or removed atomically without touching other programs' rules. The only exception is three
+//! rules in iptables' `filter` table (`podnet::docker_user`).
 
 mod expr;
 mod read;
 pub(crate) mod ruleset;
 mod type_of;
+
+use std::collections::BTreeSet;
 
 use crate::net::netlink::{Message, Result, Socket};
 
@@ -41,6 +43,7 @@ mod kind {
     pub const DEL_RULE: u16 = 8;
     pub const NEW_SET: u16 = 9;
     pub const GET_SET: u16 = 10;
+    pub const DEL_SET: u16 = 11;
     pub const NEW_ELEMENT: u16 = 12;
     pub const GET_ELEMENT: u16 = 13;
     pub const DEL_ELEMENT: u16 = 14;
@@ -221,16 +224,88 @@ impl Transaction {
 
     /// Creates a set or map.
     pub fn add_set(&mut self, spec: &SetSpec, id: u32) -> &mut Self {
+        self.push_set_message(spec.name, spec, 0, id)
+    }
+
+    /// Creates a set or verdict map whose name is not a constant.
+    pub(crate) fn add_named_set(
+        &mut self,
+        name: &str,
+        key: &'static [DataType],
+        value: SetValue,
+    ) -> &mut Self {
+        let (spec, id) = (SetSpec { name: "", key, value, dynamic: None }, self.len() as u32);
+        self.push_set_message(name, &spec, 0, id)
+    }
+
+    /// Creates a set of address ranges. `bounds` are the starts and exclusive ends of the ranges, in turn.
+    /// The last range may have no end.
+    pub(crate) fn add_address_ranges(
+        &mut self,
+        name: &str,
+        bounds: &BTreeSet<Vec<u8>>,
+    ) -> &mut Self {
+        const INTERVAL: u32 = 4;
+        const INTERVAL_END: u32 = 1;
+        /// Even, so that a start is in the same message as its end.
+        const BOUNDS_PER_MESSAGE: usize = 1000;
+        let spec =
+            SetSpec { name: "", key: &[DataType::Address], value: SetValue::None, dynamic: None };
+        let id = self.len() as u32;
+        self.push_set_message(name, &spec, INTERVAL, id);
+        let write = |list: &mut Message, key: &[u8], is_end: bool| {
+            list.nest(1, |element| {
+                element.nest(1, |inner| {
+                    inner.attr(1, key);
+                });
+                if is_end {
+                    element.be32(3, INTERVAL_END);
+                }
+            });
+        };
+        let bounds: Vec<&[u8]> = bounds.iter().map(Vec::as_slice).collect();
+        for (number, chunk) in bounds.chunks(BOUNDS_PER_MESSAGE).enumerate() {
+            self.push_message(kind::NEW_ELEMENT, NLM_F_CREATE, |message| {
+                message.text(2, name).nest(3, |list| {
+                    // As nft does, mark the addresses before the first range with an end.
+                    if number == 0 && chunk[0] != [0; 4] {
+                        write(list, &[0; 4], true);
+                    }
+                    for (index, key) in chunk.iter().enumerate() {
+                        write(list, key, index % 2 == 1);
+                    }
+                });
+            });
+        }
+        self
+    }
+
+    /// Deletes a set that no rule uses.
+    pub(crate) fn delete_set(&mut self, name: &str) -> &mut Self {
+        self.push_message(kind::DEL_SET, 0, |set| {
+            set.text(2, name);
+        })
+    }
+
+    fn push_set_message(
+        &mut self,
+        name: &str,
+        spec: &SetSpec,
+        mut flags: u32,
+        id: u32,
+    ) -> &mut Self {
         const MAP: u32 = 8;
         const TIMEOUT: u32 = 0x10;
         const EVALUATED: u32 = 0x20;
         const VERDICTS: u32 = 0xffff_ff00;
-        let mut flags = if spec.value == SetValue::None { 0 } else { MAP };
+        if spec.value != SetValue::None {
+            flags |= MAP;
+        }
         if spec.dynamic.is_some() {
             flags |= TIMEOUT | EVALUATED;
         }
         self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
-            set.text(2, spec.name).be32(3, flags);
+            set.text(2, name).be32(3, flags);
             let is_data_map = matches!(spec.value, SetValue::Data(_));
             let key_type = concatenated_type_id(spec.key, is_data_map);
             set.be32(4, key_type).be32(5, spec.key.len() as u32 * 4);

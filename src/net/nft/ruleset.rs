@@ -172,6 +172,18 @@ impl Transaction {
     }
 }
 
+/// Compares the chains' names, hooks and policies, and the kinds of expressions in each rule. The kernel
+/// normalizes the expressions' parameters, so those cannot be compared.
+pub(crate) fn have_same_structure(found: &Chains, expected: &Chains) -> bool {
+    let outline = |chain: &Chain| {
+        let rules =
+            chain.rules.iter().map(|rule| rule.iter().map(|part| part.name.clone()).collect());
+        (chain.hook, chain.drops_by_default, rules.collect::<Vec<Vec<String>>>())
+    };
+    found.keys().eq(expected.keys())
+        && found.values().map(outline).eq(expected.values().map(outline))
+}
+
 fn parse_chain(payload: &[u8]) -> (String, Chain) {
     const POLICY_DROP: u32 = 0;
     let hook = find_attribute(payload, 4).and_then(|hook| hook.attrs().find(|attr| attr.kind == 1));
