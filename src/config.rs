@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, FromArgMatches, ValueEnum};
 
 use crate::net::PodNetworkMode;
+use crate::net::options::{IpvsScheduler, NetworkOptions};
 use crate::object::schedule::Schedule;
 use crate::stdx::cidr::Cidr;
 
@@ -64,8 +65,23 @@ pub enum ProxyMode {
     /// nftables verdict and NAT maps.
     #[default]
     Nftables,
-    /// IPVS; not implemented yet.
+    /// The kernel's IP Virtual Server, with a choice of schedulers.
     Ipvs,
+}
+
+impl ProxyMode {
+    /// Returns the scheduler if this is the IPVS mode.
+    pub(crate) fn ipvs_scheduler(self, options: &NetworkOptions) -> Option<IpvsScheduler> {
+        (self == Self::Ipvs).then(|| options.ipvs_scheduler.unwrap_or_default())
+    }
+
+    /// Fails if a flag is set that this mode does not use.
+    pub(crate) fn validate(self, options: &NetworkOptions) -> Result<(), Error> {
+        match self == Self::Ipvs || options.ipvs_scheduler.is_none() {
+            true => Ok(()),
+            false => Err(Error::Value("--ipvs-scheduler needs --proxy-mode ipvs".to_owned())),
+        }
+    }
 }
 
 /// The configuration of `clusterd server`. Every flag is also a key of the configuration file.
@@ -208,11 +224,6 @@ impl Server {
     /// Checks the constraints that the flag parser cannot, such as those between flags.
     pub fn validate(&self) -> Result<(), Error> {
         let invalid = |what: String| Err(Error::Value(what));
-        if self.proxy_mode == ProxyMode::Ipvs {
-            return invalid(
-                "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
-            );
-        }
         checks::cluster_network(self).map_err(Error::Value)?;
         checks::server_endpoints(self).map_err(Error::Value)?;
         checks::data_dir(&self.data_dir).map_err(Error::Value)?;
@@ -341,7 +352,6 @@ mod tests {
         for invalid in [
             &["--cluster-dns", "10.44.0.10"][..],
             &["--cluster-cidr", "10.43.0.0/16"],
-            &["--proxy-mode", "ipvs"],
             &["--snapshot-schedule", "often"],
             &["--snapshot-retention", "0"],
             &["--node-name", "Not_A_Name"],

@@ -67,12 +67,6 @@ pub struct Agent {
 impl Agent {
     /// Checks the constraints on the agent's flags that the flag parser cannot enforce.
     pub fn validate(&self) -> Result<(), Error> {
-        let invalid = |what: String| Err(Error::Value(what));
-        if self.proxy_mode == ProxyMode::Ipvs {
-            return invalid(
-                "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
-            );
-        }
         checks::unicast_address("--node-ip", self.node_ip).map_err(Error::Value)?;
         self.join.iter().try_for_each(|url| checks::master_url(url)).map_err(Error::Value)?;
         checks::node_name(&self.node_name()?, self.node_name.is_some()).map_err(Error::Value)?;

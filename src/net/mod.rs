@@ -40,7 +40,7 @@ pub(crate) mod ipvs;
 pub(crate) mod modules;
 pub mod netlink;
 pub mod nft;
-pub(crate) mod options;
+pub mod options;
 pub mod peers;
 pub mod podnet;
 pub(crate) mod policy;
@@ -59,6 +59,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::SharedClient;
 use crate::client::node::SharedPodNetwork;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
@@ -69,6 +70,7 @@ use dns::forward::Forwarder;
 use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
 use netlink::{Notifications, Socket};
+use options::IpvsScheduler;
 pub use peers::PodNetworkMode;
 use podnet::links::Links;
 use podnet::{PodSubnet, docker_user, host};
@@ -123,6 +125,20 @@ impl Config {
     }
 }
 
+/// The settings of the node's network that [`Config`] lacks.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// If set, Services are implemented with IPVS and this scheduler.
+    pub ipvs: Option<IpvsScheduler>,
+    /// Whether pod traffic between nodes uses WireGuard, in place of [`Config::pod_network`].
+    pub wireguard: bool,
+    /// Whether this node ignores NetworkPolicies.
+    pub disable_network_policy: bool,
+    /// The client for the node's API writes. The default is that of the informers.
+    pub client: Option<SharedClient>,
+}
+
 /// A handle to this node's running network components.
 pub struct Network {
     pods: podnet::Network,
@@ -139,11 +155,23 @@ impl Network {
         tasks: &Tasks,
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
+        Self::build_with(config, NodeSettings::default(), informers, tasks, clock).await
+    }
+
+    /// Like [`Network::build`], with further settings.
+    pub async fn build_with(
+        config: Config,
+        settings: NodeSettings,
+        informers: &Informers,
+        tasks: &Tasks,
+        clock: SharedClock,
+    ) -> anyhow::Result<Self> {
+        anyhow::ensure!(!settings.wireguard, "--pod-network wireguard: not implemented yet");
         let ranges = ClusterCidrs { cluster: config.cluster_cidr, service: config.service_cidr };
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let prepare = {
-            let config = config.clone();
-            move || set_up_kernel_networking(&config, ranges, subnet_rx)
+            let (config, ipvs) = (config.clone(), settings.ipvs);
+            move || set_up_kernel_networking(&config, ranges, ipvs, subnet_rx)
         };
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
@@ -182,8 +210,10 @@ impl Network {
 fn set_up_kernel_networking(
     config: &Config,
     ranges: ClusterCidrs,
+    ipvs: Option<IpvsScheduler>,
     subnet_rx: watch::Receiver<Option<PodSubnet>>,
 ) -> anyhow::Result<(podnet::Network, Proxy)> {
+    anyhow::ensure!(ipvs.is_none(), "--proxy-mode ipvs: not implemented yet");
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
     host::prepare(&mut links, &ranges, config.cluster_dns)
         .context("failed to set up the host network")?;

@@ -3,11 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::builder::{EnumValueParser, TypedValueParser as _};
+use clap::{Arg, Args, Parser, Subcommand};
 
 use super::commands::{certificate, encryption, install, member, snapshot, support_bundle, token};
 use super::ctl;
-use crate::config::{self, Agent, Server};
+use crate::config::{self, Agent, ProxyMode, Server};
+use crate::net::options::{IpvsScheduler, NetworkOptions, PodNetworkBackend};
 use crate::stdx::cidr::Cidr;
 
 /// Kubernetes in one executable.
@@ -66,6 +68,8 @@ pub struct AgentOptions {
     pub kubelet_port: u16,
     #[command(flatten)]
     pub kubelet: crate::runtime::options::KubeletOptions,
+    #[command(flatten)]
+    pub network: NetworkOptions,
 }
 
 /// The flags shared by `check` and `uninstall`.
@@ -103,7 +107,12 @@ pub struct HostOptions {
     pub node_name: String,
     /// Pod network backend
     #[arg(long, value_enum, default_value = "vxlan")]
-    pub pod_network: crate::net::PodNetworkMode,
+    pub pod_network: PodNetworkBackend,
+    /// Service proxy implementation
+    #[arg(long, value_enum, default_value = "nftables")]
+    pub proxy_mode: ProxyMode,
+    #[command(flatten)]
+    pub network: NetworkOptions,
     /// IP address of the cluster DNS [default: the Service CIDR's tenth address]
     #[arg(long, value_name = "IP", default_value_t = config::DEFAULT_CLUSTER_DNS, hide_default_value = true)]
     pub cluster_dns: Ipv4Addr,
@@ -116,14 +125,29 @@ pub struct HostOptions {
     pub config: Option<PathBuf>,
 }
 
+impl HostOptions {
+    /// Returns the scheduler if the Service proxy uses IPVS.
+    pub fn ipvs_scheduler(&self) -> Option<IpvsScheduler> {
+        self.proxy_mode.ipvs_scheduler(&self.network)
+    }
+}
+
 /// The flags of `clusterd server`.
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("pod_network", accept_all_pod_networks))]
 pub struct ServerOptions {
     /// The server flags that are defined in the public [`Server`] struct.
     #[command(flatten)]
     pub options: Server,
     #[command(flatten)]
     pub additional: super::server::options::AdditionalOptions,
+}
+
+/// Makes `--pod-network` accept the values that the type of its field in [`Server`] lacks. The exact value
+/// is in `AdditionalOptions::pod_network`.
+fn accept_all_pod_networks(flag: Arg) -> Arg {
+    let parser = EnumValueParser::<PodNetworkBackend>::new().map(PodNetworkBackend::mode);
+    flag.value_parser(parser).help("How pod traffic reaches other nodes")
 }
 
 /// The flags of `clusterd check`.

@@ -51,12 +51,11 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
                 server::run(options, additional).await
             })
         }
-        Command::Agent(options) => {
-            let cli::AgentOptions { options, kubelet_port, kubelet } = *options;
-            start_logging(options.log_format, options.verbose);
+        Command::Agent(flags) => {
+            start_logging(flags.options.log_format, flags.options.verbose);
             run_service(merged.as_ref(), async {
-                address::check_agent_address(&options).await;
-                agent::run(options, kubelet_port, kubelet).await
+                address::check_agent_address(&flags.options).await;
+                agent::run(*flags).await
             })
         }
         Command::Install(options) => run(install::run(*options), 2),

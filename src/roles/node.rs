@@ -14,6 +14,7 @@ use crate::api::context::RequestContext;
 use crate::api::kind::Write;
 use crate::client::node::SharedNodeStreams;
 use crate::client::{SharedClient, User};
+use crate::net::options::{IpvsScheduler, PodNetworkBackend};
 use crate::object::Value;
 use crate::reconcile::Informers;
 use crate::runtime::static_pods::{self, ManifestSource};
@@ -39,6 +40,10 @@ pub struct Options {
     /// The listener of the kubelet port, if it is enabled.
     pub kubelet: Option<runtime::server::listener::Listener>,
     pub kubelet_options: runtime::options::KubeletOptions,
+    /// The scheduler, if the Service proxy uses IPVS.
+    pub ipvs: Option<IpvsScheduler>,
+    /// Whether `--disable network-policy` is set, which only servers know.
+    pub disable_network_policy: bool,
     pub cluster: ClusterSettings,
     /// A client with the node's identity.
     pub client: SharedClient,
@@ -63,28 +68,8 @@ impl Started {
 /// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
 /// the kubelet.
 pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
+    let network = start_network(&options, tasks).await?;
     let (cluster, flags) = (options.cluster, options.kubelet_options);
-    let firewall = net::firewall::Requirements {
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        node_ip: Some(options.ip),
-        api_port: options.api_port,
-        kubelet_port: options.kubelet_port,
-        pod_network: cluster.pod_network,
-    };
-    let config = net::Config {
-        node_name: options.name.clone(),
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        cluster_dns: cluster.cluster_dns,
-        cluster_domain: cluster.cluster_domain.clone(),
-        directory: options.data_dir.join("network"),
-        resolv_conf: flags.resolv_conf.clone().unwrap_or_else(|| net::RESOLV_CONF.into()),
-        pod_network: cluster.pod_network,
-    };
-    let network =
-        net::Network::build(config, &options.informers, tasks, options.clock.clone()).await?;
-    tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
     let config = runtime::NodeConfig {
         name: options.name,
         ip: options.ip,
@@ -117,6 +102,38 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
     Ok(Started { streams, network })
+}
+
+async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::Network> {
+    let (cluster, resolv_conf) = (&options.cluster, options.kubelet_options.resolv_conf.clone());
+    let config = net::Config {
+        node_name: options.name.clone(),
+        cluster_cidr: cluster.cluster_cidr,
+        service_cidr: cluster.service_cidr,
+        cluster_dns: cluster.cluster_dns,
+        cluster_domain: cluster.cluster_domain.clone(),
+        directory: options.data_dir.join("network"),
+        resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
+        pod_network: cluster.pod_network.mode(),
+    };
+    let settings = net::NodeSettings {
+        ipvs: options.ipvs,
+        wireguard: cluster.pod_network == PodNetworkBackend::Wireguard,
+        disable_network_policy: options.disable_network_policy,
+        client: Some(options.client.clone()),
+    };
+    let (informers, clock) = (&options.informers, options.clock.clone());
+    let network = net::Network::build_with(config, settings, informers, tasks, clock).await?;
+    let firewall = net::firewall::Requirements {
+        cluster_cidr: cluster.cluster_cidr,
+        service_cidr: cluster.service_cidr,
+        node_ip: Some(options.ip),
+        api_port: options.api_port,
+        kubelet_port: options.kubelet_port,
+        pod_network: cluster.pod_network,
+    };
+    tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
+    Ok(network)
 }
 
 /// Defaults and validates a static pod by the API server's rules, without a master.

@@ -12,7 +12,7 @@ use crate::client::{SharedClient, Target};
 use crate::config::Server;
 use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
-use crate::net;
+use crate::net::options::PodNetworkBackend;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::cidr::Cidr;
@@ -40,17 +40,17 @@ pub struct ClusterSettings {
     pub cluster_dns: Ipv4Addr,
     /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
-    pub pod_network: net::PodNetworkMode,
+    pub pod_network: PodNetworkBackend,
 }
 
 impl ClusterSettings {
-    pub fn of(options: &Server) -> Self {
+    pub fn of(options: &Server, pod_network: PodNetworkBackend) -> Self {
         Self {
             cluster_cidr: options.cluster_cidr,
             service_cidr: options.service_cidr,
             cluster_dns: options.cluster_dns,
             cluster_domain: options.cluster_domain.clone(),
-            pod_network: options.pod_network,
+            pod_network,
         }
     }
 
@@ -85,11 +85,12 @@ impl ClusterSettings {
 /// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value.
 pub fn apply_cluster_settings(
     options: &mut Server,
+    pod_network: PodNetworkBackend,
     cluster: &ClusterSettings,
 ) -> anyhow::Result<()> {
-    let (own, defaults) = (ClusterSettings::of(options).to_config_map_data(), Server::defaults()?);
-    let (theirs, defaults) =
-        (cluster.to_config_map_data(), ClusterSettings::of(&defaults).to_config_map_data());
+    let own = ClusterSettings::of(options, pod_network).to_config_map_data();
+    let defaults = ClusterSettings::of(&Server::defaults()?, PodNetworkBackend::default());
+    let (theirs, defaults) = (cluster.to_config_map_data(), defaults.to_config_map_data());
     for (name, flag) in SETTINGS {
         let (own, theirs) = (&own[name], &theirs[name]);
         anyhow::ensure!(
@@ -101,20 +102,20 @@ pub fn apply_cluster_settings(
     options.service_cidr = cluster.service_cidr;
     options.cluster_dns = cluster.cluster_dns;
     options.cluster_domain.clone_from(&cluster.cluster_domain);
-    options.pod_network = cluster.pod_network;
+    options.pod_network = cluster.pod_network.mode();
     Ok(())
 }
 
 /// Fails if this master's cluster settings differ from the other masters'. Otherwise the effective
 /// settings would depend on which master is the leader.
 pub fn check_settings(
-    options: &Server,
+    own: &ClusterSettings,
     objects: &SharedObjects,
     store: &Store,
 ) -> anyhow::Result<()> {
     let known = objects.get("configmaps", "", "kube-system", CONFIG_MAP);
     let Some(known) = known.filter(|_| store.members().voters.len() > 1) else { return Ok(()) };
-    let own = ClusterSettings::of(options).to_config_map_data();
+    let own = own.to_config_map_data();
     // Parsing normalizes the spelling, which earlier releases stored as it was typed.
     let known = ClusterSettings::read(&known["data"])
         .map_or_else(|_| known["data"].clone(), |known| known.to_config_map_data());
@@ -151,9 +152,7 @@ pub async fn load_agent_settings(
             let data = fetch(&client).await?;
             if ClusterSettings::read(&data)? != known {
                 pki::write_secret(&file, &data.to_string())?;
-                tasks.fail(
-                    "the cluster's address ranges or domain have changed: restart the agent".into(),
-                );
+                tasks.fail("the cluster's network settings have changed: restart the agent".into());
             }
             anyhow::Ok(())
         };
@@ -196,7 +195,7 @@ mod tests {
             service_cidr: "10.43.0.0/16".parse().unwrap(),
             cluster_dns: "10.43.0.10".parse().unwrap(),
             cluster_domain: "cluster.local".to_owned(),
-            pod_network: net::PodNetworkMode::HostGw,
+            pod_network: PodNetworkBackend::Wireguard,
         };
         let mut data = cluster.to_config_map_data();
         assert_eq!(ClusterSettings::read(&data).unwrap(), cluster);
@@ -210,12 +209,15 @@ mod tests {
         let cluster = ClusterSettings {
             service_cidr: "10.99.0.0/16".parse().unwrap(),
             cluster_dns: "10.99.0.10".parse().unwrap(),
-            ..ClusterSettings::of(&options)
+            ..ClusterSettings::of(&options, PodNetworkBackend::Wireguard)
         };
-        apply_cluster_settings(&mut options, &cluster).unwrap();
-        assert_eq!(ClusterSettings::of(&options), cluster);
+        apply_cluster_settings(&mut options, PodNetworkBackend::Vxlan, &cluster).unwrap();
+        assert_eq!(ClusterSettings::of(&options, cluster.pod_network), cluster);
+        let error = apply_cluster_settings(&mut options, PodNetworkBackend::HostGw, &cluster);
+        assert!(error.unwrap_err().to_string().contains("--pod-network"));
         options.cluster_domain = "example.org".to_owned();
-        let error = apply_cluster_settings(&mut options, &cluster).unwrap_err();
+        let error =
+            apply_cluster_settings(&mut options, cluster.pod_network, &cluster).unwrap_err();
         assert!(error.to_string().contains("--cluster-domain"), "{error}");
     }
 }

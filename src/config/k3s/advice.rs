@@ -24,10 +24,7 @@ const KEYS: &[(&str, &str)] = &[
     ("egress-selector-mode", "remove it: masters always reach nodes through the nodes' tunnels"),
     ("service-node-port-range", "remove it: NodePorts are 30000 to 32767"),
     ("servicelb-namespace", "remove it: load balancers need no pods"),
-    (
-        "disable-kube-proxy kube-proxy-arg",
-        "remove it: the Service proxy is built in and always runs",
-    ),
+    ("disable-kube-proxy", "remove it: the Service proxy is built in and always runs"),
     (
         "kube-controller-manager-arg kube-controller-arg kube-scheduler-arg disable-scheduler",
         "remove it: the scheduler and the controllers are built in and have no flags",

@@ -25,20 +25,30 @@ const RENAMED: [(&str, &str); 5] = [
 
 /// Boolean k3s keys that need no translation: `true` asks for what clusterd always does, and `false` is
 /// k3s's default.
-const ALWAYS_SATISFIED: [&str; 9] = [
+const ALWAYS_SATISFIED: [&str; 8] = [
     "cluster-init",
     "docker",
     "secrets-encryption",
     "etcd-snapshot-compress",
     "disable-cloud-controller",
     "disable-helm-controller",
-    "disable-network-policy",
     "prefer-bundled-bin",
     "disable-apiserver-lb",
 ];
 
 /// k3s configuration keys that need custom translation code.
-const TRANSLATED: [&str; 5] = ["token", "debug", "v", "kubelet-arg", "kube-apiserver-arg"];
+const TRANSLATED: [&str; 7] = [
+    "token",
+    "debug",
+    "v",
+    "kubelet-arg",
+    "kube-apiserver-arg",
+    "kube-proxy-arg",
+    "disable-network-policy",
+];
+
+/// Upstream flags in `kube-proxy-arg` that clusterd has under the same name.
+const PROXY_ARGUMENTS: [&str; 2] = ["proxy-mode", "ipvs-scheduler"];
 
 /// Upstream kubelet flags in `kubelet-arg` that map to clusterd's own server or agent flags.
 const KUBELET_ARGUMENTS: [(&str, &str); 7] = [
@@ -91,6 +101,15 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
     match (key, switch) {
         ("token", _) => {}
         ("kubelet-arg" | "kube-apiserver-arg", _) => translate_arguments(entry, role, merged),
+        ("kube-proxy-arg", _) => translate_proxy_arguments(entry, role, merged),
+        // As in k3s, the servers decide this for the whole cluster.
+        ("disable-network-policy", Ok(true)) if role.is_server => {
+            let name = "network-policy".to_owned();
+            match merged.settings.get_mut("disable") {
+                Some(disabled) => disabled.values.push(name),
+                None => merged.set("disable", vec![name], entry, &role.own),
+            }
+        }
         ("debug", Ok(true)) => merged.set(VERBOSITY, verbosity(1), entry, &role.own),
         ("v", _) => match entry.scalar().and_then(|level| level.parse::<u32>().ok()) {
             Some(0) => {}
@@ -145,6 +164,20 @@ fn translate_token(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> Resu
     let path = memory_file("token", token.as_bytes()).map_err(|error| error.to_string())?;
     merged.set("token-file", vec![path], entry, &role.own);
     Ok(())
+}
+
+/// Translates `NAME=VALUE` arguments for kube-proxy into the flags of the same name.
+fn translate_proxy_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
+    for argument in entry.items.iter().filter(|argument| !argument.is_empty()) {
+        let argument = argument.trim().trim_start_matches('-');
+        let (name, value) = argument.split_once(['=', ' ']).unwrap_or((argument, ""));
+        if PROXY_ARGUMENTS.contains(&name) {
+            merged.set(name, vec![value.to_owned()], entry, &role.own);
+        } else {
+            let known = PROXY_ARGUMENTS.join(" and ");
+            merged.refuse(entry, format!("{name} is not supported: only {known} are"));
+        }
+    }
 }
 
 /// Translates `NAME=VALUE` arguments for the kubelet or the API server into the flags of the same name.

@@ -15,13 +15,14 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Context as _;
 
+use super::DNS_SERVER_PORT;
 use super::netlink::Socket;
 use super::nft::ruleset::{self, FAMILY_INET, TableId};
 use super::nft::{self, FAMILY_IP};
+use super::options::PodNetworkBackend;
 use super::podnet::links::{Links, pod_link};
-use super::podnet::tunnel::TUNNEL_LINK;
+use super::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
 use super::podnet::{docker_user, host};
-use super::{DNS_SERVER_PORT, PodNetworkMode};
 use crate::stdx::cidr::Cidr;
 use crate::stdx::limits::TUNNEL_PORT;
 
@@ -44,7 +45,7 @@ pub(crate) struct Requirements {
     pub(crate) api_port: Option<u16>,
     /// The kubelet port; 0 if there is none.
     pub(crate) kubelet_port: u16,
-    pub(crate) pod_network: PodNetworkMode,
+    pub(crate) pod_network: PodNetworkBackend,
 }
 
 /// What one firewall drops, and how to allow it.
@@ -146,8 +147,11 @@ fn required_traffic(
     let to_pod = Packet { output, destination: other_pod, ..from_pod.clone() };
     add("traffic between pods", true, to_pod.clone());
     let Some((link, address)) = uplink else { return Ok(all) };
-    let tunnelled = needs.pod_network == PodNetworkMode::Vxlan;
-    let input = if tunnelled { own_link(TUNNEL_LINK.to_owned()) } else { link.clone() };
+    let (input, tunnel, tunnel_port) = match needs.pod_network {
+        PodNetworkBackend::Vxlan => (own_link(TUNNEL_LINK.into()), "VXLAN", TUNNEL_PORT),
+        PodNetworkBackend::Wireguard => (own_link(WIREGUARD_LINK.into()), "WireGuard", TUNNEL_PORT),
+        PodNetworkBackend::HostGw => (link.clone(), "", 0),
+    };
     add("traffic from pods on other nodes", false, Packet { input, ..to_pod });
     let outbound =
         Packet { output: Some(link.clone()), destination: EXTERNAL_ADDRESS, ..from_pod.clone() };
@@ -156,7 +160,7 @@ fn required_traffic(
     let from_host = Packet { input: link, source: neighbour, destination: address, ..from_pod };
     for (purpose, protocol, port) in [
         ("API", TCP, needs.api_port.unwrap_or(0)),
-        ("VXLAN", UDP, if tunnelled { TUNNEL_PORT } else { 0 }),
+        (tunnel, UDP, tunnel_port),
         ("kubelet", TCP, needs.kubelet_port),
     ] {
         let packet = Packet { protocol, port, ..from_host.clone() };

@@ -9,7 +9,7 @@ use netlink_sys::{
     AsyncSocket, AsyncSocketExt, Socket as Inner, SocketAddr, TokioSocket, protocols,
 };
 
-use super::wire::{HEADER, Message, Received, attrs, messages, read_native_u32};
+use super::wire::{HEADER, Message, Received, attrs, messages, read_native_u16, read_native_u32};
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -19,6 +19,10 @@ const NLM_F_DUMP: u16 = 0x300;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 const NLMSGERR_ATTR_MSG: u16 = 1;
+const GENL_ID_CTRL: u16 = 0x10;
+const CTRL_CMD_GETFAMILY: u8 = 3;
+const CTRL_ATTR_FAMILY_ID: u16 = 1;
+const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 
 /// Size of the receive buffer. The kernel sends at most 32 KiB of a dump at a time.
 const RECEIVE_BYTES: usize = 256 * 1024;
@@ -85,7 +89,7 @@ pub fn prepare(socket: &mut Inner) -> Result<()> {
     Ok(())
 }
 
-/// A netfilter netlink socket, bound to the network namespace of the thread that opened it.
+/// A netlink socket, bound to the network namespace of the thread that opened it.
 pub struct Socket {
     inner: Inner,
     sequence: u32,
@@ -93,12 +97,43 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Opens a socket for requests.
+    /// Opens a socket for netfilter requests.
     pub fn open() -> Result<Self> {
-        let mut inner = Inner::new(protocols::NETLINK_NETFILTER)?;
+        Self::open_protocol(protocols::NETLINK_NETFILTER)
+    }
+
+    /// Opens a socket for generic netlink requests.
+    pub(crate) fn open_generic() -> Result<Self> {
+        Self::open_protocol(protocols::NETLINK_GENERIC)
+    }
+
+    fn open_protocol(protocol: isize) -> Result<Self> {
+        let mut inner = Inner::new(protocol)?;
         inner.bind_auto()?;
         prepare(&mut inner)?;
         Ok(Self { inner, sequence: 0, buffer: Vec::with_capacity(RECEIVE_BYTES) })
+    }
+
+    /// Returns the message type of a generic netlink family, after loading its kernel module. Fails with
+    /// ENOENT if the kernel does not have the family.
+    pub(crate) fn family_id(&mut self, name: &str) -> Result<u16> {
+        let mut message = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 1, 0, 0]);
+        message.text(CTRL_ATTR_FAMILY_NAME, name).flag(NLM_F_REQUEST | NLM_F_ACK);
+        let sequence = self.next_sequence();
+        self.inner.send(&message.finish(sequence), 0)?;
+        let mut id = 0;
+        loop {
+            self.receive(0)?;
+            for received in messages(&self.buffer).filter(|it| it.sequence == sequence) {
+                if received.kind == NLMSG_ERROR {
+                    let operation = format!("find the netlink family {name}");
+                    return check_ack(&operation, &received).map(|()| id);
+                }
+                let mut found = attrs(received.payload.get(4..).unwrap_or(&[]));
+                let found = found.find(|attr| attr.kind == CTRL_ATTR_FAMILY_ID);
+                id = found.map_or(id, |attr| read_native_u16(attr.value, 0));
+            }
+        }
     }
 
     /// Returns the socket's port ID, which appears in the notifications that its requests cause.

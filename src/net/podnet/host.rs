@@ -11,7 +11,7 @@ use crate::net::proxy::layout::ClusterCidrs;
 use crate::stdx::cidr::Cidr;
 
 use super::links::{Link, Links, NODE_LINK, NODE_LINK_PEER, POD_LINK_PREFIX, ROUTE_PROTOCOL};
-use super::tunnel::TUNNEL_LINK;
+use super::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
 
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 /// The MTU used when the host has no uplink.
@@ -137,7 +137,7 @@ pub fn remove(links: &mut Links) -> anyhow::Result<()> {
 }
 
 fn is_clusterd_link(name: &str) -> bool {
-    let own = [NODE_LINK, NODE_LINK_PEER, TUNNEL_LINK];
+    let own = [NODE_LINK, NODE_LINK_PEER, TUNNEL_LINK, WIREGUARD_LINK];
     super::links::address_of_link(name).is_some() || own.contains(&name)
 }
 

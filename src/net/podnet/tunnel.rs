@@ -19,6 +19,8 @@ use super::links::{Link, Links, encode_pod_link_settings, ignore_errno};
 
 /// The name of the VXLAN link.
 pub const TUNNEL_LINK: &str = "clusterd-vxlan";
+/// The name of the WireGuard link.
+pub(crate) const WIREGUARD_LINK: &str = "clusterd-wg";
 /// The VXLAN network identifier (VNI).
 const VXLAN_VNI: u32 = 201;
 /// The bytes that VXLAN adds to a packet: the outer IP, UDP, VXLAN and Ethernet headers.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
+use super::cli::AgentOptions;
 use super::process::{ShutdownSignals, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::watch_cache::CachingClient;
-use crate::config::Agent;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
 use crate::membership::agent::serving_certificate::Owner;
@@ -23,21 +23,16 @@ use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directo
 use crate::membership::{discovery, tunnel};
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::Informers;
-use crate::runtime::options::KubeletOptions;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
 /// Runs the agent until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(
-    options: Agent,
-    kubelet_port: u16,
-    kubelet: KubeletOptions,
-) -> anyhow::Result<i32> {
+pub async fn run(flags: AgentOptions) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
     let mut signals = ShutdownSignals::new()?;
     let stop = tasks.stop_token();
     let end = tokio::select! {
-        started = start(&options, kubelet_port, kubelet, &tasks) => match started {
+        started = start(&flags, &tasks) => match started {
             Ok(()) => tokio::select! {
                 () = signals.next() => Ok(()),
                 () = stop.cancelled() => Ok(()),
@@ -59,12 +54,8 @@ pub async fn run(
     }
 }
 
-async fn start(
-    options: &Agent,
-    port: u16,
-    kubelet_options: KubeletOptions,
-    tasks: &Tasks,
-) -> anyhow::Result<()> {
+async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
+    let (options, port) = (&flags.options, flags.kubelet_port);
     let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
@@ -109,7 +100,9 @@ async fn start(
         docker_host: options.docker_host.clone(),
         kubelet_port: if kubelet.is_some() { port } else { 0 },
         kubelet,
-        kubelet_options,
+        kubelet_options: flags.kubelet.clone(),
+        ipvs: options.proxy_mode.ipvs_scheduler(&flags.network),
+        disable_network_policy: false,
         api_port: None,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),

@@ -9,7 +9,8 @@ use rustix::process::{Resource, getrlimit};
 use super::host::{Role, running_role};
 use super::inventory::HostInventory;
 use crate::membership::agent;
-use crate::net::{self, PodNetworkMode, firewall};
+use crate::net::options::PodNetworkBackend;
+use crate::net::{self, firewall};
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{CheckOptions, HostOptions};
 use crate::roles::settings::ClusterSettings;
@@ -272,8 +273,8 @@ fn check_default_route(has_node_ip: bool) -> Result<String, String> {
 }
 
 /// Returns `None` if nftables is unavailable, which the network check reports.
-fn check_kernel_modules(pod_network: PodNetworkMode) -> Option<CheckResult> {
-    let missing = net::modules::find_missing(pod_network == PodNetworkMode::Vxlan).ok()?;
+fn check_kernel_modules(pod_network: PodNetworkBackend) -> Option<CheckResult> {
+    let missing = net::modules::find_missing(pod_network == PodNetworkBackend::Vxlan).ok()?;
     let describe = |modules: &[&str], needed_by: &str| {
         Err(format!(
             "{needed_by} need {}: install the running kernel's modules, or reboot if the kernel was \

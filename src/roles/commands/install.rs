@@ -129,8 +129,8 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
     let mut checks = <CheckOptions as clap::FromArgMatches>::from_arg_matches(&defaults)?;
     let host = &mut checks.host;
     match role {
-        RoleOptions::Server(server) => {
-            let server = &server.options;
+        RoleOptions::Server(flags) => {
+            let server = &flags.options;
             host.data_dir.clone_from(&server.data_dir);
             host.docker_host.clone_from(&server.docker_host);
             host.https_port = server.https_port;
@@ -138,7 +138,9 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             host.cluster_cidr = server.cluster_cidr;
             host.service_cidr = server.service_cidr;
             host.cluster_dns = server.cluster_dns;
-            host.pod_network = server.pod_network;
+            host.pod_network = flags.additional.pod_network;
+            host.proxy_mode = server.proxy_mode;
+            host.network = flags.additional.network.clone();
             host.node_ip = server.node_ip;
         }
         RoleOptions::Agent(agent) => {
@@ -146,6 +148,8 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             host.docker_host.clone_from(&agent.options.docker_host);
             host.kubelet_port = agent.kubelet_port;
             host.node_ip = agent.options.node_ip;
+            host.proxy_mode = agent.options.proxy_mode;
+            host.network = agent.network.clone();
             if let Ok(cluster) = cached_cluster_settings(&host.data_dir) {
                 host.cluster_cidr = cluster.cluster_cidr;
                 host.service_cidr = cluster.service_cidr;

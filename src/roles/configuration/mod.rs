@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, ValueEnum as _};
 use serde_json::{Map, Value};
 
 use super::cli::{AgentOptions, Cli, Command, ServerOptions};
@@ -19,6 +19,7 @@ use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
 use crate::config::merge::{Merged, Origin, RoleFlags, Setting, Settings, VERBOSITY};
 use crate::config::{self, Flags};
+use crate::net::options::PodNetworkBackend;
 
 /// The commands that read the configuration file.
 const CONFIGURED_COMMANDS: [&str; 4] = ["server", "agent", "check", "uninstall"];
@@ -153,7 +154,13 @@ fn parse_merged(
             return Err(merged.with_origins(error).into());
         }
     };
-    let cli = Cli::from_arg_matches(&matches)?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let Command::Server(server) = &mut cli.command
+        && let Some(setting) = merged.settings.get("pod-network")
+    {
+        let backend = PodNetworkBackend::from_str(&setting.values.concat(), true);
+        server.additional.pod_network = backend.map_err(config::Error::Value)?;
+    }
     validate(&cli.command, &mut merged.warnings).map_err(|error| merged.with_origins(error))?;
     Ok(ParsedCommand { cli, merged: Some(merged) })
 }
@@ -254,6 +261,7 @@ fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config:
         Command::Server(server) => validate_server(server, warnings),
         Command::Agent(agent) => {
             agent.options.validate()?;
+            agent.options.proxy_mode.validate(&agent.network)?;
             agent.kubelet.validate().map_err(config::Error::Value)
         }
         _ => Ok(()),
@@ -263,6 +271,7 @@ fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config:
 fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<(), config::Error> {
     let server = &flags.options;
     server.validate()?;
+    server.proxy_mode.validate(&flags.additional.network)?;
     flags.additional.kubelet.validate().map_err(config::Error::Value)?;
     flags.additional.machine.validate(!server.disable_agent)?;
     let invalid =

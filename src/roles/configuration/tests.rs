@@ -111,7 +111,9 @@ fn refusals_name_the_file_the_key_and_the_cause() {
         ("join: http://m1:6443", "https://HOST:6443"),
         ("join: m1:99999", "https://HOST:6443"),
         ("snapshot-dir: gs://bucket", "s3://"),
-        ("flannel-backend: wireguard-native", "one of vxlan, host-gw"),
+        ("flannel-backend: none", "one of vxlan, host-gw, wireguard"),
+        ("ipvs-scheduler: lc", "needs --proxy-mode ipvs"),
+        ("kube-proxy-arg: [masquerade-all=true]", "masquerade-all is not supported"),
         ("https_port: 1", "did you mean \"https-port\""),
         ("nodeName: a", "did you mean \"node-name\""),
         ("https-port: 1\nhttps-listen-port: 2", "keep one"),
@@ -140,6 +142,25 @@ fn the_command_line_overrides_the_file_and_becomes_keys() {
     let expected = serde_json::json!({"https-port": "1", "tls-san": ["b", "c"], "debug": true,
         "disable-agent": true, "service-cidr": "10.9.0.0/16"});
     assert_eq!(Value::Object(given), expected);
+}
+
+#[test]
+fn network_settings_are_read_from_flags_and_k3s_keys() {
+    for (file, flags, backend) in [
+        ("", &[][..], PodNetworkBackend::Vxlan),
+        ("pod-network: host-gw", &[], PodNetworkBackend::HostGw),
+        ("pod-network: WireGuard", &[], PodNetworkBackend::Wireguard),
+        ("pod-network: host-gw", &["--pod-network", "wireguard"], PodNetworkBackend::Wireguard),
+        ("flannel-backend: wireguard-native", &[], PodNetworkBackend::Wireguard),
+    ] {
+        assert_eq!(server_flags(file, flags).additional.pod_network, backend, "{file}");
+    }
+    let flags = server_flags("kube-proxy-arg: [proxy-mode=ipvs, ipvs-scheduler=lc]", &[]);
+    let scheduler = flags.options.proxy_mode.ipvs_scheduler(&flags.additional.network);
+    assert_eq!(scheduler, Some(crate::net::options::IpvsScheduler::Lc));
+    let flags = server_flags("disable: [servicelb]\ndisable-network-policy: true", &[]);
+    let disabled = format!("{:?}", flags.additional.disable);
+    assert!(disabled.contains("servicelb") && disabled.contains("network-policy"), "{disabled}");
 }
 
 #[test]

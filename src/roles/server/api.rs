@@ -20,7 +20,6 @@ use crate::client::{SharedClient, User};
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::membership::endpoints::{join, members, version};
 use crate::membership::{alarms, encryption, endpoints};
-use crate::roles::settings;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
@@ -50,7 +49,7 @@ pub(super) fn build_api(
         store: store.clone(),
         pki: pki.clone(),
         objects: objects.clone(),
-        settings: settings::ClusterSettings::of(options).to_config_map_data(),
+        settings: master.settings.to_config_map_data(),
         own: master.peers.record().clone(),
     });
     let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));

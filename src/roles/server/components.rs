@@ -36,6 +36,7 @@ pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
 #[derive(Clone)]
 pub struct Dependencies {
     pub options: Server,
+    pub settings: settings::ClusterSettings,
     pub additional: super::options::AdditionalOptions,
     pub clients: Clients,
     /// The Raft term that fences the writes of leader components.
@@ -259,7 +260,9 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         taints: deps.additional.machine.taints()?,
         kubelet: deps.kubelet.clone(),
         kubelet_options: deps.additional.kubelet.clone(),
-        cluster: settings::ClusterSettings::of(options),
+        ipvs: options.proxy_mode.ipvs_scheduler(&deps.additional.network),
+        disable_network_policy: deps.additional.disable.contains("network-policy"),
+        cluster: deps.settings.clone(),
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),

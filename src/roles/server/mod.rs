@@ -120,6 +120,7 @@ pub async fn run(options: Server, additional: options::AdditionalOptions) -> any
 /// State shared by the components of a master.
 struct Master {
     options: Server,
+    settings: settings::ClusterSettings,
     clock: SharedClock,
     store: Store,
     objects: SharedObjects,
@@ -150,7 +151,7 @@ async fn start(
         false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
     };
     let etcd = etcd::listen(options.etcd_listen).await?;
-    let (master, state) = open_data_dir(options, groups).await?;
+    let (master, state) = open_data_dir(options, additional.pod_network, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, &additional.disable, oidc, tasks)?;
     if let Some((policy, file)) = audit {
@@ -169,7 +170,7 @@ async fn start(
     }
     lifecycle::become_voter(store, &state, peers).await?;
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
-    settings::check_settings(options, &master.objects, store)?;
+    settings::check_settings(&master.settings, &master.objects, store)?;
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
@@ -227,6 +228,7 @@ fn component_dependencies(
     let admin = clients(&bootstrap::apiserver_user().name, None);
     Ok(components::Dependencies {
         options: options.clone(),
+        settings: master.settings.clone(),
         clients,
         term: None,
         additional,
@@ -243,10 +245,7 @@ fn component_dependencies(
             service_cidr: options.service_cidr.to_string(),
             ca_pem: pki.ca().pem().to_owned(),
             front_proxy_ca_pem: pki.front_proxy_ca().pem().to_owned(),
-            node_config: (
-                settings::CONFIG_MAP,
-                settings::ClusterSettings::of(options).to_config_map_data(),
-            ),
+            node_config: (settings::CONFIG_MAP, master.settings.to_config_map_data()),
         },
         bootstrapped: Arc::default(),
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
@@ -272,7 +271,7 @@ fn backup_source(master: &Master) -> backup::Source {
     backup::Source {
         store: master.store.clone(),
         pki: master.pki.clone(),
-        settings: settings::ClusterSettings::of(&master.options).to_config_map_data(),
+        settings: master.settings.to_config_map_data(),
         tls_san: master.options.tls_san.clone(),
         config: master.options.config.clone().or_else(default),
         clock: master.clock.clone(),

@@ -18,7 +18,8 @@ use crate::membership::endpoints::version::VersionEndpoint;
 use crate::membership::member_state::{self, MemberState};
 use crate::membership::peers::{LocalMember, Peers};
 use crate::membership::tunnel::registry::NodeRegistry;
-use crate::roles::settings;
+use crate::net::options::PodNetworkBackend;
+use crate::roles::settings::{self, ClusterSettings};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
@@ -26,6 +27,7 @@ use crate::store::{self, Store};
 /// Opens the data directory, after joining a cluster if `--join` is set.
 pub(super) async fn open_data_dir(
     mut options: Server,
+    pod_network: PodNetworkBackend,
     groups: &TaskGroups,
 ) -> anyhow::Result<(Master, MemberState)> {
     make_dir(&options.data_dir)?;
@@ -46,8 +48,10 @@ pub(super) async fn open_data_dir(
         token_file: options.token_file.clone(),
     };
     let state = MemberState::open(&entry, &record).await?;
+    let mut settings = ClusterSettings::of(&options, pod_network);
     if let Some(stored) = &state.settings {
-        settings::apply_cluster_settings(&mut options, &settings::ClusterSettings::read(stored)?)?;
+        settings = ClusterSettings::read(stored)?;
+        settings::apply_cluster_settings(&mut options, pod_network, &settings)?;
     }
     let book = Arc::new(AddressBook::open(&options.data_dir)?);
     let (cluster, former_clusters) = (state.cluster.clone(), state.former_clusters.clone());
@@ -60,7 +64,7 @@ pub(super) async fn open_data_dir(
     let pki = Arc::new(open_pki(&options, state.member, &clock)?);
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let nodes = Arc::new(NodeRegistry::with_startup_grace());
-    let master = Master { options, clock, store, objects, pki, nodes, peers };
+    let master = Master { options, settings, clock, store, objects, pki, nodes, peers };
     if is_new {
         upgrade::record_executable(&master.options.data_dir)?;
     } else if let Err(error) = upgrade_snapshots(&master).save_if_executable_changed().await {
@@ -163,10 +167,11 @@ mod tests {
     async fn losing_the_store_during_a_join_requires_a_new_token() {
         let ((_keys_dir, _, keys), dir) = (temporary_pki(), tempfile::tempdir().unwrap());
         let (data, default) = (dir.path(), Server::defaults().unwrap());
+        let backend = PodNetworkBackend::default();
         let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
             keys: keys.shared().unwrap(),
-            settings: settings::ClusterSettings::of(&default).to_config_map_data(),
+            settings: ClusterSettings::of(&default, backend).to_config_map_data(),
             members: std::collections::BTreeMap::new(),
         };
         let response = serde_json::to_string(&response).unwrap();
@@ -178,13 +183,16 @@ mod tests {
             ..default
         };
         let groups = TaskGroups::default();
-        let (_, state) = open_data_dir(options.clone(), &groups).await.unwrap();
+        let (_, state) = open_data_dir(options.clone(), backend, &groups).await.unwrap();
         assert!(state.joining);
         groups.shutdown().await;
 
         std::fs::rename(data.join("store"), data.join("old")).unwrap();
-        let rejected =
-            open_data_dir(options, &TaskGroups::default()).await.err().unwrap().to_string();
+        let rejected = open_data_dir(options, backend, &TaskGroups::default())
+            .await
+            .err()
+            .unwrap()
+            .to_string();
         assert!(rejected.contains("--token-file"), "{rejected}");
     }
 }

@@ -5,6 +5,7 @@ use clap::Args;
 use super::audit::AuditOptions;
 use super::disable::DisableOptions;
 use super::oidc::OidcOptions;
+use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::runtime::options::KubeletOptions;
 
 /// The server's flags that are not part of the public configuration type.
@@ -16,6 +17,11 @@ pub struct AdditionalOptions {
     pub machine: crate::config::MachineOptions,
     #[command(flatten)]
     pub kubelet: KubeletOptions,
+    #[command(flatten)]
+    pub network: NetworkOptions,
+    /// The value of `--pod-network`, which `config::Server` declares but cannot always hold.
+    #[arg(skip)]
+    pub pod_network: PodNetworkBackend,
     #[command(flatten)]
     pub audit: AuditOptions,
     #[command(flatten)]
