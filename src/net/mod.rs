@@ -12,8 +12,8 @@
 //! `unreachable` route. So cluster traffic never leaks through the default route once [`Network::build`]
 //! has installed the routes and rules, even before the informers sync.
 //!
-//! Traffic to pods on other nodes goes through a VXLAN tunnel, or is routed directly in host-gw mode,
-//! which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peer_settings`]).
+//! Traffic to pods on other nodes goes through a VXLAN or WireGuard tunnel, or is routed directly in host-gw
+//! mode, which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peers`]).
 //! Endpoints may be on any node. The client address is masqueraded only if the reply would otherwise take
 //! a different path.
 //!
@@ -30,8 +30,9 @@
 //!
 //! # Host resources
 //!
-//! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan` and `cld…`, routes with protocol
-//! 201, the table `ip clusterd`, and three labelled rules in iptables' DOCKER-USER or FORWARD chain.
+//! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
+//! with protocol 201,
+//! the table `ip clusterd`, and three labelled rules in iptables' DOCKER-USER or FORWARD chain.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 pub mod dns;
@@ -166,7 +167,6 @@ impl Network {
         tasks: &Tasks,
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
-        anyhow::ensure!(!settings.wireguard, "--pod-network wireguard: not implemented yet");
         let ranges = ClusterCidrs { cluster: config.cluster_cidr, service: config.service_cidr };
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let prepare = {
@@ -187,7 +187,9 @@ impl Network {
         tasks.spawn("nftables monitor", RESTART, move |stop| {
             restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
-        peers::start(config.peer_settings(), informers, subnet_tx, tasks)?;
+        let client = settings.client.unwrap_or_else(|| informers.client());
+        let peer_settings = config.peer_settings();
+        peers::start_with(peer_settings, settings.wireguard, client, informers, subnet_tx, tasks)?;
         Ok(Self { pods, ready })
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::netlink::{Result, Socket};
 use super::nft::{Expr, Hook, Transaction, register};
+use super::options::PodNetworkBackend;
 use super::proxy::kernel::PROBE_TABLE;
 
 /// A kernel module's name, and an nftables rule that loads only if the module is available.
@@ -32,15 +33,21 @@ pub(crate) struct MissingModules {
 }
 
 /// Probes the kernel. Fails if nftables itself is unavailable.
-pub(crate) fn find_missing(needs_vxlan: bool) -> Result<MissingModules> {
+pub(crate) fn find_missing(pod_network: PodNetworkBackend) -> Result<MissingModules> {
     let mut socket = Socket::open()?;
     super::nft::tables(&mut socket)?;
     let mut missing = |probe: Probe| (!is_supported(&mut socket, probe)).then_some(probe.0);
     let required = REQUIRED.into_iter().filter_map(&mut missing).collect();
-    let vxlan = (needs_vxlan && !is_installed("vxlan")).then_some("vxlan");
+    let tunnel = match pod_network {
+        PodNetworkBackend::Vxlan => (!is_installed("vxlan")).then_some("vxlan"),
+        PodNetworkBackend::Wireguard => {
+            Socket::open_generic()?.family_id("wireguard").is_err().then_some("wireguard")
+        }
+        PodNetworkBackend::HostGw => None,
+    };
     Ok(MissingModules {
         required,
-        for_several_nodes: missing(SOCKET).into_iter().chain(vxlan).collect(),
+        for_several_nodes: missing(SOCKET).into_iter().chain(tunnel).collect(),
     })
 }
 

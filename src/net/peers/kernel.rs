@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use anyhow::Context as _;
 
 use super::plan::{self, LocalNode, NextHop, OutputLink, Peer, State, Step};
+use super::wireguard::{self, Device, PublicKey};
 use super::{PodNetworkMode, Settings};
 use crate::net::netlink::Result;
 use crate::net::podnet::links::{Link, Links, ROUTE_PROTOCOL, Route};
-use crate::net::podnet::tunnel::{TUNNEL_LINK, VXLAN_OVERHEAD_BYTES, tunnel_mac};
+use crate::net::podnet::tunnel::{TUNNEL_LINK, VXLAN_OVERHEAD_BYTES, WIREGUARD_LINK, tunnel_mac};
 use crate::net::podnet::{self, PodSubnet, host};
 use crate::stdx::cidr::Cidr;
 
@@ -25,21 +26,83 @@ pub fn sync(
     cidr_changed: bool,
 ) -> anyhow::Result<(PodSubnet, anyhow::Result<()>)> {
     let mut links = Links::open()?;
-    let gateway = podnet::gateway(range).context("the node's pod CIDR is too small")?;
-    if cidr_changed {
-        host::set_gateway(&mut links, settings.service, settings.dns, gateway)?;
-    }
-    let (uplink, link_network) = host::uplink(&mut links, address)?.unzip();
-    let tunnel = settings.mode == PodNetworkMode::Vxlan;
-    let mtu = uplink.as_ref().map_or(host::MTU_DEFAULT, |link| link.mtu);
-    let mtu = if tunnel { mtu.saturating_sub(VXLAN_OVERHEAD_BYTES) } else { mtu };
-    let local = LocalNode { range, gateway, address, link_network: link_network.flatten(), tunnel };
-    let uplink = uplink.map_or(0, |link| link.index);
+    let tunnel_overhead = (settings.mode == PodNetworkMode::Vxlan).then_some(VXLAN_OVERHEAD_BYTES);
+    let (local, uplink, mtu) =
+        prepare_local_node(&mut links, settings, range, address, cidr_changed, tunnel_overhead)?;
+    links.remove_link(WIREGUARD_LINK)?;
     let routes_result = sync_routes(&mut links, &local, uplink, mtu, others);
     Ok((PodSubnet { range, mtu }, routes_result))
 }
 
-/// Configures the tunnel, its neighbour and FDB entries, and the routes to other nodes.
+/// Like [`sync`], but over WireGuard. Also returns this node's public key, if the link works.
+pub(super) fn sync_wireguard(
+    settings: &Settings,
+    range: Cidr,
+    address: Option<Ipv4Addr>,
+    others: &[(Peer, PublicKey)],
+    cidr_changed: bool,
+) -> anyhow::Result<(PodSubnet, anyhow::Result<()>, Option<PublicKey>)> {
+    let mut links = Links::open()?;
+    let overhead = Some(wireguard::OVERHEAD_BYTES);
+    let (local, uplink, mtu) =
+        prepare_local_node(&mut links, settings, range, address, cidr_changed, overhead)?;
+    let subnet = PodSubnet { range, mtu };
+    links.remove_link(TUNNEL_LINK)?;
+    let (tunnel, mut device, key) = match start_wireguard(&mut links, &local, mtu) {
+        Ok(started) => started,
+        Err(error) => {
+            // Routes that host-gw left must not carry unencrypted traffic.
+            LinkIndexes { tunnel: 0, uplink }.apply(&mut links, &State::default())?;
+            return Ok((subnet, Err(error), None));
+        }
+    };
+    let peers: Vec<Peer> = others.iter().map(|(peer, _)| peer.clone()).collect();
+    let routes = plan::desired_state(&local, &peers).0.routes;
+    let desired = State { routes, ..State::default() };
+    let peers_result = device.set_peers(&wireguard::desired_peers(&desired, others));
+    let routes_result = LinkIndexes { tunnel, uplink }.apply(&mut links, &desired);
+    Ok((subnet, peers_result.map_err(anyhow::Error::from).and(routes_result), key))
+}
+
+/// Creates and configures the WireGuard link. Returns its index, its handle and its public key.
+fn start_wireguard(
+    links: &mut Links,
+    local: &LocalNode,
+    mtu: u32,
+) -> anyhow::Result<(u32, Device, Option<PublicKey>)> {
+    let link = links.ensure_wireguard_link().context(
+        "pods on other nodes are unreachable: --pod-network wireguard needs the kernel module \
+         wireguard (modprobe wireguard)",
+    )?;
+    let mut device = Device::open()?;
+    let key = device.ensure_key_and_port()?;
+    links.start_wireguard_link(&link, mtu, local.gateway)?;
+    Ok((link.index, device, key))
+}
+
+/// Assigns the pod gateway address if needed. Returns this node's addresses, the index of its uplink and
+/// the MTU of its pods. `tunnel_overhead` is `None` for direct routes.
+fn prepare_local_node(
+    links: &mut Links,
+    settings: &Settings,
+    range: Cidr,
+    address: Option<Ipv4Addr>,
+    cidr_changed: bool,
+    tunnel_overhead: Option<u32>,
+) -> anyhow::Result<(LocalNode, u32, u32)> {
+    let gateway = podnet::gateway(range).context("the node's pod CIDR is too small")?;
+    if cidr_changed {
+        host::set_gateway(links, settings.service, settings.dns, gateway)?;
+    }
+    let (uplink, link_network) = host::uplink(links, address)?.unzip();
+    let mtu = uplink.as_ref().map_or(host::MTU_DEFAULT, |link| link.mtu);
+    let mtu = mtu.saturating_sub(tunnel_overhead.unwrap_or(0));
+    let (link_network, tunnel) = (link_network.flatten(), tunnel_overhead.is_some());
+    let local = LocalNode { range, gateway, address, link_network, tunnel };
+    Ok((local, uplink.map_or(0, |link| link.index), mtu))
+}
+
+/// Configures the VXLAN link, its neighbour and FDB entries, and the routes to other nodes.
 fn sync_routes(
     links: &mut Links,
     local: &LocalNode,
@@ -60,27 +123,11 @@ fn sync_routes(
         (true, Some(link)) => link.index,
         (true, None) => 0,
     };
-    let indexes = LinkIndexes { tunnel: index, uplink };
-    let actual = indexes.read_routing_state(links)?;
-    let steps = plan::steps(&actual, &desired);
-    if !steps.is_empty() {
-        tracing::info!(nodes = desired.routes.len(), changes = steps.len(), "updating node routes");
-    }
-    // Continue after an error, so that one bad peer does not make the others unreachable.
-    let errors: Vec<_> =
-        steps.iter().filter_map(|step| indexes.apply_route_change(links, step).err()).collect();
+    let result = LinkIndexes { tunnel: index, uplink }.apply(links, &desired);
     if desired.forwards.is_empty() && before.is_some() {
         links.remove_link(TUNNEL_LINK)?;
     }
-    if let Some(first) = errors.first() {
-        anyhow::bail!(
-            "pods on some nodes are unreachable ({} route changes failed, first: {first}). Each \
-             node needs a unique IP that the other nodes can reach. Check with \
-             `clusterd ctl get nodes -o wide` and correct it with --node-ip",
-            errors.len()
-        );
-    }
-    Ok(())
+    result
 }
 
 /// Returns the MAC of this node's VXLAN link. Other nodes derive it from this node's IP, and send no
@@ -97,6 +144,27 @@ struct LinkIndexes {
 }
 
 impl LinkIndexes {
+    /// Changes the kernel's routes, neighbour entries and FDB entries to `desired`.
+    fn apply(&self, links: &mut Links, desired: &State) -> anyhow::Result<()> {
+        let steps = plan::steps(&self.read_routing_state(links)?, desired);
+        if !steps.is_empty() {
+            let (nodes, changes) = (desired.routes.len(), steps.len());
+            tracing::info!(nodes, changes, "updating node routes");
+        }
+        // Continue after an error, so that one bad peer does not make the others unreachable.
+        let errors: Vec<_> =
+            steps.iter().filter_map(|step| self.apply_route_change(links, step).err()).collect();
+        if let Some(first) = errors.first() {
+            anyhow::bail!(
+                "pods on some nodes are unreachable ({} route changes failed, first: {first}). Each \
+                 node needs a unique IP that the other nodes can reach. Check with \
+                 `clusterd ctl get nodes -o wide` and correct it with --node-ip",
+                errors.len()
+            );
+        }
+        Ok(())
+    }
+
     fn read_routing_state(&self, links: &mut Links) -> Result<State> {
         let ours = |route: &Route| route.protocol == ROUTE_PROTOCOL;
         let routes = links.routes()?.into_iter().filter(ours).filter_map(|route| {

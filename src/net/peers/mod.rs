@@ -1,5 +1,5 @@
-//! Routing to pods on other nodes. Watches Node objects and maintains routes, neighbour entries and VXLAN
-//! FDB entries.
+//! Routing to pods on other nodes. Watches Node objects and maintains routes, and either VXLAN neighbour
+//! and FDB entries or WireGuard peers.
 //!
 //! `plan` computes the desired state and [`kernel`] applies the difference. Syncs are rare (node and link
 //! changes), so each one reads the current state from the kernel. The same code therefore handles
@@ -7,17 +7,20 @@
 
 pub mod kernel;
 pub mod plan;
+mod wireguard;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::ValueEnum;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use netlink_packet_core::NetlinkPayload;
 use rtnetlink::MulticastGroup;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -25,14 +28,20 @@ use super::cidr::Cidr;
 use super::podnet::PodSubnet;
 use super::podnet::connection::{NotificationStream, listen};
 use super::podnet::links::concerns_peers;
+use crate::client::{PatchKind, SharedClient, WriteOptions};
+use crate::reconcile::Object as _;
 use crate::reconcile::informer::{CacheSync as _, Informer, Informers, Subscription};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 use plan::Peer;
+use wireguard::{KEY_ANNOTATION, PublicKey};
 
 /// Backoff between retries after the kernel rejects a change.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+
+/// How long publishing the WireGuard key may delay the next sync.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How pod traffic is carried between nodes. Must be the same on all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -63,6 +72,9 @@ pub struct Settings {
 /// The state of the route sync loop. It survives a restart of the loop's task.
 struct RouteSync {
     settings: Settings,
+    /// Whether WireGuard is used in place of `settings.mode`.
+    wireguard: bool,
+    client: SharedClient,
     nodes: Informer<Node>,
     wake: Arc<Notify>,
     subnet: watch::Sender<Option<PodSubnet>>,
@@ -76,12 +88,26 @@ pub fn start(
     subnet: watch::Sender<Option<PodSubnet>>,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
+    start_with(settings, false, informers.client(), informers, subnet, tasks)
+}
+
+/// Like [`start`], optionally over WireGuard. `client` publishes the node's public key.
+pub(super) fn start_with(
+    settings: Settings,
+    wireguard: bool,
+    client: SharedClient,
+    informers: &Informers,
+    subnet: watch::Sender<Option<PodSubnet>>,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
     let wake = Arc::new(Notify::new());
     let (trigger, cluster) = (wake.clone(), settings.cluster);
     let subscription = nodes.subscribe(move |event| {
-        // Ignore updates that change neither the node IP nor the pod CIDR, such as heartbeats.
-        let peer = |node: Option<&Arc<Node>>| node.map(|node| Peer::of(node, cluster));
+        // Ignore updates that change no address and no key, such as heartbeats.
+        let peer = |node: Option<&Arc<Node>>| {
+            node.map(|node| (Peer::of(node, cluster), PublicKey::of(node)))
+        };
         if peer(event.old) != peer(event.new) {
             trigger.notify_one();
         }
@@ -89,7 +115,15 @@ pub fn start(
     let notifications = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
     let trigger = wake.clone();
     tasks.spawn_once("link monitor", watch_links(notifications, trigger));
-    let peers = Arc::new(RouteSync { settings, nodes, wake, subnet, _subscription: subscription });
+    let peers = Arc::new(RouteSync {
+        settings,
+        wireguard,
+        client,
+        nodes,
+        wake,
+        subnet,
+        _subscription: subscription,
+    });
     tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())
 }
@@ -151,25 +185,50 @@ impl RouteSync {
     /// Syncs the host's routes once. The inner result is an error if some nodes are unreachable.
     async fn sync_once(&self) -> anyhow::Result<anyhow::Result<()>> {
         let cluster = self.settings.cluster;
-        let local = self.nodes.get("", &self.settings.node_name);
-        let local = local.map(|node| Peer::of(&node, cluster)).unwrap_or_default();
+        let Some(node) = self.nodes.get("", &self.settings.node_name) else { return Ok(Ok(())) };
+        let local = Peer::of(&node, cluster);
         // Without a pod CIDR, the node has no pods and no source address for routes to other pods.
         let Some(range) = local.range else { return Ok(Ok(())) };
         let others =
             self.nodes.list("").into_iter().filter(|node| {
                 node.metadata.name.as_deref() != Some(self.settings.node_name.as_str())
             });
-        let others: Vec<Peer> = others.map(|node| Peer::of(&node, cluster)).collect();
-        let settings = self.settings.clone();
+        let others: Vec<_> =
+            others.map(|node| (Peer::of(&node, cluster), PublicKey::of(&node))).collect();
+        let (settings, wireguard) = (self.settings.clone(), self.wireguard);
         let known = self.subnet.borrow().map(|subnet| subnet.range);
         let cidr_changed = known != Some(range);
         let address = local.address;
-        let work = move || kernel::sync(&settings, range, address, &others, cidr_changed);
-        let (subnet, routes_result) = tokio::task::spawn_blocking(work).await??;
+        let work = move || {
+            if wireguard {
+                // A node without a key gets no route.
+                let others = others.into_iter().filter_map(|(peer, key)| Some((peer, key?)));
+                let others: Vec<_> = others.collect();
+                return kernel::sync_wireguard(&settings, range, address, &others, cidr_changed);
+            }
+            let others: Vec<Peer> = others.into_iter().map(|(peer, _)| peer).collect();
+            let (subnet, result) = kernel::sync(&settings, range, address, &others, cidr_changed)?;
+            Ok((subnet, result, None))
+        };
+        let (subnet, routes_result, key) = tokio::task::spawn_blocking(work).await??;
         let before = self.subnet.send_replace(Some(subnet));
         if before != Some(subnet) {
             tracing::info!(pods = %subnet.range, mtu = subnet.mtu, "pod CIDR configured");
         }
-        Ok(routes_result)
+        let published = self.publish_key(&node, key).await;
+        Ok(routes_result.and(published.context("failed to publish the node's WireGuard key")))
+    }
+
+    /// Sets or removes the public key in this node's Node object, unless it is already correct.
+    async fn publish_key(&self, node: &Node, key: Option<PublicKey>) -> anyhow::Result<()> {
+        if PublicKey::of(node) == key {
+            return Ok(());
+        }
+        let annotations = json!({KEY_ANNOTATION: key.map(PublicKey::to_base64)});
+        let body = json!({"metadata": {"annotations": annotations}});
+        let (target, options) = (node.target(), WriteOptions::default());
+        let patch = self.client.patch(&target, PatchKind::Merge, body, &options);
+        tokio::time::timeout(PUBLISH_TIMEOUT, patch).await??;
+        Ok(())
     }
 }

@@ -49,7 +49,7 @@ impl Peer {
 /// The output link of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutputLink {
-    /// The VXLAN link.
+    /// The VXLAN or WireGuard link.
     Tunnel,
     /// The host interface that has the node IP.
     Uplink,
@@ -90,7 +90,7 @@ pub struct LocalNode {
     pub address: Option<Ipv4Addr>,
     /// The subnet of the link that has the node IP.
     pub link_network: Option<Cidr>,
-    /// Whether VXLAN is used.
+    /// Whether a tunnel is used.
     pub tunnel: bool,
 }
 

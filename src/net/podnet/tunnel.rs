@@ -1,4 +1,4 @@
-//! The VXLAN link to other nodes, with its neighbour and forwarding database (FDB) entries.
+//! The tunnel links to other nodes, and the neighbour and forwarding database (FDB) entries of VXLAN.
 //!
 //! Learning and flooding are off. Each node's tunnel MAC is derived from its IP, so all entries can be
 //! programmed from the Node objects.
@@ -10,7 +10,7 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{LinkUnspec, LinkVxlan};
+use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
 
 use crate::net::netlink::Result;
 use crate::stdx::limits::TUNNEL_PORT;
@@ -55,6 +55,30 @@ impl Links {
         }
         self.set_addresses(link.index, &[address])?;
         Ok(link.index)
+    }
+
+    /// Returns the WireGuard link, after creating it if it does not exist.
+    pub(crate) fn ensure_wireguard_link(&mut self) -> Result<Link> {
+        if self.link(WIREGUARD_LINK)?.is_none() {
+            self.add_link(WIREGUARD_LINK, LinkWireguard::new(WIREGUARD_LINK).build())?;
+        }
+        Ok(self.link(WIREGUARD_LINK)?.unwrap_or_default())
+    }
+
+    /// Sets the MTU and the address of the WireGuard link and brings it up, which binds its port.
+    pub(crate) fn start_wireguard_link(
+        &mut self,
+        link: &Link,
+        mtu: u32,
+        address: Ipv4Addr,
+    ) -> Result<()> {
+        if link.mtu != mtu || !link.up {
+            let change = LinkUnspec::new_with_index(link.index).mtu(mtu);
+            let change = change.append_extra_attribute(encode_pod_link_settings()).up().build();
+            let request = self.kernel.handle().link().change(change).execute();
+            self.kernel.run(&format!("bring up {WIREGUARD_LINK} on {TUNNEL_PORT}/udp"), request)?;
+        }
+        self.set_addresses(link.index, &[address])
     }
 
     /// Lists the permanent neighbour entries of a link.

@@ -135,11 +135,13 @@ fn is_agent(check: &CheckOptions) -> bool {
     check.agent || Role::from_data_dir(&check.host.data_dir) == Some(Role::Agent)
 }
 
-/// Takes the address ranges that an agent has received from its masters, for which it has no flags.
+/// Takes the settings that an agent or a joined master has received from the cluster.
 fn apply_cached_cluster_settings(options: &mut HostOptions) {
     let read = || {
-        let file = options.data_dir.join(agent::DIRECTORY).join(agent::CLUSTER);
-        ClusterSettings::read(&serde_json::from_slice(&std::fs::read(file).ok()?).ok()?).ok()
+        let of_agent = options.data_dir.join(agent::DIRECTORY).join(agent::CLUSTER);
+        let of_master = options.data_dir.join(crate::api::masters::files::SETTINGS);
+        let bytes = std::fs::read(of_agent).or_else(|_| std::fs::read(of_master)).ok()?;
+        ClusterSettings::read(&serde_json::from_slice(&bytes).ok()?).ok()
     };
     if let Some(cluster) = read() {
         options.cluster_cidr = cluster.cluster_cidr;
@@ -274,7 +276,7 @@ fn check_default_route(has_node_ip: bool) -> Result<String, String> {
 
 /// Returns `None` if nftables is unavailable, which the network check reports.
 fn check_kernel_modules(pod_network: PodNetworkBackend) -> Option<CheckResult> {
-    let missing = net::modules::find_missing(pod_network == PodNetworkBackend::Vxlan).ok()?;
+    let missing = net::modules::find_missing(pod_network).ok()?;
     let describe = |modules: &[&str], needed_by: &str| {
         Err(format!(
             "{needed_by} need {}: install the running kernel's modules, or reboot if the kernel was \
