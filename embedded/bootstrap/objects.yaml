@@ -104,6 +104,19 @@ rules:
 - {apiGroups: [""], resources: [configmaps], resourceNames: [clusterd-node-config], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: "clusterd:dns-config", namespace: kube-system}
+rules:
+- {apiGroups: [""], resources: [configmaps], resourceNames: [kube-dns], verbs: [get, list, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: "clusterd:dns-config", namespace: kube-system}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "clusterd:dns-config"}
+subjects:
+- {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {name: "clusterd:node-config", namespace: kube-system}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "clusterd:node-config"}

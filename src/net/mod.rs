@@ -178,7 +178,7 @@ impl Network {
         let (pods, proxy) = tokio::task::spawn_blocking(prepare).await??;
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
-        let (dns, zone) = open_dns(&config, tasks, clock)?;
+        let (dns, zone) = open_dns(&config, informers, tasks, clock)?;
         let health = HealthChecks::new(tasks, config.node_info());
         let sync =
             ServiceSync::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
@@ -229,6 +229,7 @@ fn set_up_kernel_networking(
 
 fn open_dns(
     config: &Config,
+    informers: &Informers,
     tasks: &Tasks,
     clock: SharedClock,
 ) -> anyhow::Result<(Arc<Server>, Zone)> {
@@ -241,6 +242,7 @@ fn open_dns(
         snapshot: ArcSwap::from_pointee(zone.snapshot()),
         forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock),
     });
+    dns::overrides::start(config, server.clone(), informers, tasks);
     let address = SocketAddrV4::new(config.cluster_dns, DNS_SERVER_PORT);
     dns::server::start(server.clone(), address, tasks).with_context(|| {
         format!(

@@ -7,6 +7,7 @@
 
 pub(crate) mod cel;
 pub(crate) mod csr;
+pub(crate) mod dns_config;
 #[cfg(test)]
 mod fuzz;
 pub mod gvk;

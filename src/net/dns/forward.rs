@@ -2,7 +2,7 @@
 //!
 //! Queries are passed on unchanged, because the host's resolver already applies its own policy (search
 //! order, DNSSEC, split zones). In-flight queries and the number, size and age of cache entries are all
-//! bounded.
+//! bounded. [`Overrides`] answer some names locally, and select other name servers for some domains.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use arc_swap::ArcSwap;
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
@@ -18,10 +19,11 @@ use parking_lot::Mutex;
 use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
+use super::overrides::Overrides;
 use super::wire::{Code, HEADER, Name, Question, kind, question, record};
 use crate::stdx::clock::SharedClock;
 
@@ -94,6 +96,9 @@ pub struct Forwarder {
     overload: Mutex<Overload>,
     cache: Mutex<Cache>,
     servers: Mutex<Upstreams>,
+    overrides: ArcSwap<Overrides>,
+    /// False while queries wait for the first overrides.
+    has_overrides: watch::Sender<bool>,
 }
 
 impl Forwarder {
@@ -108,7 +113,24 @@ impl Forwarder {
             overload: Mutex::default(),
             cache: Mutex::default(),
             servers: Mutex::default(),
+            overrides: ArcSwap::default(),
+            has_overrides: watch::Sender::new(true),
         }
+    }
+
+    /// Makes queries wait for [`Self::set_overrides`]. The host's name servers would give wrong answers for
+    /// overridden names.
+    pub(super) fn wait_for_overrides(&self) {
+        self.has_overrides.send_replace(false);
+    }
+
+    /// Replaces the overrides. Empties the cache if name servers have changed.
+    pub(super) fn set_overrides(&self, overrides: Overrides) {
+        let overrides = Arc::new(overrides);
+        if self.overrides.swap(overrides.clone()).servers != overrides.servers {
+            *self.cache.lock() = Cache::default();
+        }
+        self.has_overrides.send_replace(true);
     }
 
     /// Returns the upstream response to `request`, or SERVFAIL if no name server responds.
@@ -168,13 +190,20 @@ impl Forwarder {
         }
     }
 
-    /// Returns the cached or upstream response, with this request's ID and name casing.
+    /// Returns the overridden, cached or upstream response, with this request's ID and name casing.
     async fn resolve(
         &self,
         request: &[u8],
         question: &Question,
         transport: Transport,
     ) -> Option<Vec<u8>> {
+        let has_overrides = *self.has_overrides.borrow();
+        if !has_overrides {
+            self.has_overrides.subscribe().wait_for(|loaded| *loaded).await.ok()?;
+        }
+        if let Some(response) = self.overrides.load().answer(request, question, transport) {
+            return Some(response);
+        }
         let dnssec = question.edns.map(|edns| edns.dnssec);
         let key: CacheKey = (question.name.clone(), question.kind, question.class, dnssec);
         let for_client = |mut response: Vec<u8>| {
@@ -193,7 +222,8 @@ impl Forwarder {
             }
             return None;
         };
-        let servers = self.upstream_servers();
+        let servers = self.overrides.load().servers.find(&question.name);
+        let servers = servers.unwrap_or_else(|| self.upstream_servers());
         for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
             match timeout(ATTEMPT_TIMEOUT, query_server(*server, request, question, transport))
                 .await

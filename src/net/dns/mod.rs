@@ -1,12 +1,14 @@
 //! The cluster DNS server, which runs on every node.
 //!
 //! `records` computes the records of one Service, `zone` merges and encodes them, `answer` builds
-//! responses, `forward` queries the host's name servers, and `server` owns the sockets.
+//! responses, `forward` queries the host's name servers, `overrides` adds node names, custom hosts and stub
+//! domains, and `server` owns the sockets.
 
 pub mod answer;
 pub mod forward;
 #[cfg(test)]
 mod fuzz;
+pub(super) mod overrides;
 pub mod records;
 pub mod server;
 #[cfg(test)]

@@ -14,9 +14,11 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use super::answer::Transport;
 use super::forward::Forwarder;
+use super::overrides::Overrides;
 use super::records::{plan, tests::service};
 use super::server::{Server, start};
 use super::zone::{Zone, ZoneConfig};
+use crate::object::dns_config::DnsConfig;
 use crate::reconcile::ObjectKey;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
@@ -258,4 +260,82 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
         ]
     );
     tasks.stop_token().cancel();
+}
+
+fn set_overrides(server: &Server, data: &[(&str, &str)]) {
+    let mut config = DnsConfig::default();
+    data.iter().for_each(|(key, text)| config.set(key, text).unwrap());
+    let nodes = [("node-1", 1), ("node-2", 2), ("web.default.svc.cluster.local", 3)];
+    let nodes = nodes.map(|(name, host)| (name.to_owned(), Ipv4Addr::new(192, 168, 7, host)));
+    server.forwarder.set_overrides(Overrides::new(&config, &nodes, OWN));
+}
+
+/// Returns the data of the answer records, or the response code of an error.
+async fn answer_data(server: &Server, name: &str, kind: RecordType) -> String {
+    let response = server.respond(&encode_query(name, kind, None), Transport::Udp).await.unwrap();
+    let message = Message::from_vec(&response).unwrap();
+    let data: Vec<String> = message.answers.iter().map(|record| record.data.to_string()).collect();
+    match message.metadata.response_code {
+        ResponseCode::NoError => data.join(" "),
+        code => format!("{code:?}"),
+    }
+}
+
+#[tokio::test]
+async fn resolves_node_names_and_custom_hosts() {
+    let server = test_server(PathBuf::from("/nowhere"));
+    let hosts = "10.0.0.5 alias.example.org node-2 *.apps.test\nfd00::5 alias.example.org\n\
+        10.0.0.6 admin.apps.test";
+    set_overrides(&server, &[("hosts", hosts)]);
+    for (name, kind, expected) in [
+        ("Node-1.", RecordType::A, "192.168.7.1"),
+        ("node-1.", RecordType::AAAA, ""),
+        ("1.7.168.192.in-addr.arpa.", RecordType::PTR, "node-1."),
+        ("node-2.", RecordType::A, "10.0.0.5"),
+        ("web.default.svc.cluster.local.", RecordType::A, "10.43.1.1"),
+        ("alias.example.org.", RecordType::AAAA, "fd00::5"),
+        ("5.0.0.10.in-addr.arpa.", RecordType::PTR, "alias.example.org."),
+        ("outside.default.svc.cluster.local.", RecordType::A, "alias.example.org. 10.0.0.5"),
+        ("a.b.apps.test.", RecordType::A, "10.0.0.5"),
+        ("admin.apps.test.", RecordType::A, "10.0.0.6"),
+        // These go to the host's name servers, of which there are none.
+        ("apps.test.", RecordType::A, "ServFail"),
+        ("alias.example.org.", RecordType::TXT, "ServFail"),
+    ] {
+        assert_eq!(answer_data(&server, name, kind).await, expected, "{name} {kind}");
+    }
+}
+
+#[tokio::test]
+async fn the_most_specific_stub_domain_selects_the_name_server() {
+    let tasks = Tasks::new();
+    let mocks =
+        [mock_upstream(&tasks).await, mock_upstream(&tasks).await, mock_upstream(&tasks).await];
+    let [upstream, corp, lab] = [0, 1, 2].map(|index| mocks[index].0.to_string());
+    let server = test_server(PathBuf::from("/nowhere"));
+    let counts_after = async |name: &str| {
+        answer_data(&server, name, RecordType::A).await;
+        [0, 1, 2].map(|index| mocks[index].1.load(std::sync::atomic::Ordering::SeqCst))
+    };
+    let stubs =
+        json!({"corp.test": [corp], "lab.corp.test": [lab], "loop.test": [OWN]}).to_string();
+    set_overrides(&server, &[("stubDomains", &stubs), ("upstreamNameservers", &upstream)]);
+    assert_eq!(counts_after("notcorp.test.").await, [1, 0, 0]);
+    assert_eq!(counts_after("corp.test.").await, [1, 1, 0]);
+    assert_eq!(counts_after("a.lab.corp.test.").await, [1, 1, 1]);
+    assert_eq!(counts_after("a.lab.corp.test.").await, [1, 1, 1], "cached");
+    assert_eq!(answer_data(&server, "loop.test.", RecordType::A).await, "ServFail");
+    set_overrides(&server, &[("upstreamNameservers", &upstream)]);
+    assert_eq!(counts_after("a.lab.corp.test.").await, [2, 1, 1], "a change empties the cache");
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn queries_wait_for_the_first_overrides() {
+    let server = test_server(PathBuf::from("/nowhere"));
+    server.forwarder.wait_for_overrides();
+    let mut query = Box::pin(answer_data(&server, "node-1.", RecordType::A));
+    assert!(futures::poll!(&mut query).is_pending());
+    set_overrides(&server, &[]);
+    assert_eq!(query.await, "192.168.7.1");
 }

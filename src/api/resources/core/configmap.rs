@@ -8,8 +8,9 @@ use super::super::columns::{AGE, length_at, string_column};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
-use crate::object::Value;
+use crate::object::dns_config::{self, DnsConfig};
 use crate::object::status::FieldError;
+use crate::object::{Value, meta};
 
 pub(in super::super) struct ConfigMap;
 
@@ -30,6 +31,7 @@ impl Strategy for ConfigMap {
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         validate_config_map(&Field::root(object), &mut out);
+        validate_dns_config(object, &Value::Null, &mut out);
         out
     }
 
@@ -42,7 +44,30 @@ impl Strategy for ConfigMap {
             &mut out,
         );
         validate_config_map(&Field::root(new), &mut out);
+        validate_dns_config(new, old, &mut out);
         out
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let (name, known) = (dns_config::NAME, dns_config::KEYS);
+        match (meta::namespace(new), meta::name(new)) {
+            (dns_config::NAMESPACE, dns_config::NAME) => {
+                let keys =
+                    |field: &str| new[field].as_object().into_iter().flat_map(|it| it.keys());
+                let unknown = keys("data").filter(|key| !known.contains(&key.as_str()));
+                let warn = |key: &String| {
+                    let known = known.join(", ");
+                    format!("{key} has no effect: cluster DNS reads the keys {known} as UTF-8 text")
+                };
+                unknown.chain(keys("binaryData")).map(warn).collect()
+            }
+            (dns_config::NAMESPACE, "coredns-custom") => vec![format!(
+                "the built-in cluster DNS is not CoreDNS and ignores this ConfigMap: use {} in the \
+                 ConfigMap {name}",
+                known.join(", ")
+            )],
+            _ => Vec::new(),
+        }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -80,6 +105,20 @@ fn validate_config_map(root: &Field, out: &mut Errors) {
     }
 }
 
+/// Validates the changed keys of the ConfigMap that customizes cluster DNS.
+fn validate_dns_config(new: &Value, old: &Value, out: &mut Errors) {
+    if meta::name(new) != dns_config::NAME || meta::namespace(new) != dns_config::NAMESPACE {
+        return;
+    }
+    let root = Field::root(new);
+    let data = root.get("data");
+    for (key, value) in data.entries().filter(|(key, value)| old["data"][*key] != *value.value()) {
+        if let Err(error) = DnsConfig::default().set(key, value.str_or_empty()) {
+            out.push(value.invalid_omitting_value(error));
+        }
+    }
+}
+
 /// Rejects changes to `immutable` and the `data` fields once an object has `immutable: true`.
 pub(super) fn validate_immutable_data(new: &Field, old: &Field, data: &[&str], out: &mut Errors) {
     const DETAIL: &str = "field is immutable when `immutable` is set";
@@ -107,6 +146,22 @@ mod tests {
     use super::*;
     use crate::api::resources::testing::{create_errors, update_errors};
     use serde_json::json;
+
+    #[test]
+    fn the_dns_config_is_validated() {
+        let named = |name: &str, data: Value| json!({"metadata": {"name": name, "namespace": "kube-system"}, "data": data});
+        let invalid = json!({"hosts": "db", "stubdomains": ""});
+        assert!(create_errors(&ConfigMap, &named("other", invalid.clone())).is_empty());
+        let invalid = named("kube-dns", invalid);
+        let errors = create_errors(&ConfigMap, &invalid);
+        assert!(errors.len() == 1 && errors[0].starts_with("data[hosts]"), "{errors:?}");
+        assert!(update_errors(&ConfigMap, "", &invalid, &invalid).is_empty());
+        let warnings = ConfigMap.warnings(&invalid, None);
+        assert!(warnings.len() == 1 && warnings[0].starts_with("stubdomains has no effect"));
+        assert!(
+            ConfigMap.warnings(&named("coredns-custom", json!({})), None)[0].contains("kube-dns")
+        );
+    }
 
     #[test]
     fn keys_size_and_immutability_are_validated() {

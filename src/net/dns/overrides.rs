@@ -1,0 +1,204 @@
+//! What the cluster decides about names outside its zone: node names, custom hosts and the name servers of
+//! stub domains. They come from the Node objects and from the ConfigMap of [`dns_config`].
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use tokio::sync::Notify;
+
+use super::answer::{Response, Transport};
+use super::server::Server;
+use super::wire::{self, Code, HEADER, Name, Question, kind};
+use super::zone::{TTL_SECONDS, record_bytes};
+use crate::net::Config;
+use crate::net::peers::plan::Peer;
+use crate::object::dns_config::{self, DnsConfig};
+use crate::reconcile::informer::CacheSync as _;
+use crate::reconcile::{Informer, Informers, Object as _};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// How long after startup queries wait for the overrides. A master of an older release never sends the
+/// ConfigMap.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
+/// The record type of IPv6 addresses.
+const AAAA: u16 = 28;
+
+/// The name servers that replace those of the host.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct NameServers {
+    /// By domain. The root domain holds `upstreamNameservers`.
+    by_domain: HashMap<Name, Vec<SocketAddr>>,
+}
+
+impl NameServers {
+    /// Returns the name servers of the most specific domain that contains `name`.
+    pub(super) fn find(&self, name: &[u8]) -> Option<Vec<SocketAddr>> {
+        let mut domains = std::iter::successors(Some(name), |name| wire::parent(name));
+        domains.find_map(|domain| self.by_domain.get(domain)).cloned()
+    }
+}
+
+/// An immutable set of overrides.
+#[derive(Debug, Default)]
+pub(super) struct Overrides {
+    addresses: HashMap<Name, Vec<IpAddr>>,
+    /// The addresses of all names below a domain.
+    wildcards: HashMap<Name, Vec<IpAddr>>,
+    /// The first name of each IPv4 address, for reverse lookups.
+    names: HashMap<Ipv4Addr, Name>,
+    pub(super) servers: NameServers,
+}
+
+impl Overrides {
+    /// Builds the overrides. A custom host replaces a node of the same name. The name server `own_address`
+    /// is skipped, because it would cause a loop.
+    pub(super) fn new(
+        config: &DnsConfig,
+        nodes: &[(String, Ipv4Addr)],
+        own_address: Ipv4Addr,
+    ) -> Self {
+        let mut this = Self::default();
+        config.hosts.iter().for_each(|(name, address)| this.add_host(name, *address));
+        for (name, address) in nodes {
+            if wire::name(name).is_some_and(|name| !this.addresses.contains_key(&name)) {
+                this.add_host(name, (*address).into());
+            }
+        }
+        let stubs = config.stub_domains.iter().map(|(domain, servers)| (domain.as_str(), servers));
+        for (domain, servers) in stubs.chain([("", &config.upstream_servers)]) {
+            let others = servers.iter().filter(|server| server.ip() != own_address);
+            if let Some(domain) = wire::name(domain).filter(|_| !servers.is_empty()) {
+                this.servers.by_domain.insert(domain, others.copied().collect());
+            }
+        }
+        this
+    }
+
+    fn add_host(&mut self, text: &str, address: IpAddr) {
+        if let Some(domain) = text.strip_prefix("*.").and_then(wire::name) {
+            self.wildcards.entry(domain).or_default().push(address);
+        } else if let Some(name) = wire::name(text) {
+            if let IpAddr::V4(address) = address {
+                self.names.entry(address).or_insert_with(|| name.clone());
+            }
+            self.addresses.entry(name).or_default().push(address);
+        }
+    }
+
+    fn find_addresses(&self, name: &[u8]) -> Option<&Vec<IpAddr>> {
+        let mut domains = std::iter::successors(wire::parent(name), |name| wire::parent(name));
+        self.addresses.get(name).or_else(|| domains.find_map(|domain| self.wildcards.get(domain)))
+    }
+
+    /// Answers an address or reverse query for a node or a custom host. Like a hosts file, these do not
+    /// affect other record types.
+    pub(super) fn answer(
+        &self,
+        request: &[u8],
+        question: &Question,
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let records: Vec<(u16, Vec<u8>)> = match question.kind {
+            kind::A | AAAA | kind::ANY => {
+                let encode = |address: &IpAddr| match address {
+                    IpAddr::V4(address) => (kind::A, address.octets().to_vec()),
+                    IpAddr::V6(address) => (AAAA, address.octets().to_vec()),
+                };
+                self.find_addresses(&question.name)?.iter().map(encode).collect()
+            }
+            kind::PTR => {
+                let name = self.names.get(&wire::address_of_reverse(&question.name)?)?;
+                vec![(kind::PTR, name.to_vec())]
+            }
+            _ => return None,
+        };
+        let mut response = Response::new(request, question, transport);
+        for (record_type, data) in records {
+            if question.kind == record_type || question.kind == kind::ANY {
+                let owner = [0xc0, HEADER as u8];
+                response.record(&record_bytes(&owner, record_type, TTL_SECONDS, &data));
+            }
+        }
+        Some(response.finish(Code::NoError))
+    }
+}
+
+/// Keeps the server's overrides up to date.
+struct OverrideSync {
+    config: Config,
+    server: Arc<Server>,
+    nodes: Informer<Node>,
+    config_maps: Informer<ConfigMap>,
+}
+
+/// Starts the task that updates the server's overrides. Call it before the server receives queries.
+pub(in crate::net) fn start(
+    config: &Config,
+    server: Arc<Server>,
+    informers: &Informers,
+    tasks: &Tasks,
+) {
+    server.forwarder.wait_for_overrides();
+    let by_name = format!("metadata.name={}", dns_config::NAME);
+    let config_maps =
+        Informer::start(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name);
+    let nodes = informers.of();
+    let sync = Arc::new(OverrideSync { config: config.clone(), server, nodes, config_maps });
+    tasks.spawn_loop("dns overrides", RESTART, move || sync.clone().run());
+}
+
+impl OverrideSync {
+    async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        let synced = async { tokio::join!(self.nodes.synced(), self.config_maps.synced()) };
+        let _ = tokio::time::timeout(LOAD_TIMEOUT, synced).await;
+        let wake = Arc::new(Notify::new());
+        let (on_node, on_config_map) = (wake.clone(), wake.clone());
+        let cluster = self.config.cluster_cidr;
+        let address = move |node: &Arc<Node>| Peer::of(node, cluster).address;
+        let _subscriptions = [
+            self.nodes.subscribe(move |event| {
+                if event.old.and_then(address) != event.new.and_then(address) {
+                    on_node.notify_one();
+                }
+            }),
+            self.config_maps.subscribe(move |_| on_config_map.notify_one()),
+        ];
+        let (mut revision, mut config) = (None, DnsConfig::default());
+        loop {
+            let config_map = self.config_maps.get(dns_config::NAMESPACE, dns_config::NAME);
+            if revision != config_map.as_ref().map(|map| map.revision()) {
+                revision = config_map.as_ref().map(|map| map.revision());
+                config = config_map.map(|map| self.parse(&map)).unwrap_or_default();
+            }
+            let named_address = |node: &Arc<Node>| {
+                Some((node.name().to_owned(), address(node).filter(|it| !it.is_loopback())?))
+            };
+            let nodes: Vec<_> = self.nodes.list("").iter().filter_map(named_address).collect();
+            let overrides = Overrides::new(&config, &nodes, self.config.cluster_dns);
+            self.server.forwarder.set_overrides(overrides);
+            wake.notified().await;
+        }
+    }
+
+    /// Parses the ConfigMap, which an older release may have stored without validation.
+    fn parse(&self, config_map: &ConfigMap) -> DnsConfig {
+        let (mut config, source) = (DnsConfig::default(), config_map.key());
+        for (key, text) in config_map.data.iter().flatten() {
+            if let Err(error) = config.set(key, text) {
+                tracing::warn!("ignoring {key} in the ConfigMap {source}: {error}");
+            }
+        }
+        let suffix = format!(".{}", self.config.cluster_domain);
+        let mut names = config.stub_domains.keys().chain(config.hosts.iter().map(|(name, _)| name));
+        if let Some(name) = names.find(|name| format!(".{name}").ends_with(&suffix)) {
+            tracing::warn!(
+                "ignoring {name} in the ConfigMap {source}: names in the cluster domain come only \
+                 from Services"
+            );
+        }
+        config
+    }
+}

@@ -1,0 +1,174 @@
+//! The ConfigMap that customizes cluster DNS. The API server validates it, and the nodes apply it.
+//!
+//! Its name and the keys `stubDomains` and `upstreamNameservers` are those of upstream's kube-dns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use super::Value;
+use super::schema::decode::yaml_documents;
+
+pub(crate) const NAMESPACE: &str = "kube-system";
+pub(crate) const NAME: &str = "kube-dns";
+/// The keys that the ConfigMap may have.
+pub(crate) const KEYS: [&str; 3] = ["hosts", "stubDomains", "upstreamNameservers"];
+/// The maximum length of a list of name servers, as in resolv.conf.
+const SERVERS_MAX: usize = 3;
+
+/// The parsed ConfigMap. Names are in lower case and have no trailing dot.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct DnsConfig {
+    /// The name servers of each stub domain.
+    pub(crate) stub_domains: BTreeMap<String, Vec<SocketAddr>>,
+    /// The name servers for all other names. If empty, those of the host are used.
+    pub(crate) upstream_servers: Vec<SocketAddr>,
+    /// Custom names with their addresses, in the order of the file. A name may start with `*.`.
+    pub(crate) hosts: Vec<(String, IpAddr)>,
+}
+
+impl DnsConfig {
+    /// Parses one key of the ConfigMap into this configuration, which an error leaves unchanged. Other keys
+    /// than [`KEYS`] are skipped.
+    pub(crate) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        let text = text.trim_start_matches('\u{feff}');
+        match key {
+            "hosts" => self.hosts = parse_hosts(text)?,
+            "stubDomains" => self.stub_domains = parse_stub_domains(&parse_yaml(text)?)?,
+            "upstreamNameservers" => self.upstream_servers = parse_servers(&parse_yaml(text)?)?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn parse_yaml(text: &str) -> Result<Value, String> {
+    let mut documents = yaml_documents(text.as_bytes())
+        .map_err(|error| format!("must be JSON or YAML: {error}"))?;
+    match documents.len() {
+        0 | 1 => Ok(documents.pop().unwrap_or_default()),
+        _ => Err("must be a single YAML document".to_owned()),
+    }
+}
+
+fn parse_stub_domains(value: &Value) -> Result<BTreeMap<String, Vec<SocketAddr>>, String> {
+    if !value.is_object() && !value.is_null() {
+        return Err(r#"must look like {"corp.example": ["10.0.0.53"]}"#.to_owned());
+    }
+    let mut stub_domains = BTreeMap::new();
+    for (domain, servers) in value.as_object().into_iter().flatten() {
+        let servers = parse_servers(servers).map_err(|error| format!("{domain}: {error}"))?;
+        if servers.is_empty() {
+            return Err(format!("{domain}: needs at least one name server"));
+        }
+        if stub_domains.insert(parse_name(domain)?, servers).is_some() {
+            return Err(format!("{domain}: the domain is listed twice"));
+        }
+    }
+    Ok(stub_domains)
+}
+
+fn parse_servers(value: &Value) -> Result<Vec<SocketAddr>, String> {
+    let items = match value {
+        Value::Null => &[][..],
+        Value::Array(items) => items,
+        single => std::slice::from_ref(single),
+    };
+    if items.len() > SERVERS_MAX {
+        return Err(format!("may have at most {SERVERS_MAX} name servers"));
+    }
+    let parse = |text: &str| {
+        let with_default_port = text.parse().map(|address| SocketAddr::new(address, 53));
+        let server = with_default_port.or_else(|_| text.parse()).ok()?;
+        (server.port() != 0 && !server.ip().is_unspecified()).then_some(server)
+    };
+    let parse_item = |item: &Value| {
+        let server = item.as_str().and_then(parse);
+        server.ok_or_else(|| format!("the name server {item} must be an IP address or IP:PORT"))
+    };
+    items.iter().map(parse_item).collect()
+}
+
+/// Parses the format of /etc/hosts.
+fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, String> {
+    let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
+    for (index, line) in text.lines().enumerate() {
+        let invalid = |reason: String| format!("line {}: {reason}", index + 1);
+        let mut words = line.split('#').next().unwrap_or("").split_whitespace().peekable();
+        let Some(first) = words.next() else { continue };
+        let address = first.parse::<IpAddr>().ok().filter(|_| words.peek().is_some());
+        let address = address.ok_or_else(|| {
+            invalid("must be an IP address and names, as in \"10.0.0.5 db.example\"".to_owned())
+        })?;
+        for word in words {
+            let name = match word.strip_prefix("*.") {
+                Some(parent) => parse_name(parent).map(|parent| format!("*.{parent}")),
+                None => parse_name(word),
+            };
+            let host = (name.map_err(invalid)?, address);
+            if seen.insert(host.clone()) {
+                hosts.push(host);
+            }
+        }
+    }
+    Ok(hosts)
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    let name = text.trim_matches('.').to_ascii_lowercase();
+    let is_label = |label: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)
+    };
+    match name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err() {
+        true => Ok(name),
+        false => Err(format!("{text:?} is not a DNS name")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(key: &str, text: &str) -> Result<DnsConfig, String> {
+        let mut config = DnsConfig::default();
+        config.set(key, text).map(|()| config)
+    }
+
+    #[test]
+    fn values_may_be_json_yaml_or_a_windows_file() {
+        let json = parse("stubDomains", r#"{"Corp.Example.": ["10.0.0.53", "10.0.0.54:8600"]}"#);
+        let yaml = parse("stubDomains", "corp.example:\r\n- 10.0.0.53\r\n- 10.0.0.54:8600\r\n");
+        assert_eq!(json, yaml);
+        let servers = ["10.0.0.53:53", "10.0.0.54:8600"].map(|it| it.parse().unwrap());
+        assert_eq!(json.unwrap().stub_domains["corp.example"], servers);
+        assert_eq!(
+            parse("upstreamNameservers", "10.0.0.53").unwrap().upstream_servers,
+            servers[..1]
+        );
+        let text = "\u{feff}# office\r\n10.0.0.5\tDB *.apps.test db # twice\r\n\r\n";
+        let address = IpAddr::from([10, 0, 0, 5]);
+        let expected = ["db", "*.apps.test"].map(|name| (name.to_owned(), address));
+        assert_eq!(parse("hosts", text).unwrap().hosts, expected);
+        for key in KEYS {
+            assert_eq!(parse(key, "\n"), Ok(DnsConfig::default()));
+        }
+    }
+
+    #[test]
+    fn errors_say_what_is_wrong_and_where() {
+        for (key, text, expected) in [
+            ("hosts", "10.0.0.5 a\ndb 10.0.0.5", "line 2: must be an IP address and names"),
+            ("hosts", "10.0.0.5", "line 1: must be an IP address and names"),
+            ("hosts", "10.0.0.5 a.*.b", "line 1: \"a.*.b\" is not a DNS name"),
+            ("stubDomains", "{", "must be JSON or YAML"),
+            ("stubDomains", "[10.0.0.53]", "must look like"),
+            ("stubDomains", "a: []", "a: needs at least one name server"),
+            ("stubDomains", "a: [ns.example]", "a: the name server \"ns.example\" must be an IP"),
+            ("stubDomains", "{a: 10.0.0.1, A: 10.0.0.2}", "listed twice"),
+            ("upstreamNameservers", "[10.0.0.1, 10.0.0.2, 10.0.0.3, 10.0.0.4]", "at most 3"),
+        ] {
+            let error = parse(key, text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}
