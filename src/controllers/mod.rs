@@ -27,6 +27,7 @@ mod podgc;
 mod replicas;
 mod resource_quota;
 mod service_account;
+mod service_cidrs;
 mod statefulset;
 mod taint_eviction;
 mod token_cleaner;
@@ -87,6 +88,7 @@ use node_taints::NodeTaintController;
 use podgc::PodGc;
 use replicas::ReplicasController;
 use resource_quota::ResourceQuotaController;
+use service_cidrs::ServiceCidrController;
 use statefulset::StatefulSetController;
 use taint_eviction::TaintEviction;
 use token_cleaner::TokenCleaner;
@@ -205,6 +207,7 @@ fn controller_entries(
         entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
         entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
+        entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);
     if optional.load_balancer {
         let controller = LoadBalancerController::new(informers, context.servers.port);

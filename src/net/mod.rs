@@ -46,6 +46,7 @@ pub mod peers;
 pub mod podnet;
 pub(crate) mod policy;
 pub mod proxy;
+mod service_cidrs;
 pub mod service_sync;
 
 pub use crate::stdx::cidr;
@@ -187,6 +188,7 @@ impl Network {
         tasks.spawn("nftables monitor", RESTART, move |stop| {
             restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
+        service_cidrs::start(ranges, subnet_tx.subscribe(), informers, tasks);
         let client = settings.client.unwrap_or_else(|| informers.client());
         let peer_settings = config.peer_settings();
         peers::start_with(peer_settings, settings.wireguard, client, informers, subnet_tx, tasks)?;

@@ -62,7 +62,8 @@ impl Range {
         let end = start | mask;
         let family = if base.is_ipv4() { "IPv4" } else { "IPv6" };
         // The network address and the IPv4 broadcast address are never allocated.
-        let (first, last) = (start + 1, if base.is_ipv4() { end - 1 } else { end });
+        let (first, last) =
+            (start.checked_add(1)?, if base.is_ipv4() { end.checked_sub(1)? } else { end });
         if first > last {
             return None;
         }
@@ -105,46 +106,47 @@ impl Range {
 
 /// The service CIDRs of the cluster.
 pub(super) struct ServiceCidrs {
+    /// The ranges that new addresses come from, those of the default ServiceCIDR first.
     ranges: Vec<Range>,
+    families: Vec<&'static str>,
 }
 
 impl ServiceCidrs {
-    /// Reads the ServiceCIDRs, the default one first. Skips those that are terminating or not ready.
+    /// Reads the ServiceCIDRs. Those that are terminating or not ready provide no addresses.
     pub(super) fn read(view: &dyn Lookup) -> Self {
-        let mut ranges: Vec<(bool, Range)> = Vec::new();
+        let mut all: Vec<(bool, bool, Range)> = Vec::new();
         view.scan(storage::prefix("servicecidrs", GROUP).as_bytes(), &mut |_, bytes| {
             let Ok(object) = serde_json::from_slice::<Value>(bytes) else { return true };
             let conditions = meta::at(&object, &["status", "conditions"]);
             let is_not_ready = conditions.and_then(Value::as_array).is_some_and(|list| {
                 list.iter().any(|one| one["type"] == "Ready" && one["status"] == "False")
             });
-            if meta::is_deleting(&object) || is_not_ready {
-                return true;
-            }
+            let is_usable = !meta::is_deleting(&object) && !is_not_ready;
             let cidrs = meta::at(&object, &["spec", "cidrs"]).and_then(Value::as_array);
             let cidrs = cidrs.into_iter().flatten().filter_map(Value::as_str);
-            let is_other = meta::name(&object) != DEFAULT_RANGE;
-            ranges.extend(cidrs.filter_map(Range::parse).map(|range| (is_other, range)));
+            let is_added = meta::name(&object) != DEFAULT_RANGE;
+            all.extend(cidrs.filter_map(Range::parse).map(|range| (is_added, is_usable, range)));
             true
         });
-        ranges.sort_by_key(|(is_other, _)| *is_other);
-        Self { ranges: ranges.into_iter().map(|(_, range)| range).collect() }
+        all.sort_by_key(|(is_added, ..)| *is_added);
+        // As upstream, an added ServiceCIDR does not make the cluster dual-stack.
+        let of_default = all.iter().filter(|(is_added, ..)| !is_added);
+        let mut families: Vec<_> = of_default.map(|(.., range)| range.family).collect();
+        if families.is_empty() {
+            families.push("IPv4");
+        }
+        let usable = all.into_iter().filter(|(_, is_usable, _)| *is_usable);
+        Self { ranges: usable.map(|(.., range)| range).collect(), families }
     }
 
     /// Returns the configured IP families.
     pub(super) fn families(&self) -> Vec<&'static str> {
-        let mut families = Vec::new();
-        for range in &self.ranges {
-            if !families.contains(&range.family) {
-                families.push(range.family);
-            }
-        }
-        families
+        self.families.clone()
     }
 
     /// Returns the IP family for a Service that specifies none.
     pub(super) fn default_family(&self) -> &'static str {
-        self.ranges.first().map_or("IPv4", |range| range.family)
+        self.families.first().copied().unwrap_or("IPv4")
     }
 }
 
@@ -238,8 +240,9 @@ impl IpAllocator<'_> {
             return Err(Status::internal(format!("failed to parse service IP {requested:?}")));
         };
         let number = ip_to_integer(parsed);
-        let mut ranges = self.ranges.ranges.iter();
-        let Some(range) = ranges.find(|range| range.contains(family, number)) else {
+        // The widest range decides: the first or last address of a narrower one may be usable in it.
+        let ranges = self.ranges.ranges.iter().filter(|range| range.contains(family, number));
+        let Some(range) = ranges.max_by_key(|range| range.last - range.first) else {
             return refused("the provided network does not match the current range");
         };
         if !(range.first..=range.last).contains(&number) {

@@ -336,3 +336,30 @@ fn pod_cidrs_of_nodes_cannot_overlap() {
     assert!(cluster.commit(released));
     assert!(cluster.commit(pod_ranges::companions(Some(&b), None, &cluster).unwrap()));
 }
+
+#[test]
+fn added_ranges_provide_addresses_until_they_are_deleted() {
+    let mut store = InMemoryStore::with_range(&["10.43.0.0/30"]);
+    let put_range = |store: &mut InMemoryStore, name: &str, cidrs: &[&str], deleted: bool| {
+        let metadata =
+            json!({"name": name, "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z")});
+        let key = storage::key("servicecidrs", "networking.k8s.io", "", name);
+        store.put(key, &json!({"metadata": metadata, "spec": {"cidrs": cidrs}}));
+    };
+    let spec = || json!({"ipFamilyPolicy": "PreferDualStack", "ports": [{"port": 80}]});
+    let first = store.create("a", json!({"ports": [{"port": 80}]})).unwrap();
+    store.create("b", spec()).unwrap();
+    assert!(store.create("c", spec()).unwrap_err().message.contains("range is full"));
+    put_range(&mut store, "added", &["10.44.0.0/24", "fd00::/112"], false);
+    let addresses = store.create("c", spec()).unwrap()["spec"]["clusterIPs"].take();
+    assert_eq!(addresses.as_array().unwrap().len(), 1, "the cluster stays single-stack");
+    assert!(addresses[0].as_str().unwrap().starts_with("10.44.0."), "{addresses}");
+    put_range(&mut store, "wider", &["10.43.0.0/29"], false);
+    store.create("d", json!({"clusterIP": "10.43.0.3", "ports": [{"port": 80}]})).unwrap();
+    put_range(&mut store, "wider", &["10.43.0.0/29"], true);
+    put_range(&mut store, "added", &["10.44.0.0/24", "fd00::/112"], true);
+    assert!(store.create("e", spec()).is_err());
+    put_range(&mut store, "kubernetes", &["10.43.0.0/30"], true);
+    let updated = store.update(&first, json!({"ports": [{"port": 81}]})).unwrap();
+    assert_eq!(updated["spec"]["clusterIP"], first["spec"]["clusterIP"]);
+}

@@ -66,7 +66,6 @@ const NO_HPA: &str = "the horizontal pod autoscaler is not implemented yet: noth
 const NO_INGRESS: &str =
     "there is no built-in ingress controller yet: install one to route this Ingress";
 const NO_NETPOL: &str = "network policies are not enforced yet";
-const NO_CIDR: &str = "cluster IPs are not allocated from additional ServiceCIDRs yet";
 const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
@@ -314,8 +313,7 @@ fn networking_and_discovery() -> Vec<BuiltInKindRow> {
         .with_no_effect_warning(NO_NETPOL),
         net("ServiceCIDR", "servicecidrs", || Arc::new(networking::servicecidr::ServiceCidr))
             .cluster_scoped()
-            .with_subresources(STATUS)
-            .with_no_effect_warning(NO_CIDR),
+            .with_subresources(STATUS),
     ]
 }
 

@@ -177,9 +177,13 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
 /// API server addresses.
 fn reserved_ip_predicate(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
     let (options, store) = (deps.options.clone(), deps.store.clone());
+    let cidrs = deps.informers.of::<k8s_openapi::api::networking::v1::ServiceCIDR>();
     Box::new(move |ip| {
-        let masters = records::list(&store);
+        let (masters, cidrs) = (records::list(&store), cidrs.list(""));
+        let ranges = cidrs.iter().filter_map(|cidr| cidr.spec.as_ref()?.cidrs.as_ref()).flatten();
+        let mut ranges = ranges.filter_map(|range| range.parse::<crate::stdx::cidr::Cidr>().ok());
         options.service_cidr.contains(ip)
+            || ranges.any(|range| range.contains(ip))
             || options.cluster_cidr.contains(ip)
             || options.tls_san.contains(&ip.to_string())
             || options.node_ip() == ip
