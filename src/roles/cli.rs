@@ -92,6 +92,12 @@ pub struct HostOptions {
     /// Port of the kubelet API
     #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
     pub kubelet_port: u16,
+    /// Port of the ingress for HTTP
+    #[arg(long, value_name = "PORT", default_value_t = 80)]
+    pub ingress_http_port: u16,
+    /// Port of the ingress for HTTPS
+    #[arg(long, value_name = "PORT", default_value_t = 443)]
+    pub ingress_https_port: u16,
     /// CIDR range for pod IPs
     #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
     pub cluster_cidr: Cidr,

@@ -131,6 +131,7 @@ async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::
         api_port: options.api_port,
         kubelet_port: options.kubelet_port,
         pod_network: cluster.pod_network,
+        ingress_ports: Vec::new(),
     };
     tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
     Ok(network)

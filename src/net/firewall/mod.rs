@@ -6,6 +6,7 @@
 
 mod commands;
 mod legacy;
+pub(crate) mod listeners;
 mod nftables;
 mod packet;
 mod xtables;
@@ -46,6 +47,8 @@ pub(crate) struct Requirements {
     /// The kubelet port; 0 if there is none.
     pub(crate) kubelet_port: u16,
     pub(crate) pod_network: PodNetworkBackend,
+    /// The ports on which the ingress is serving routes.
+    pub(crate) ingress_ports: Vec<u16>,
 }
 
 /// What one firewall drops, and how to allow it.
@@ -158,11 +161,13 @@ fn required_traffic(
     add("outbound traffic of pods", false, outbound);
     let neighbour = Ipv4Addr::from(u32::from(address) ^ 1);
     let from_host = Packet { input: link, source: neighbour, destination: address, ..from_pod };
-    for (purpose, protocol, port) in [
+    let ports = [
         ("API", TCP, needs.api_port.unwrap_or(0)),
         (tunnel, UDP, tunnel_port),
         ("kubelet", TCP, needs.kubelet_port),
-    ] {
+    ];
+    let ingress_ports = needs.ingress_ports.iter().map(|port| ("ingress", TCP, *port));
+    for (purpose, protocol, port) in ports.into_iter().chain(ingress_ports) {
         let packet = Packet { protocol, port, ..from_host.clone() };
         if port != 0 {
             let protocol = packet.protocol_name();

@@ -150,16 +150,24 @@ fn apply_cached_cluster_settings(options: &mut HostOptions) {
     }
 }
 
-fn check_firewall(check: &CheckOptions) -> Vec<CheckResult> {
+/// Returns the traffic that the host's firewall must allow. That includes the ingress's ports only while it
+/// listens on them, so that nobody is told to open a port that nothing serves.
+pub(super) fn firewall_requirements(check: &CheckOptions) -> firewall::Requirements {
     let options = &check.host;
-    let findings = firewall::inspect(&firewall::Requirements {
+    let ingress_ports = [options.ingress_http_port, options.ingress_https_port];
+    firewall::Requirements {
         cluster_cidr: options.cluster_cidr,
         service_cidr: options.service_cidr,
         node_ip: options.node_ip,
         api_port: (!is_agent(check)).then_some(options.https_port),
         kubelet_port: options.kubelet_port,
         pod_network: options.pod_network,
-    });
+        ingress_ports: firewall::listeners::served_by_node(&ingress_ports),
+    }
+}
+
+fn check_firewall(check: &CheckOptions) -> Vec<CheckResult> {
+    let findings = firewall::inspect(&firewall_requirements(check));
     let report = |finding: &firewall::Finding| match finding.blocks_pods {
         true => requirement("firewall", Err(finding.to_string())),
         false => recommendation("firewall", Err(finding.to_string())),

@@ -261,15 +261,7 @@ fn shell_quote(text: &str) -> String {
 
 /// Prints the commands that open the host's firewall. They are left to the user, who owns its policy.
 fn print_firewall_commands(checks: &CheckOptions) {
-    let host = &checks.host;
-    let requirements = firewall::Requirements {
-        cluster_cidr: host.cluster_cidr,
-        service_cidr: host.service_cidr,
-        api_port: (!checks.agent).then_some(host.https_port),
-        kubelet_port: host.kubelet_port,
-        pod_network: host.pod_network,
-        node_ip: host.node_ip,
-    };
+    let requirements = check::firewall_requirements(checks);
     match firewall::inspect(&requirements).context("cannot inspect the firewall") {
         Ok(findings) if findings.is_empty() => {}
         Ok(findings) => {
