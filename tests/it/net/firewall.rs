@@ -123,3 +123,20 @@ fn firewalld_ports_are_opened_in_the_zone_of_the_uplink() {
     ];
     assert_eq!(check(host).1, expected);
 }
+
+#[test]
+fn ingress_ports_are_reported_only_while_the_node_listens_on_them() {
+    let Some(node) = Node::new() else { return };
+    let (host, outside) = (&node.host.space, Namespace::new().unwrap());
+    link(host, &outside);
+    run_all(host, nft_rules());
+    serve(host, "0.0.0.0:443", "web server");
+    assert!(!check(host).0.contains("ingress"), "no node is running");
+    // With the socket of cluster DNS, this process counts as the node.
+    serve(host, "10.43.0.10:10053", "DNS");
+    let (finding, commands) = check(host);
+    assert!(finding.contains(" 443/tcp (ingress)") && !finding.contains("80/tcp"), "{finding}");
+    run_all(host, commands);
+    assert!(check(host).0.starts_with("ok  "));
+    fetch(&outside, "192.168.7.1:443").unwrap();
+}

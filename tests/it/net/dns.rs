@@ -1,0 +1,69 @@
+//! Tests that a node's DNS server follows Node objects and the `kube-dns` ConfigMap.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use clusterd::net::PodNetworkMode;
+use clusterd::net::dns::wire;
+use clusterd::object::Gvr;
+use serde_json::json;
+
+use super::lan::{Lan, until};
+use super::namespace::Namespace;
+use super::podnet::DNS;
+
+/// Returns the last address in the response to an A query.
+fn resolve(space: &Namespace, name: &str) -> Option<Ipv4Addr> {
+    let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    let query = [&header[..], &wire::name(name).unwrap()[..], &[0, 1, 0, 1][..]].concat();
+    space.run(move || {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket.send_to(&query, (DNS, 53)).unwrap();
+        let mut response = [0; 512];
+        let length = socket.recv(&mut response).ok()?;
+        let address = Ipv4Addr::from(*response[..length].last_chunk::<4>()?);
+        (response[7] > 0).then_some(address)
+    })
+}
+
+/// Starts a name server on port 8600 that answers every query with 192.0.2.7.
+fn serve_dns(space: &Namespace) {
+    let socket = space.run(|| UdpSocket::bind("0.0.0.0:8600").unwrap());
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, client)) = socket.recv_from(&mut query) {
+            (query[2], query[7]) = (0x81, 1);
+            let record = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7];
+            let _ = socket.send_to(&[&query[..length], &record[..]].concat(), client);
+        }
+    });
+}
+
+#[test]
+fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
+    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let (mut host, outside) = (lan.host(1), lan.outsider());
+    serve_dns(&outside);
+    let (pod, _) = host.pod("client", &[]);
+    assert_eq!(resolve(&pod, "node-1"), Some(host.address));
+    for address in [[192, 168, 7, 2], [192, 168, 7, 3]].map(Ipv4Addr::from) {
+        lan.put_node("other", address, "10.42.2.0/24");
+        until(Some(address), || resolve(&pod, "other"));
+    }
+    lan.delete_node(&host, "other");
+    until(None, || resolve(&pod, "other"));
+    let configure = |data: serde_json::Value| {
+        let metadata = json!({"name": "kube-dns", "namespace": "kube-system"});
+        lan.server
+            .put(&Gvr::new("", "v1", "configmaps"), json!({"metadata": metadata, "data": data}));
+    };
+    configure(json!({"hosts": "192.0.2.1 db.test", "stubDomains": "consul: [192.168.7.200:8600]"}));
+    until(Some(Ipv4Addr::new(192, 0, 2, 1)), || resolve(&pod, "db.test"));
+    host.stop();
+    host.start(&lan);
+    assert_eq!(resolve(&pod, "web.service.consul"), Some(Ipv4Addr::new(192, 0, 2, 7)));
+    configure(json!({"hosts": "192.0.2.2 db.test", "stubDomains": "{"}));
+    until(Some(Ipv4Addr::new(192, 0, 2, 2)), || resolve(&pod, "db.test"));
+    assert_eq!(resolve(&pod, "web.service.consul"), None);
+}
