@@ -98,6 +98,11 @@ pub trait Sink: Send + Sync + 'static {
     fn may_be_removed(&self) -> bool {
         false
     }
+    /// Whether the API may refuse the watch, because a permission or the resource does not exist yet. A
+    /// 403 or 404 is then retried without a warning.
+    fn is_optional(&self) -> bool {
+        false
+    }
 }
 
 /// The collection and selectors that a reflector watches.
@@ -166,11 +171,21 @@ impl Reflector {
                         failures = 0;
                     }
                     failures = failures.saturating_add(1);
-                    error.log(&self.scope.target.gvr, failures);
+                    self.log_error(&error, failures);
                     tokio::time::sleep(RETRY.delay(failures)).await;
                     (needs_list, last_retry) = (self.sink.revision() == 0, Instant::now());
                 }
             }
+        }
+    }
+
+    fn log_error(&self, error: &Error, failures: u32) {
+        let gvr = &self.scope.target.gvr;
+        let is_refused = error.status().is_some_and(|status| matches!(status.code, 403 | 404));
+        if is_refused && self.sink.is_optional() {
+            tracing::debug!(resource = gvr.group_resource(), %error, "an optional watch was refused");
+        } else {
+            error.log(gvr, failures);
         }
     }
 

@@ -3,20 +3,21 @@
 //! One cache per type is shared by all components of the process. Objects are decoded once and shared as
 //! `Arc<T>`. `managedFields` is dropped because no component reads it.
 
-use std::any::{Any, TypeId};
+mod factory;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
+pub use self::factory::Informers;
 use super::reflector::{self, Scope, Sink};
 use super::{Object, ObjectKey};
 use crate::client::{SharedClient, Target};
-use crate::object::Gvr;
 use crate::stdx::tasks::Tasks;
 
 /// An add (only `new`), update (both) or delete (only `old`) notification.
@@ -128,6 +129,7 @@ struct SharedInformerState<T> {
     subscribers: RwLock<BTreeMap<u64, Callback<T>>>,
     next_subscriber: AtomicU64,
     progress: watch::Sender<Progress>,
+    is_optional: bool,
 }
 
 /// A handle to an informer cache. Clones share the cache.
@@ -169,6 +171,10 @@ impl Drop for Subscription {
 impl<T: Object> Informer<T> {
     /// Creates an informer without a reflector. Tests fill it through [`Sink`].
     pub fn detached() -> Self {
+        Self::new(false)
+    }
+
+    fn new(is_optional: bool) -> Self {
         let contents = IndexedCache {
             objects: BTreeMap::new(),
             owned: Index { of: owner_uids::<T>, keys: HashMap::new() },
@@ -179,6 +185,7 @@ impl<T: Object> Informer<T> {
             subscribers: RwLock::default(),
             next_subscriber: AtomicU64::new(0),
             progress: watch::channel(Progress::default()).0,
+            is_optional,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -191,14 +198,35 @@ impl<T: Object> Informer<T> {
         label_selector: &str,
         field_selector: &str,
     ) -> Self {
-        let informer = Self::detached();
+        Self::detached().watch(tasks, client, namespace, label_selector, field_selector)
+    }
+
+    /// Like [`Self::start`], for a watch that the API may refuse (see [`Sink::is_optional`]).
+    pub(crate) fn start_optional(
+        tasks: &Tasks,
+        client: SharedClient,
+        namespace: &str,
+        labels: &str,
+        fields: &str,
+    ) -> Self {
+        Self::new(true).watch(tasks, client, namespace, labels, fields)
+    }
+
+    fn watch(
+        self,
+        tasks: &Tasks,
+        client: SharedClient,
+        namespace: &str,
+        labels: &str,
+        fields: &str,
+    ) -> Self {
         let scope = Scope {
             target: Target::all(&T::gvr(), namespace),
-            label_selector: label_selector.to_owned(),
-            field_selector: field_selector.to_owned(),
+            label_selector: labels.to_owned(),
+            field_selector: fields.to_owned(),
         };
-        reflector::start(tasks, client, scope, Arc::new(informer.clone()));
-        informer
+        reflector::start(tasks, client, scope, Arc::new(self.clone()));
+        self
     }
 
     /// Looks up an object by name. `namespace` is "" for cluster-scoped objects.
@@ -453,6 +481,10 @@ impl<T: Object> Sink for Informer<T> {
         let progress = *self.inner.progress.borrow();
         if progress.synced { progress.revision } else { 0 }
     }
+
+    fn is_optional(&self) -> bool {
+        self.inner.is_optional
+    }
 }
 
 #[async_trait]
@@ -478,74 +510,6 @@ impl<T: Object> CacheSync for Informer<T> {
             found.is_some_and(|object| object.uid() == uid && !object.is_deleting())
         };
         let _ = progress.wait_for(|progress| !live(progress)).await;
-    }
-}
-
-/// The shared informer factory: one informer per type, started on first use.
-#[derive(Clone)]
-pub struct Informers {
-    inner: Arc<InformerFactory>,
-}
-
-struct InformerFactory {
-    client: SharedClient,
-    tasks: Tasks,
-    started: Mutex<StartedInformers>,
-}
-
-#[derive(Default)]
-struct StartedInformers {
-    by_type: HashMap<TypeId, Box<dyn Any + Send + Sync>>,
-    by_resource: HashMap<Gvr, Arc<dyn CacheSync>>,
-    selected: HashMap<(TypeId, String, String), Box<dyn Any + Send + Sync>>,
-}
-
-impl Informers {
-    /// Creates a factory whose informers read through `client` and run under `tasks`.
-    pub fn new(client: SharedClient, tasks: &Tasks) -> Self {
-        let started = Mutex::default();
-        Self { inner: Arc::new(InformerFactory { client, tasks: tasks.clone(), started }) }
-    }
-
-    /// Returns the shared informer of a type, for all namespaces.
-    pub fn of<T: Object>(&self) -> Informer<T> {
-        let mut started = self.inner.started.lock();
-        if let Some(found) = started.by_type.get(&TypeId::of::<T>())
-            && let Some(informer) = found.downcast_ref::<Informer<T>>()
-        {
-            return informer.clone();
-        }
-        let informer =
-            Informer::<T>::start(&self.inner.tasks, self.inner.client.clone(), "", "", "");
-        started.by_type.insert(TypeId::of::<T>(), Box::new(informer.clone()));
-        started.by_resource.insert(T::gvr(), Arc::new(informer.clone()));
-        informer
-    }
-
-    /// Returns a shared informer for all namespaces that caches only objects matching a label and a field
-    /// selector. A reconcile does not wait for its own writes to appear in this cache.
-    pub fn selected<T: Object>(&self, labels: &str, fields: &str) -> Informer<T> {
-        let key = (TypeId::of::<T>(), labels.to_owned(), fields.to_owned());
-        let mut started = self.inner.started.lock();
-        if let Some(found) = started.selected.get(&key)
-            && let Some(informer) = found.downcast_ref::<Informer<T>>()
-        {
-            return informer.clone();
-        }
-        let client = self.inner.client.clone();
-        let informer = Informer::<T>::start(&self.inner.tasks, client, "", labels, fields);
-        started.selected.insert(key, Box::new(informer.clone()));
-        informer
-    }
-
-    /// Returns the shared informer of a resource, if one was started.
-    pub fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
-        self.inner.started.lock().by_resource.get(gvr).cloned()
-    }
-
-    /// The client that the informers list and watch with.
-    pub fn client(&self) -> SharedClient {
-        self.inner.client.clone()
     }
 }
 
@@ -589,13 +553,6 @@ impl<T: Object> Informer<T> {
     }
 }
 
-impl Informers {
-    #[doc(hidden)]
-    pub fn following(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
-        self.for_resource(gvr)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -603,6 +560,7 @@ mod tests {
     use crate::client::{DeleteOptions, PatchKind, WriteOptions};
     use crate::stdx::clock::SystemClock;
     use k8s_openapi::api::core::v1::ConfigMap;
+    use parking_lot::Mutex;
     use serde_json::json;
 
     async fn create_config_map(client: &SharedClient, namespace: &str, name: &str) -> u64 {
