@@ -6,11 +6,12 @@
 //! a relist. Writes are never queued: they fail and the caller retries.
 //!
 //! Service account token responses are cached too, because a crashed container cannot be restarted
-//! without its token.
+//! without its token. Secrets are encrypted.
 //!
 //! File names and contents are a stored format. Names are digests that include the `Debug` output of
 //! [`Target`], so changing that output orphans existing files.
 
+mod encryption;
 mod journal;
 
 use std::collections::HashMap;
@@ -19,10 +20,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
+use self::encryption::{Cipher, KEY_FILE};
 use self::journal::Journal;
 use super::error::is_retryable;
 use super::{
@@ -127,6 +130,22 @@ impl CachingClient {
         }
     }
 
+    /// Returns the cipher for the Secret watch with this digest. The holder of the file's lock also
+    /// converts the file of an older release. On an error the watch works without the cache.
+    async fn secret_cipher(&self, digest: &str, has_lock: bool) -> Option<Cipher> {
+        let dir = self.cache.dir.clone();
+        let [clear_text, encrypted] =
+            [WATCH_PREFIX, SECRET_PREFIX].map(|prefix| dir.join(format!("{prefix}{digest}")));
+        let prepare = move || -> std::io::Result<Cipher> {
+            let cipher = Cipher::load_or_create(&dir)?;
+            if has_lock {
+                cipher.encrypt_file(&clear_text, &encrypted)?;
+            }
+            Ok(cipher)
+        };
+        ok_or_warn(tokio::task::spawn_blocking(prepare).await)
+    }
+
     fn token_file(&self, target: &Target, body: &Value) -> PathBuf {
         let spec = body.get("spec").unwrap_or(&Value::Null);
         let identity = format!("{target:?} {} {}", spec["audiences"], spec["boundObjectRef"]);
@@ -134,9 +153,10 @@ impl CachingClient {
     }
 }
 
-/// File name prefixes of cached tokens and watches.
+/// File name prefixes of cached tokens, watches and watches of Secrets.
 const TOKEN_PREFIX: &str = "token-";
 const WATCH_PREFIX: &str = "watch-";
+const SECRET_PREFIX: &str = "secret-";
 
 fn short_sha256_hex(text: &str) -> String {
     Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
@@ -168,7 +188,9 @@ impl CacheDir {
             let path = entry.path();
             // A temporary (".new") file is retained as long as the file that it will replace.
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            let is_old = if name.starts_with(TOKEN_PREFIX) {
+            let is_old = if name == KEY_FILE {
+                false
+            } else if name.starts_with(TOKEN_PREFIX) {
                 let age = SystemTime::now().duration_since(entry.metadata()?.modified()?);
                 is_online && age.is_ok_and(|age| age > TOKEN_AGE_MAX)
             } else {
@@ -211,8 +233,10 @@ struct RecordingWatch {
     cache: Arc<CacheDir>,
     path: PathBuf,
     lock: Option<FileLock>,
+    /// Set for a watch of Secrets.
+    cipher: Option<Cipher>,
     /// The watch's initial objects, buffered until the `initial-events-end` bookmark.
-    initial: Option<Vec<bytes::Bytes>>,
+    initial: Option<Vec<Bytes>>,
     journal: Option<Journal>,
     next_flush: tokio::time::Instant,
 }
@@ -238,17 +262,21 @@ impl RecordingWatch {
         if self.lock.is_none() {
             return;
         }
+        let stored = |object: &Bytes| match &self.cipher {
+            Some(cipher) => cipher.encrypt(object),
+            None => object.clone(),
+        };
         if let Some(initial) = &mut self.initial {
             match event {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {
-                    initial.push(bytes.clone());
+                    initial.push(stored(bytes));
                 }
                 WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
                     let (items, revision) = (self.initial.take(), *resource_version);
                     let path = self.path.clone();
                     let make =
                         move || Journal::replace(&path, revision, &items.unwrap_or_default());
-                    self.journal = journal_or_warn(tokio::task::spawn_blocking(make).await);
+                    self.journal = ok_or_warn(tokio::task::spawn_blocking(make).await);
                 }
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
@@ -256,7 +284,7 @@ impl RecordingWatch {
         }
         let Some(journal) = &mut self.journal else { return };
         match event {
-            WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => journal.put(bytes),
+            WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => journal.put(&stored(bytes)),
             WatchEvent::Deleted(bytes) => journal.remove(bytes),
             WatchEvent::Bookmark { resource_version, .. } => journal.advance(*resource_version),
         }
@@ -265,18 +293,18 @@ impl RecordingWatch {
     async fn flush(&mut self) {
         let Some(mut journal) = self.journal.take() else { return };
         let write = move || journal.flush().map(|()| journal);
-        self.journal = journal_or_warn(tokio::task::spawn_blocking(write).await);
+        self.journal = ok_or_warn(tokio::task::spawn_blocking(write).await);
         self.next_flush = tokio::time::Instant::now() + FLUSH_INTERVAL;
     }
 }
 
-/// Logs a failed journal operation and returns `None`. The journal has removed its file, and the next
-/// relist creates a new one.
-fn journal_or_warn(
-    result: std::result::Result<std::io::Result<Journal>, tokio::task::JoinError>,
-) -> Option<Journal> {
+/// Logs a failed file operation and returns `None`. A journal that fails has removed its file, and the
+/// next relist creates a new one.
+fn ok_or_warn<T>(
+    result: std::result::Result<std::io::Result<T>, tokio::task::JoinError>,
+) -> Option<T> {
     match result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-        Ok(journal) => Some(journal),
+        Ok(value) => Some(value),
         Err(error) => {
             tracing::warn!(%error, "failed to persist watch cache");
             None
@@ -296,8 +324,17 @@ impl Client for CachingClient {
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
         let identity = format!("{target:?} {} {}", options.label_selector, options.field_selector);
-        let name = format!("{WATCH_PREFIX}{}", short_sha256_hex(&identity));
+        let digest = short_sha256_hex(&identity);
+        let is_secret = target.gvr.group.is_empty() && target.gvr.resource == "secrets";
+        let name = format!("{}{digest}", if is_secret { SECRET_PREFIX } else { WATCH_PREFIX });
         let lock = self.cache.try_lock(&name);
+        let cipher = match is_secret {
+            true => self.secret_cipher(&digest, lock.is_some()).await,
+            false => None,
+        };
+        if is_secret && cipher.is_none() {
+            return self.inner.watch(target, options).await;
+        }
         let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
         let request = self.inner.watch(target, options);
@@ -311,7 +348,7 @@ impl Client for CachingClient {
         let inner = match response {
             Ok(watch) => watch,
             Err(status) if is_new && is_retryable(&status) => {
-                return replay_cached_objects(path, status).await;
+                return replay_cached_objects(path, cipher, status).await;
             }
             Err(status) if is_retryable(&status) => {
                 self.wait_for_server(target, options, &status).await?
@@ -327,6 +364,7 @@ impl Client for CachingClient {
             cache: self.cache.clone(),
             path,
             lock,
+            cipher,
             initial: is_new.then(Vec::new),
             journal,
             next_flush: tokio::time::Instant::now(),
@@ -393,18 +431,27 @@ async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     }
     let (path, from) = (path.to_owned(), revision.parse().unwrap_or(u64::MAX));
     let open = move || Journal::resume(&path, from);
-    journal_or_warn(tokio::task::spawn_blocking(open).await)
+    ok_or_warn(tokio::task::spawn_blocking(open).await)
 }
 
 /// Returns a watch that replays the cached objects and then ends, or the error `status` if there is no
 /// usable cache.
-async fn replay_cached_objects(path: PathBuf, status: Status) -> Result<Watch> {
+async fn replay_cached_objects(
+    path: PathBuf,
+    cipher: Option<Cipher>,
+    status: Status,
+) -> Result<Watch> {
     let load = move || journal::load(&path);
     let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;
     let Ok((revision, objects)) = loaded else { return Err(status) };
+    let objects: Option<Vec<Bytes>> = match cipher {
+        Some(cipher) => objects.values().map(|envelope| cipher.decrypt(envelope)).collect(),
+        None => Some(objects.into_values().collect()),
+    };
+    let Some(objects) = objects else { return Err(status) };
     tracing::info!(objects = objects.len(), "no API server is reachable; using the watch cache");
     let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
-    let events = objects.into_values().map(WatchEvent::Added).chain([end]).map(Ok);
+    let events = objects.into_iter().map(WatchEvent::Added).chain([end]).map(Ok);
     Ok(stream::iter(events).boxed())
 }
 

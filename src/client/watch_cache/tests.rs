@@ -5,7 +5,6 @@ use crate::client::fake::FakeServer;
 use crate::client::fake::flaky::FlakyClient;
 use crate::object::Gvr;
 use crate::stdx::clock::SystemClock;
-use bytes::Bytes;
 use serde_json::json;
 
 fn config_maps_gvr() -> Gvr {
@@ -91,6 +90,68 @@ async fn only_cached_tokens_are_served_offline() {
     tasks.shutdown().await;
 }
 
+/// Returns the objects that a new watch of Secrets starts with, as text, and the watch.
+async fn watch_secrets(client: &dyn Client) -> Result<(String, Watch)> {
+    let options = ListOptions { send_initial_events: true, ..ListOptions::default() };
+    let mut watch = client.watch(&secrets_target(), &options).await?;
+    let mut text = String::new();
+    while let Some(Ok(WatchEvent::Added(object))) = watch.next().await {
+        text.push_str(std::str::from_utf8(&object).unwrap());
+    }
+    Ok((text, watch))
+}
+
+fn secrets_target() -> Target {
+    Target::all(&Gvr::new("", "v1", "secrets"), "default")
+}
+
+fn has_file_with(dir: &Path, text: &str) -> bool {
+    let mut files = std::fs::read_dir(dir).unwrap().map(|it| std::fs::read(it.unwrap().path()));
+    files.any(|content| String::from_utf8_lossy(&content.unwrap()).contains(text))
+}
+
+#[tokio::test]
+async fn secrets_are_replayed_offline_but_not_stored_in_clear_text() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = FakeServer::new(SystemClock::shared());
+    let (network, tasks) = (FlakyClient::new(server.client()), Tasks::new());
+    let open = || CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
+    let create = async |name: &str, key: &str| {
+        let body = json!({"metadata": {"name": name}, "data": {"tls.key": key}});
+        server.client().create(&secrets_target(), body, &WriteOptions::default()).await.unwrap();
+    };
+    create("listed", "Zmlyc3Qga2V5").await;
+    let (_, mut watch) = watch_secrets(&open()).await.unwrap();
+    create("watched", "c2Vjb25kIGtleQ==").await;
+    watch.next().await.unwrap().unwrap();
+    drop(watch);
+    network.set_offline(true);
+    let (replayed, _) = watch_secrets(&open()).await.unwrap();
+    for key in ["Zmlyc3Qga2V5", "c2Vjb25kIGtleQ=="] {
+        assert!(replayed.contains(key) && !has_file_with(dir.path(), key), "{key}");
+    }
+    std::fs::remove_file(dir.path().join(KEY_FILE)).unwrap();
+    assert_eq!(watch_secrets(&open()).await.err().map(|status| status.code), Some(503));
+    tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn clear_text_secrets_of_an_older_release_are_used_and_encrypted() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = FlakyClient::new(FakeServer::new(SystemClock::shared()).client());
+    network.set_offline(true);
+    let secret = json!({"metadata": {"name": "a"}, "data": {"key": "b2xkIGtleQ=="}}).to_string();
+    let name = format!("watch-{}", short_sha256_hex(&format!("{:?}  ", secrets_target())));
+    std::fs::write(dir.path().join(name), format!("+/a {secret}\n=7\n")).unwrap();
+    let tasks = Tasks::new();
+    for _ in 0..2 {
+        let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
+        assert_eq!(watch_secrets(&client).await.unwrap().0, secret);
+        assert!(!has_file_with(dir.path(), "b2xkIGtleQ=="));
+    }
+    tasks.shutdown().await;
+}
+
 #[test]
 fn journal_survives_truncation_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
@@ -129,13 +190,13 @@ fn cleanup_keeps_locked_files() {
         retry_lock: tokio::sync::Mutex::default(),
     });
     let _lock = cache.try_lock("watch-a").unwrap();
-    for name in ["watch-a", "watch-a.new", "watch-b", "watch-b.new"] {
+    for name in ["watch-a", "watch-a.new", "watch-b", "watch-b.new", KEY_FILE] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
     cache.remove_unused().unwrap();
-    let remaining = ["watch-a", "watch-a.new", "watch-b", "watch-b.new"];
+    let remaining = ["watch-a", "watch-a.new", "watch-b", "watch-b.new", KEY_FILE];
     let remaining = remaining.map(|name| dir.path().join(name).exists());
-    assert_eq!(remaining, [true, true, false, false]);
+    assert_eq!(remaining, [true, true, false, false, true]);
 }
 
 #[test]
