@@ -1,0 +1,229 @@
+//! The conditions under which a route matches a request: host, path, method, headers and query.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderName, Method};
+use regex::{Regex, RegexBuilder};
+
+use super::route::Listener;
+use crate::stdx::percent;
+
+/// The maximum size of a compiled regular expression, and of its cache in each thread.
+const REGEX_BYTES_MAX: usize = 1024 * 1024;
+
+/// The parts of a request that select its route.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RouteRequest<'a> {
+    pub(crate) listener: Listener,
+    /// In lower case, without a port or a trailing dot.
+    pub(crate) host: &'a str,
+    /// Percent-encoded, without dot segments or repeated slashes.
+    pub(crate) path: &'a str,
+    pub(crate) query: Option<&'a str>,
+    pub(crate) method: &'a Method,
+    pub(crate) headers: &'a HeaderMap,
+}
+
+/// A host name or wildcard in lower case. The variants are in order of precedence.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum HostMatch {
+    Exact(Arc<str>),
+    /// An Ingress wildcard: exactly one label before this suffix, which starts with a dot.
+    OneLabel(Arc<str>),
+    /// A Gateway API wildcard: one or more labels before this suffix, which starts with a dot.
+    Suffix(Arc<str>),
+    Any,
+}
+
+impl HostMatch {
+    /// Parses the host of an Ingress. "" matches every host.
+    pub(crate) fn ingress(host: &str) -> Self {
+        Self::parse(host, Self::OneLabel)
+    }
+
+    /// Parses a Gateway API hostname. "" matches every host.
+    pub(crate) fn gateway(host: &str) -> Self {
+        Self::parse(host, Self::Suffix)
+    }
+
+    fn parse(host: &str, wildcard: fn(Arc<str>) -> Self) -> Self {
+        let host = host.to_ascii_lowercase();
+        match host.strip_prefix('*') {
+            Some(suffix) if suffix.starts_with('.') => wildcard(suffix.into()),
+            _ if host.is_empty() => Self::Any,
+            _ => Self::Exact(host.as_str().into()),
+        }
+    }
+
+    pub(crate) fn matches(&self, host: &str) -> bool {
+        let labels_before = |suffix: &str| host.strip_suffix(suffix).filter(|it| !it.is_empty());
+        match self {
+            Self::Exact(name) => **name == *host,
+            Self::OneLabel(suffix) => labels_before(suffix).is_some_and(|it| !it.contains('.')),
+            Self::Suffix(suffix) => labels_before(suffix).is_some(),
+            Self::Any => true,
+        }
+    }
+}
+
+impl fmt::Display for HostMatch {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(name) => out.write_str(name),
+            Self::OneLabel(suffix) | Self::Suffix(suffix) => write!(out, "*{suffix}"),
+            Self::Any => out.write_str("*"),
+        }
+    }
+}
+
+/// A condition on the percent-decoded path.
+#[derive(Clone, Debug)]
+pub(crate) enum PathMatch {
+    Exact(Arc<str>),
+    /// A prefix of whole path elements, without a trailing slash. The root is "".
+    Prefix(Arc<str>),
+    /// A prefix of characters, as in nginx: `/foo` matches `/foobar`.
+    StringPrefix(Arc<str>),
+    Regex(Arc<PathRegex>),
+    /// Matches what no other route of the host matches.
+    Fallback,
+}
+
+/// A compiled path expression and its text as the user wrote it.
+#[derive(Debug)]
+pub(crate) struct PathRegex {
+    text: Box<str>,
+    regex: Regex,
+}
+
+impl PathMatch {
+    pub(crate) fn exact(path: &str) -> Self {
+        Self::Exact(decode_path(path).into())
+    }
+
+    pub(crate) fn prefix(path: &str) -> Self {
+        Self::Prefix(decode_path(path).trim_end_matches('/').into())
+    }
+
+    pub(crate) fn string_prefix(path: &str) -> Self {
+        match path {
+            "" | "/" => Self::prefix(path),
+            _ => Self::StringPrefix(decode_path(path).into()),
+        }
+    }
+
+    /// Compiles an expression as ingress-nginx does: it matches the start of the path, in any case.
+    pub(crate) fn nginx_regex(pattern: &str) -> Result<Self, String> {
+        let regex = compile(&format!("(?i)^(?:{pattern})"))?;
+        Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
+    }
+
+    /// Compiles an expression that must match the whole path.
+    pub(crate) fn full_regex(pattern: &str) -> Result<Self, String> {
+        let regex = compile(&format!("^(?:{pattern})$"))?;
+        Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
+    }
+
+    /// Returns the path or expression. It is "" for the root prefix and for a fallback.
+    pub(crate) fn as_str(&self) -> &str {
+        match self {
+            Self::Exact(text) | Self::Prefix(text) | Self::StringPrefix(text) => text,
+            Self::Regex(regex) => &regex.text,
+            Self::Fallback => "",
+        }
+    }
+
+    pub(crate) fn regex(&self) -> Option<&Regex> {
+        match self {
+            Self::Regex(regex) => Some(&regex.regex),
+            _ => None,
+        }
+    }
+
+    pub(super) fn matches(&self, path: &str) -> bool {
+        match self {
+            Self::Exact(text) => **text == *path,
+            Self::Prefix(text) => {
+                let rest = path.strip_prefix(&**text);
+                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            }
+            Self::StringPrefix(text) => path.starts_with(&**text),
+            Self::Regex(regex) => regex.regex.is_match(path),
+            Self::Fallback => true,
+        }
+    }
+}
+
+/// Decodes all escapes and merges the slashes that result. Backends decode paths too, so an escape must
+/// not let a request miss the route that has the access rules for its path.
+pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
+    if !path.contains('%') {
+        return Cow::Borrowed(path);
+    }
+    let (mut decoded, mut previous) = (percent::decode(path), None);
+    decoded.retain(|character| previous.replace(character) != Some('/') || character != '/');
+    Cow::Owned(decoded)
+}
+
+fn compile(pattern: &str) -> Result<Regex, String> {
+    let mut builder = RegexBuilder::new(pattern);
+    builder.size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build().map_err(|error| {
+        // A syntax error has several lines that quote the pattern. The last one is the reason.
+        let text = error.to_string();
+        text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
+    })
+}
+
+/// A condition on the value of a header or query parameter.
+#[derive(Clone, Debug)]
+pub(crate) enum ValueMatch {
+    Exact(String),
+    Regex(Regex),
+}
+
+impl ValueMatch {
+    /// Compiles an expression that must match the whole value.
+    pub(crate) fn full_regex(pattern: &str) -> Result<Self, String> {
+        compile(&format!("^(?:{pattern})$")).map(Self::Regex)
+    }
+
+    fn matches(&self, value: &str) -> bool {
+        match self {
+            Self::Exact(expected) => expected == value,
+            Self::Regex(regex) => regex.is_match(value),
+        }
+    }
+}
+
+/// The conditions of a route other than host and path. All of them must hold.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Conditions {
+    pub(crate) method: Option<Method>,
+    /// A repeated header matches if one of its values does.
+    pub(crate) headers: Vec<(HeaderName, ValueMatch)>,
+    /// Only the first value of a repeated parameter counts.
+    pub(crate) query: Vec<(String, ValueMatch)>,
+    /// The hosts that belong to a more specific listener of the same Gateway.
+    pub(crate) excluded_hosts: Vec<HostMatch>,
+}
+
+impl Conditions {
+    pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
+        let has_header = |(name, expected): &(HeaderName, ValueMatch)| {
+            let mut values = request.headers.get_all(name).iter();
+            values.any(|value| expected.matches(&String::from_utf8_lossy(value.as_bytes())))
+        };
+        let has_parameter = |(name, expected): &(String, ValueMatch)| {
+            let query = request.query.unwrap_or_default();
+            let mut parameters = url::form_urlencoded::parse(query.as_bytes());
+            let first = parameters.find(|(key, _)| key == name);
+            first.is_some_and(|(_, value)| expected.matches(&value))
+        };
+        self.method.as_ref().is_none_or(|method| method == request.method)
+            && self.headers.iter().all(has_header)
+            && self.query.iter().all(has_parameter)
+            && !self.excluded_hosts.iter().any(|host| host.matches(request.host))
+    }
+}

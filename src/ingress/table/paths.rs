@@ -1,0 +1,127 @@
+//! The routes of one host, in order of precedence.
+//!
+//! An exact path comes first. Prefixes and regular expressions follow, by the length of their text.
+//! Ties are broken as the Gateway API specifies: by method, number of headers, number of query parameters,
+//! age, name, and position in the object.
+
+use std::cmp::{Ordering, Reverse};
+use std::sync::Arc;
+
+use super::RouteMatch;
+use super::matches::{PathMatch, RouteRequest};
+use super::route::Route;
+
+#[derive(Clone, Default)]
+pub(super) struct HostRoutes {
+    /// Exact paths and prefixes, sorted by their text.
+    literals: Vec<Arc<Route>>,
+    /// Regular expressions, longest first.
+    regexes: Vec<Arc<Route>>,
+    fallbacks: Vec<Arc<Route>>,
+    /// Routes that only take a share of the requests of another route.
+    canaries: Vec<Arc<Route>>,
+}
+
+fn path_bytes(route: &Route) -> &[u8] {
+    route.path.as_str().as_bytes()
+}
+
+fn is_exact(route: &Route) -> bool {
+    matches!(route.path, PathMatch::Exact(_))
+}
+
+fn is_fallback(route: &Route) -> bool {
+    matches!(route.path, PathMatch::Fallback)
+}
+
+/// Orders two routes whose paths are equally specific.
+fn compare_precedence(a: &Route, b: &Route) -> Ordering {
+    let specificity = |route: &Route| {
+        let it = &route.conditions;
+        Reverse((is_exact(route), it.method.is_some(), it.headers.len(), it.query.len()))
+    };
+    let a = (specificity(a), a.created, &a.source, a.index);
+    a.cmp(&(specificity(b), b.created, &b.source, b.index))
+}
+
+/// Returns the routes with the longest text that `path` starts with.
+fn longest_prefix_routes<'a>(routes: &'a [Arc<Route>], mut path: &[u8]) -> &'a [Arc<Route>] {
+    loop {
+        let before = &routes[..routes.partition_point(|route| path_bytes(route) <= path)];
+        let Some(last) = before.last().map(|route| path_bytes(route)) else { return &[] };
+        if path.starts_with(last) {
+            let count = before.iter().rev().take_while(|route| path_bytes(route) == last).count();
+            return &before[before.len() - count..];
+        }
+        // A prefix of `path` that sorts before `last` is also a prefix of `last`.
+        path = &path[..path.iter().zip(last).take_while(|(a, b)| a == b).count()];
+    }
+}
+
+impl HostRoutes {
+    /// Returns the list that a route belongs in, and how that list is ordered by path.
+    fn list_for(&mut self, route: &Route) -> (&mut Vec<Arc<Route>>, fn(&[u8], &[u8]) -> Ordering) {
+        match route.path {
+            _ if route.filters.is_canary() => (&mut self.canaries, |_, _| Ordering::Equal),
+            PathMatch::Regex(_) => (&mut self.regexes, |a, b| b.len().cmp(&a.len())),
+            PathMatch::Fallback => (&mut self.fallbacks, |_, _| Ordering::Equal),
+            _ => (&mut self.literals, |a, b| a.cmp(b)),
+        }
+    }
+
+    pub(super) fn insert(&mut self, route: &Arc<Route>) {
+        let (list, compare_paths) = self.list_for(route);
+        let position = list.partition_point(|other| {
+            let by_path = compare_paths(path_bytes(other), path_bytes(route));
+            by_path.then_with(|| compare_precedence(other, route)).is_le()
+        });
+        list.insert(position, route.clone());
+    }
+
+    pub(super) fn remove(&mut self, route: &Arc<Route>) {
+        self.list_for(route).0.retain(|other| !Arc::ptr_eq(other, route));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        let lists = [&self.literals, &self.regexes, &self.fallbacks, &self.canaries];
+        lists.iter().all(|list| list.is_empty())
+    }
+
+    /// Finds the route of a request whose decoded path is `path`.
+    pub(super) fn find(&self, request: &RouteRequest<'_>, path: &str) -> Option<RouteMatch<'_>> {
+        let accepts = |route: &Route| {
+            route.listeners.contains(&request.listener)
+                && route.conditions.matches(request)
+                && route.path.matches(path)
+        };
+        let literal = self.find_literal(path, accepts);
+        let precedes_literal = |regex: &Route| {
+            literal.is_none_or(|it| !is_exact(it) && path_bytes(regex).len() > path_bytes(it).len())
+        };
+        let mut regexes = self.regexes.iter().take_while(|regex| precedes_literal(regex));
+        let route = regexes.find(|route| accepts(route)).or(literal);
+        let route = route.or_else(|| self.fallbacks.iter().find(|route| accepts(route)))?;
+        Some(RouteMatch { route, canary: self.find_canary(route) })
+    }
+
+    fn find_literal(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+        let mut path = path.as_bytes();
+        loop {
+            let routes = longest_prefix_routes(&self.literals, path);
+            if let Some(route) = routes.iter().find(|route| accepts(route)) {
+                return Some(route);
+            }
+            path = &path[..path_bytes(routes.first()?).len().checked_sub(1)?];
+        }
+    }
+
+    /// Finds the oldest canary with the namespace and path of `route`. The kinds of match may differ,
+    /// because a canary does not repeat the annotations that make a path a regular expression.
+    fn find_canary(&self, route: &Route) -> Option<&Arc<Route>> {
+        fn identity(route: &Route) -> (&str, &str, &str, bool) {
+            let path = route.path.as_str().trim_end_matches('/');
+            (route.source.kind, &route.source.namespace, path, is_fallback(route))
+        }
+        self.canaries.iter().find(|canary| identity(canary) == identity(route))
+    }
+}

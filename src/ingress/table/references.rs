@@ -1,0 +1,154 @@
+//! The Services and Secrets that routes refer to.
+//!
+//! Routes hold shared handles, whose contents the node replaces. A changed endpoint or certificate
+//! therefore needs no translation and no new table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::route::ObjectName;
+use super::secret::SecretHandle;
+
+/// A port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum ServicePort {
+    Number(u16),
+    Name(Arc<str>),
+}
+
+impl fmt::Display for ServicePort {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => write!(out, "{number}"),
+            Self::Name(name) => out.write_str(name),
+        }
+    }
+}
+
+/// Where the requests for a port of a Service go.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Endpoints {
+    /// Whether the Service and its port exist.
+    pub(crate) service_exists: bool,
+    /// The ready endpoints, sorted. If there are none, the terminating ones that still serve.
+    pub(crate) addresses: Vec<SocketAddr>,
+    /// The cluster IP and port.
+    pub(crate) cluster_address: Option<SocketAddr>,
+    pub(crate) app_protocol: Option<String>,
+    /// The host name of an ExternalName Service.
+    pub(crate) external_name: Option<String>,
+}
+
+/// A port of a Service, shared by all routes to it.
+#[derive(Debug)]
+pub(crate) struct Backend {
+    pub(crate) service: ObjectName,
+    pub(crate) port: ServicePort,
+    endpoints: ArcSwap<Endpoints>,
+    next_index: AtomicUsize,
+}
+
+impl Backend {
+    pub(crate) fn endpoints(&self) -> Guard<Arc<Endpoints>> {
+        self.endpoints.load()
+    }
+
+    pub(crate) fn set_endpoints(&self, endpoints: Endpoints) {
+        if **self.endpoints() != endpoints {
+            self.endpoints.store(Arc::new(endpoints));
+        }
+    }
+
+    /// Advances the round-robin counter.
+    pub(crate) fn next_index(&self) -> usize {
+        self.next_index.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+/// Returns the current endpoints of a Service's port, without blocking.
+pub(crate) type EndpointLookup = Box<dyn Fn(&ObjectName, &ServicePort) -> Endpoints + Send + Sync>;
+
+/// The handles that are in use. On the leader they stay empty, and only tell what routes refer to.
+#[derive(Default)]
+pub(crate) struct References {
+    backends: Mutex<BTreeMap<(ObjectName, ServicePort), Weak<Backend>>>,
+    secrets: Mutex<BTreeMap<ObjectName, Weak<SecretHandle>>>,
+    secrets_changed: Arc<Notify>,
+    lookup: OnceLock<EndpointLookup>,
+}
+
+impl References {
+    /// Sets the source of all backends' endpoints. Only the first call has an effect.
+    pub(crate) fn set_endpoint_lookup(&self, lookup: EndpointLookup) {
+        self.lookup.get_or_init(|| lookup);
+    }
+
+    /// Returns the backend of a Service's port, with its current endpoints.
+    pub(crate) fn backend(&self, service: ObjectName, port: ServicePort) -> Arc<Backend> {
+        // The lookup happens under the lock, so that it cannot miss a concurrent update.
+        let mut backends = self.backends.lock();
+        let entry = backends.entry((service.clone(), port.clone())).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let endpoints = self.lookup.get().map(|lookup| lookup(&service, &port));
+            let endpoints = ArcSwap::from_pointee(endpoints.unwrap_or_default());
+            let next_index = AtomicUsize::new(0);
+            let backend = Arc::new(Backend { service, port, endpoints, next_index });
+            *entry = Arc::downgrade(&backend);
+            backend
+        })
+    }
+
+    /// Looks up the endpoints of a Service's backends again.
+    pub(crate) fn update_endpoints(&self, service: &ObjectName) {
+        let Some(lookup) = self.lookup.get() else { return };
+        let backends = self.backends.lock();
+        let from_service = backends.range((service.clone(), ServicePort::Number(0))..);
+        let of_service = from_service.take_while(|((name, _), _)| name == service);
+        for backend in of_service.filter_map(|(_, backend)| backend.upgrade()) {
+            backend.set_endpoints(lookup(service, &backend.port));
+        }
+    }
+
+    /// Returns the backends that are in use.
+    pub(crate) fn backends(&self) -> Vec<Arc<Backend>> {
+        self.backends.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the handle of a Secret. A new one is empty until the node has loaded the Secret.
+    pub(crate) fn secret(&self, name: ObjectName) -> Arc<SecretHandle> {
+        let mut secrets = self.secrets.lock();
+        let entry = secrets.entry(name.clone()).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let handle = Arc::new(SecretHandle::new(name, self.secrets_changed.clone()));
+            *entry = Arc::downgrade(&handle);
+            self.secrets_changed.notify_one();
+            handle
+        })
+    }
+
+    /// Returns the Secret handles that are in use.
+    pub(crate) fn secrets(&self) -> Vec<Arc<SecretHandle>> {
+        self.secrets.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn secret_names(&self) -> BTreeSet<ObjectName> {
+        self.secrets().iter().map(|secret| secret.name.clone()).collect()
+    }
+
+    /// Waits until a Secret handle is created or dropped. Only one task may wait.
+    pub(crate) async fn secrets_changed(&self) {
+        self.secrets_changed.notified().await;
+    }
+
+    pub(super) fn remove_unused(&self) {
+        self.backends.lock().retain(|_, backend| backend.strong_count() > 0);
+        self.secrets.lock().retain(|_, secret| secret.strong_count() > 0);
+    }
+}

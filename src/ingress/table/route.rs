@@ -1,0 +1,172 @@
+//! Routes, listeners and certificates: what an Ingress or a Gateway API object translates to.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use http::StatusCode;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::matches::{Conditions, HostMatch, PathMatch};
+use super::references::Backend;
+use super::secret::SecretHandle;
+use crate::ingress::filters::Filters;
+use crate::ingress::proxy::RouteMetrics;
+
+/// The namespace and name of a Service or Secret.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct ObjectName {
+    pub(crate) namespace: Arc<str>,
+    pub(crate) name: Arc<str>,
+}
+
+impl ObjectName {
+    pub(crate) fn new(namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.into(), name: name.into() }
+    }
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// The object that a [`RouteSet`] was translated from.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct Source {
+    pub(crate) kind: &'static str,
+    pub(crate) namespace: Arc<str>,
+    pub(crate) name: Arc<str>,
+}
+
+impl Source {
+    pub(crate) fn new(kind: &'static str, namespace: &str, name: &str) -> Self {
+        Self { kind, namespace: namespace.into(), name: name.into() }
+    }
+}
+
+/// Whether a listener terminates TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
+
+impl Scheme {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+        }
+    }
+}
+
+/// A port that serves routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct Listener {
+    /// A Gateway's own address. Connections to it get only the routes of this listener.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) port: u16,
+    pub(crate) scheme: Scheme,
+}
+
+impl Listener {
+    pub(crate) const HTTP: Self = Self { address: None, port: 80, scheme: Scheme::Http };
+    pub(crate) const HTTPS: Self = Self { address: None, port: 443, scheme: Scheme::Https };
+}
+
+/// Everything that one object adds to the route table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RouteSet {
+    /// The ports to bind. A route's own listeners bind nothing.
+    pub(crate) listeners: Vec<Listener>,
+    pub(crate) certificates: Vec<HostCertificate>,
+    pub(crate) routes: Vec<Arc<Route>>,
+}
+
+/// A TLS Secret that a listener offers for a host.
+#[derive(Clone, Debug)]
+pub(crate) struct HostCertificate {
+    pub(crate) listener: Listener,
+    pub(crate) host: HostMatch,
+    pub(crate) secret: Arc<SecretHandle>,
+    /// The object's creation time in seconds. The oldest valid certificate of a host is used.
+    pub(crate) created: i64,
+}
+
+/// A rule that matches requests, and what to do with them.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) source: Source,
+    /// The object's creation time in seconds. Of two equal matches, the older one is used.
+    pub(crate) created: i64,
+    /// The position within the object.
+    pub(crate) index: u32,
+    pub(crate) listeners: Vec<Listener>,
+    pub(crate) host: HostMatch,
+    pub(crate) path: PathMatch,
+    pub(crate) conditions: Conditions,
+    pub(crate) filters: Arc<Filters>,
+    pub(crate) action: Action,
+    /// Set by the proxy at the first request.
+    pub(crate) metrics: OnceLock<RouteMetrics>,
+}
+
+/// What happens to a request that the filters let through.
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    /// Forward to one of the backends. The response is 500 if none has a weight.
+    Forward(Vec<WeightedBackend>),
+    /// Respond with plain text.
+    Respond { status: StatusCode, body: Bytes },
+}
+
+/// A backend and its share of a route's requests.
+#[derive(Clone, Debug)]
+pub(crate) struct WeightedBackend {
+    pub(crate) weight: u32,
+    /// `None` for an invalid reference, whose share of the requests gets 500.
+    pub(crate) backend: Option<Arc<Backend>>,
+    /// Filters that apply after those of the route.
+    pub(crate) filters: Option<Arc<Filters>>,
+}
+
+impl Route {
+    /// Creates a route without conditions or filters.
+    pub(crate) fn new(
+        source: Source,
+        created: i64,
+        index: u32,
+        listeners: Vec<Listener>,
+        host: HostMatch,
+        path: PathMatch,
+        action: Action,
+    ) -> Self {
+        let (conditions, filters, metrics) = Default::default();
+        Self { source, created, index, listeners, host, path, conditions, filters, action, metrics }
+    }
+
+    /// Chooses a backend at random, in proportion to the weights.
+    pub(crate) fn choose_backend(&self) -> Option<&WeightedBackend> {
+        let Action::Forward(backends) = &self.action else { return None };
+        if let [only] = backends.as_slice() {
+            return (only.weight > 0).then_some(only);
+        }
+        let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
+        if total == 0 {
+            return None;
+        }
+        let (chosen, mut sum) = (rand::random_range(0..total), 0);
+        backends.iter().find(|backend| {
+            sum += u64::from(backend.weight);
+            chosen < sum
+        })
+    }
+}
+
+/// Returns an object's creation time in seconds since the epoch.
+pub(crate) fn creation_seconds(metadata: &ObjectMeta) -> i64 {
+    metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second())
+}

@@ -1,0 +1,96 @@
+//! The current route table of a node, and the changes to it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::RouteTable;
+use super::references::References;
+use super::route::{Listener, RouteSet, Source};
+
+/// The maximum number of objects that [`Router::listener_sources`] returns.
+const LISTENER_SOURCES_MAX: usize = 10;
+
+/// Connects the controllers, which write routes, with the proxy, which reads them without a lock.
+#[derive(Default)]
+pub(crate) struct Router {
+    table: ArcSwap<RouteTable>,
+    references: References,
+    listeners: watch::Sender<Vec<Listener>>,
+    state: Mutex<WriterState>,
+}
+
+#[derive(Default)]
+struct WriterState {
+    route_sets: BTreeMap<Source, RouteSet>,
+    are_listeners_paused: bool,
+}
+
+impl Router {
+    pub(crate) fn references(&self) -> &References {
+        &self.references
+    }
+
+    /// Returns the current table. Do not hold it across an await.
+    pub(crate) fn table(&self) -> Guard<Arc<RouteTable>> {
+        self.table.load()
+    }
+
+    /// Returns the ports to bind: sorted, one listener per port, without addresses.
+    pub(crate) fn listeners(&self) -> watch::Receiver<Vec<Listener>> {
+        self.listeners.subscribe()
+    }
+
+    /// Replaces or, for `None`, removes the routes of some objects. Requests see all changes or none.
+    pub(crate) fn update(&self, changes: Vec<(Source, Option<RouteSet>)>) {
+        let mut state = self.state.lock();
+        let mut table = RouteTable::clone(&self.table());
+        for (source, routes) in changes {
+            if let Some(old) = state.route_sets.remove(&source) {
+                table.remove(&source, &old);
+            }
+            if let Some(routes) = routes {
+                table.insert(&source, &routes);
+                state.route_sets.insert(source, routes);
+            }
+        }
+        self.table.store(Arc::new(table));
+        self.references.remove_unused();
+        self.publish_listeners(&state);
+    }
+
+    /// Replaces the routes of one object.
+    pub(crate) fn set_routes(&self, source: Source, routes: RouteSet) {
+        self.update(vec![(source, Some(routes))]);
+    }
+
+    /// Pauses or resumes changes to [`Self::listeners`], so that no port opens on an incomplete table.
+    pub(crate) fn set_listeners_paused(&self, is_paused: bool) {
+        let mut state = self.state.lock();
+        state.are_listeners_paused = is_paused;
+        self.publish_listeners(&state);
+    }
+
+    fn publish_listeners(&self, state: &WriterState) {
+        let listeners = self.table().listeners_to_bind();
+        if !state.are_listeners_paused && *self.listeners.borrow() != listeners {
+            self.listeners.send_replace(listeners);
+        }
+    }
+
+    /// Returns the objects that have routes in the table.
+    pub(crate) fn sources(&self) -> Vec<Source> {
+        self.state.lock().route_sets.keys().cloned().collect()
+    }
+
+    /// Returns the first few objects that need a port.
+    pub(crate) fn listener_sources(&self, port: u16) -> Vec<Source> {
+        let state = self.state.lock();
+        let needs_port = |routes: &RouteSet| routes.listeners.iter().any(|it| it.port == port);
+        let sources = state.route_sets.iter().filter(|(_, routes)| needs_port(routes));
+        sources.map(|(source, _)| source.clone()).take(LISTENER_SOURCES_MAX).collect()
+    }
+}
