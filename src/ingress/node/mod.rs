@@ -1,1 +1,50 @@
-//! The node's ingress controller.
+//! The ingress controller of a node, which fills the route table from API objects and starts the proxy.
+//!
+//! It reads only through informers. On an agent, the watch cache therefore provides the routes, endpoints
+//! and certificates after a restart without a master.
+
+mod classes;
+mod controller;
+mod endpoints;
+mod port_events;
+mod secrets;
+#[cfg(test)]
+mod tests;
+mod translate;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub(crate) use self::classes::{Classes, class_name};
+pub(crate) use self::translate::translate_ingress;
+use super::options::IngressOptions;
+use super::proxy::Proxy;
+use super::table::Router;
+use crate::reconcile::Informers;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// What the ingress needs to know about its node.
+#[derive(Clone)]
+pub(crate) struct NodeContext {
+    pub(crate) node_name: String,
+    pub(crate) node_ip: IpAddr,
+    pub(crate) cluster_domain: String,
+    /// Informers with the node's identity.
+    pub(crate) informers: Informers,
+    pub(crate) clock: SharedClock,
+}
+
+/// Starts the node's ingress. It binds no port until there is a route.
+pub(crate) fn start(context: NodeContext, options: IngressOptions, tasks: &Tasks) -> Proxy {
+    let router = Arc::new(Router::default());
+    endpoints::start(&router, &context, tasks);
+    controller::start(&router, &context, tasks);
+    let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, tasks);
+    let (reporter, group) = (proxy.clone(), tasks.clone());
+    tasks.spawn_loop("ingress port events", RESTART, move || {
+        let bindings = reporter.bindings();
+        port_events::report_bind_errors(bindings, router.clone(), context.clone(), group.clone())
+    });
+    proxy
+}

@@ -1,6 +1,7 @@
 //! Helpers shared by the integration tests.
 
 pub mod api;
+pub mod ingress;
 pub mod lan;
 pub mod node;
 pub mod wait;

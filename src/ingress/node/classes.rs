@@ -1,0 +1,101 @@
+//! Decides which Ingresses belong to the built-in controller.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME, NGINX_CLASS_ANNOTATION};
+use crate::reconcile::Object;
+
+/// The class name in the manifests of ingress-nginx users.
+pub(super) const NGINX_CLASS_NAME: &str = "nginx";
+const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+
+/// The class names that the built-in controller serves.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Classes {
+    names: BTreeSet<String>,
+    serves_without_class: bool,
+}
+
+impl Classes {
+    pub(crate) fn new<'a>(classes: impl IntoIterator<Item = &'a IngressClass>) -> Self {
+        let (ours, others): (Vec<&IngressClass>, Vec<&IngressClass>) =
+            classes.into_iter().partition(|class| {
+                class.spec.as_ref().and_then(|it| it.controller.as_deref()) == Some(CONTROLLER_NAME)
+            });
+        // `--disable ingress` deletes this class, and must also disable the classes that users added.
+        let Some(built_in) = ours.iter().find(|class| class.name() == CLASS_NAME) else {
+            return Self::default();
+        };
+        let mut names: BTreeSet<String> = ours.iter().map(|it| it.name().to_owned()).collect();
+        if built_in.annotation(NGINX_CLASS_ANNOTATION) != Some("false")
+            && !others.iter().any(|class| class.name() == NGINX_CLASS_NAME)
+        {
+            names.insert(NGINX_CLASS_NAME.to_owned());
+        }
+        let has_default = |classes: &[&IngressClass]| {
+            classes.iter().any(|class| class.annotation(DEFAULT_CLASS_ANNOTATION) == Some("true"))
+        };
+        Self { names, serves_without_class: has_default(&ours) && !has_default(&others) }
+    }
+
+    /// Whether the built-in class exists. Without it, nodes serve nothing.
+    pub(crate) fn is_enabled(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    pub(crate) fn serves(&self, ingress: &Ingress) -> bool {
+        class_name(ingress).map_or(self.serves_without_class, |name| self.names.contains(name))
+    }
+}
+
+/// Returns the class that an Ingress names, in its spec or in the deprecated annotation.
+pub(crate) fn class_name(ingress: &Ingress) -> Option<&str> {
+    let field = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_deref());
+    field.or_else(|| ingress.annotation(LEGACY_CLASS_ANNOTATION)).filter(|name| !name.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn class(name: &str, controller: &str, annotations: Value) -> IngressClass {
+        let metadata = json!({"name": name, "annotations": annotations});
+        IngressClass::from_value(json!({"metadata": metadata, "spec": {"controller": controller}}))
+            .unwrap()
+    }
+
+    /// Returns which of some class names are served. "" is an Ingress without a class.
+    fn served_names(classes: &[&IngressClass]) -> Vec<&'static str> {
+        let classes = Classes::new(classes.iter().copied());
+        let is_served = |name: &&str| {
+            let by_field = json!({"metadata": {}, "spec": {"ingressClassName": name}});
+            let by_annotation =
+                json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: name}}});
+            let [first, second] = [by_field, by_annotation]
+                .map(|ingress| classes.serves(&Ingress::from_value(ingress).unwrap()));
+            assert_eq!(first, second, "{name}");
+            first
+        };
+        ["", "clusterd", "internal", "nginx", "traefik"].into_iter().filter(is_served).collect()
+    }
+
+    #[test]
+    fn only_our_classes_and_an_unclaimed_nginx_are_served() {
+        let default = || json!({DEFAULT_CLASS_ANNOTATION: "true"});
+        let ours = class("clusterd", CONTROLLER_NAME, default());
+        let upgraded = class("clusterd", CONTROLLER_NAME, json!({NGINX_CLASS_ANNOTATION: "false"}));
+        let internal = class("internal", CONTROLLER_NAME, json!({}));
+        let nginx = class("nginx", "k8s.io/ingress-nginx", json!({}));
+        let traefik = class("traefik", "traefik.io/ingress-controller", default());
+        assert_eq!(served_names(&[&ours]), ["", "clusterd", "nginx"]);
+        assert_eq!(served_names(&[&ours, &internal, &nginx]), ["", "clusterd", "internal"]);
+        assert_eq!(served_names(&[&ours, &traefik]), ["clusterd", "nginx"]);
+        assert_eq!(served_names(&[&upgraded]), ["clusterd"]);
+        assert_eq!(served_names(&[&internal, &traefik]), [""; 0]);
+    }
+}

@@ -1,0 +1,193 @@
+//! The node's control loop: decides whether the node serves, and keeps the routes of Ingresses current.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::NodeContext;
+use super::classes::Classes;
+use super::secrets::SecretWatches;
+use super::translate::{INGRESS_KIND, translate_ingress};
+use crate::ingress::gateway;
+use crate::ingress::table::{RouteSet, Router, Source};
+use crate::object::ingress::{ServingNodes, serving_label};
+use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// How long a node that starts to serve waits for its Secrets before it opens the ports. It is longer than
+/// the time after which an agent without a master uses its watch cache.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What has changed since the controller last looked.
+#[derive(Default)]
+struct PendingChanges {
+    ingresses: Mutex<BTreeSet<ObjectKey>>,
+    ingress_changed: Notify,
+    classes_or_nodes_changed: Notify,
+}
+
+struct Controller {
+    context: NodeContext,
+    router: Arc<Router>,
+    tasks: Tasks,
+    ingresses: Informer<Ingress>,
+    classes: Informer<IngressClass>,
+    nodes: Informer<Node>,
+    pending: Arc<PendingChanges>,
+}
+
+/// Starts the controller, which fills `router` while this node serves.
+pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) {
+    let controller = Arc::new(Controller {
+        context: context.clone(),
+        router: router.clone(),
+        tasks: tasks.clone(),
+        // A master of an older release does not let nodes read these.
+        ingresses: context.informers.optional(),
+        classes: context.informers.optional(),
+        nodes: context.informers.of(),
+        pending: Arc::default(),
+    });
+    tasks.spawn_loop("ingress routes", RESTART, move || controller.clone().run());
+}
+
+/// Whether two versions of an Ingress translate to the same routes. A new status does not matter.
+fn has_same_routes(old: &Ingress, new: &Ingress) -> bool {
+    old.uid() == new.uid()
+        && old.spec == new.spec
+        && old.metadata.annotations == new.metadata.annotations
+}
+
+impl Controller {
+    async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        let _subscriptions = self.subscribe_to_classes_and_nodes();
+        self.classes.synced().await;
+        self.nodes.synced().await;
+        self.ingresses.synced().await;
+        self.context.informers.of::<Service>().synced().await;
+        self.context.informers.of::<EndpointSlice>().synced().await;
+        loop {
+            if let Some(classes) = self.served_classes() {
+                self.serve(classes).await?;
+            }
+            let sources = self.router.sources().into_iter();
+            self.router.update(sources.map(|source| (source, None)).collect());
+            self.pending.classes_or_nodes_changed.notified().await;
+        }
+    }
+
+    /// Returns the classes to serve, or `None` if this node does not serve.
+    fn served_classes(&self) -> Option<Classes> {
+        let classes = Classes::new(self.classes.list("").iter().map(Arc::as_ref));
+        let node = self.nodes.get("", &self.context.node_name)?;
+        let is_serving = ServingNodes::new(&self.nodes.list("")).contains(&node);
+        (is_serving && classes.is_enabled()).then_some(classes)
+    }
+
+    /// Serves until this node is no longer one of the serving nodes.
+    async fn serve(self: &Arc<Self>, mut classes: Classes) -> anyhow::Result<()> {
+        let tasks = self.tasks.child();
+        let _stop_tasks = tasks.stop_token().drop_guard();
+        let mut secrets = SecretWatches::new(self.context.informers.client(), &tasks);
+        let references = self.router.references();
+        self.router.set_listeners_paused(true);
+        gateway::start_node(self.router.clone(), &self.context, &tasks);
+        let _subscription = self.subscribe_to_ingresses();
+        self.mark_all_ingresses();
+        self.apply_ingress_changes(&classes).await?;
+        secrets.sync(references);
+        tokio::time::timeout(SECRETS_TIMEOUT, secrets.loaded()).await.ok();
+        self.router.set_listeners_paused(false);
+        loop {
+            tokio::select! {
+                () = self.pending.ingress_changed.notified() => {
+                    self.apply_ingress_changes(&classes).await?;
+                }
+                () = references.secrets_changed() => secrets.sync(references),
+                () = self.pending.classes_or_nodes_changed.notified() => {
+                    let Some(current) = self.served_classes() else { break };
+                    if current != classes {
+                        classes = current;
+                        self.mark_all_ingresses();
+                    }
+                }
+            }
+        }
+        tasks.shutdown().await;
+        Ok(())
+    }
+
+    fn subscribe_to_classes_and_nodes(&self) -> [Subscription; 2] {
+        let (on_class, on_node) = (self.pending.clone(), self.pending.clone());
+        [
+            self.classes.subscribe(move |_| on_class.classes_or_nodes_changed.notify_one()),
+            self.nodes.subscribe(move |event| {
+                let label = |node: &Arc<Node>| serving_label(node);
+                if event.old.map(label) != event.new.map(label) {
+                    on_node.classes_or_nodes_changed.notify_one();
+                }
+            }),
+        ]
+    }
+
+    fn subscribe_to_ingresses(&self) -> Subscription {
+        let pending = self.pending.clone();
+        self.ingresses.subscribe(move |event| {
+            if !event.old.zip(event.new).is_some_and(|(old, new)| has_same_routes(old, new)) {
+                pending.ingresses.lock().extend(event.newest().map(|ingress| ingress.key()));
+                pending.ingress_changed.notify_one();
+            }
+        })
+    }
+
+    /// Marks every Ingress that exists or still has routes as changed.
+    fn mark_all_ingresses(&self) {
+        let mut keys = self.ingresses.keys();
+        let routed = self.router.sources().into_iter().filter(|it| it.kind == INGRESS_KIND);
+        keys.extend(routed.map(|source| ObjectKey::new(&*source.namespace, &*source.name)));
+        self.pending.ingresses.lock().extend(keys);
+        self.pending.ingress_changed.notify_one();
+    }
+
+    async fn apply_ingress_changes(self: &Arc<Self>, classes: &Classes) -> anyhow::Result<()> {
+        let keys = std::mem::take(&mut *self.pending.ingresses.lock());
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let (controller, classes) = (self.clone(), classes.clone());
+        // Compiling regular expressions can take long.
+        let apply = move || {
+            let changes = keys.iter().filter_map(|key| controller.plan_change(key, &classes));
+            controller.router.update(changes.collect());
+        };
+        Ok(tokio::task::spawn_blocking(apply).await?)
+    }
+
+    /// Returns the table's change for one Ingress, or `None` to keep its current routes.
+    fn plan_change(
+        &self,
+        key: &ObjectKey,
+        classes: &Classes,
+    ) -> Option<(Source, Option<RouteSet>)> {
+        let source = Source::new(INGRESS_KIND, &key.namespace, &key.name);
+        let Some(ingress) = self.ingresses.get_by_key(key).filter(|it| classes.serves(it)) else {
+            return Some((source, None));
+        };
+        let translate = || translate_ingress(&ingress, self.router.references());
+        match catch_unwind(AssertUnwindSafe(translate)) {
+            Ok(translation) => Some((source, Some(translation.routes))),
+            Err(_) => {
+                tracing::error!(ingress = %key, "panicked while translating an Ingress; skipping it");
+                None
+            }
+        }
+    }
+}

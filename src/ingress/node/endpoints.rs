@@ -1,0 +1,233 @@
+//! Keeps the endpoints of the routes' backends current, from Services and EndpointSlices.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::NodeContext;
+use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
+use crate::reconcile::informer::{IndexBy, Subscription};
+use crate::reconcile::{Informer, Object};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// The interval at which the names of ExternalName Services are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of concurrent name lookups. Each occupies a blocking thread.
+const LOOKUPS_MAX: usize = 4;
+
+static BY_SERVICE: IndexBy<EndpointSlice> =
+    IndexBy(|slice| service_of_slice(slice).iter().map(ToString::to_string).collect());
+
+fn service_of_slice(slice: &EndpointSlice) -> Option<ObjectName> {
+    Some(ObjectName::new(slice.namespace(), slice.label(SERVICE_NAME_LABEL)?))
+}
+
+/// Makes the backends of `router` follow the cluster's Services, until `tasks` stops.
+pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) {
+    let resolver = Arc::new(EndpointResolver {
+        services: context.informers.of(),
+        slices: context.informers.of(),
+        index: Once::new(),
+        service_suffix: format!(".svc.{}", context.cluster_domain),
+        external_names: Mutex::default(),
+        name_added: Notify::new(),
+    });
+    let lookup = resolver.clone();
+    let lookup = move |service: &ObjectName, port: &ServicePort| lookup.endpoints(service, port);
+    router.references().set_endpoint_lookup(Box::new(lookup));
+    let (subscriptions, router) = (resolver.subscribe(router), router.clone());
+    tasks.spawn_loop("ingress endpoints", RESTART, move || {
+        let _owned_by_task = &subscriptions;
+        resolver.clone().resolve_external_names(router.clone())
+    });
+}
+
+struct EndpointResolver {
+    services: Informer<core::Service>,
+    slices: Informer<EndpointSlice>,
+    /// Adds the index of `slices` when the first backend needs it.
+    index: Once,
+    service_suffix: String,
+    /// The addresses of the external names that backends use.
+    external_names: Mutex<BTreeMap<String, Vec<IpAddr>>>,
+    name_added: Notify,
+}
+
+impl EndpointResolver {
+    fn subscribe(&self, router: &Arc<Router>) -> [Subscription; 2] {
+        let (on_service, on_slice) = (router.clone(), router.clone());
+        [
+            self.services.subscribe(move |event| {
+                if let Some(service) = event.newest() {
+                    let name = ObjectName::new(service.namespace(), service.name());
+                    on_service.references().update_endpoints(&name);
+                }
+            }),
+            self.slices.subscribe(move |event| {
+                let names = event.old_and_new().filter_map(|slice| service_of_slice(slice));
+                let mut names: Vec<ObjectName> = names.collect();
+                names.dedup();
+                names.iter().for_each(|name| on_slice.references().update_endpoints(name));
+            }),
+        ]
+    }
+
+    fn endpoints(&self, name: &ObjectName, port: &ServicePort) -> Endpoints {
+        let service = self.services.get(&name.namespace, &name.name);
+        let Some(spec) = service.as_ref().and_then(|service| service.spec.as_ref()) else {
+            return Endpoints::default();
+        };
+        if spec.type_.as_deref() == Some("ExternalName") {
+            return self.external_endpoints(spec, port).unwrap_or_default();
+        }
+        let Some(port) = find_port(spec, port) else { return Endpoints::default() };
+        self.index.call_once(|| self.slices.add_index(&BY_SERVICE));
+        let slices = self.slices.by_index(&BY_SERVICE, &name.to_string());
+        Endpoints {
+            service_exists: true,
+            addresses: usable_addresses(&slices, port.name.as_deref().unwrap_or_default()),
+            cluster_address: cluster_ip(spec).zip(port.port.try_into().ok()).map(SocketAddr::from),
+            app_protocol: port.app_protocol.clone(),
+            external_name: None,
+        }
+    }
+
+    /// An ExternalName Service need not declare a port that a route gives by number.
+    fn external_endpoints(
+        &self,
+        spec: &core::ServiceSpec,
+        port: &ServicePort,
+    ) -> Option<Endpoints> {
+        let declared = find_port(spec, port);
+        let number: u16 = match (declared, port) {
+            (Some(declared), _) => match declared.target_port {
+                Some(IntOrString::Int(target)) if target > 0 => target.try_into().ok()?,
+                _ => declared.port.try_into().ok()?,
+            },
+            (None, ServicePort::Number(number)) => *number,
+            (None, ServicePort::Name(_)) => return None,
+        };
+        let name = spec.external_name.as_deref()?;
+        let mut names = self.external_names.lock();
+        let addresses = names.entry(name.to_owned()).or_insert_with(|| {
+            self.name_added.notify_one();
+            Vec::new()
+        });
+        Some(Endpoints {
+            service_exists: true,
+            addresses: addresses.iter().map(|ip| SocketAddr::new(*ip, number)).collect(),
+            cluster_address: None,
+            app_protocol: declared.and_then(|port| port.app_protocol.clone()),
+            external_name: Some(name.trim_end_matches('.').to_owned()),
+        })
+    }
+
+    /// Resolves the external names in use, at intervals. It is idle while there are none.
+    async fn resolve_external_names(self: Arc<Self>, router: Arc<Router>) -> anyhow::Result<()> {
+        loop {
+            let has_names = !self.external_names.lock().is_empty();
+            tokio::select! {
+                () = self.name_added.notified() => {}
+                () = tokio::time::sleep(RESOLVE_INTERVAL), if has_names => {}
+            }
+            let users = self.services_by_external_name(&router);
+            self.external_names.lock().retain(|name, _| users.contains_key(name));
+            let lookups = futures::stream::iter(users).map(|(name, services)| {
+                let resolver = self.clone();
+                async move { (resolver.resolve(&name).await, name, services) }
+            });
+            let mut results = lookups.buffer_unordered(LOOKUPS_MAX);
+            while let Some((addresses, name, services)) = results.next().await {
+                // The last addresses stay in use while a name cannot be resolved.
+                let Some(addresses) = addresses else { continue };
+                self.external_names.lock().insert(name, addresses);
+                services.iter().for_each(|service| router.references().update_endpoints(service));
+            }
+        }
+    }
+
+    fn services_by_external_name(&self, router: &Router) -> BTreeMap<String, Vec<ObjectName>> {
+        let mut users: BTreeMap<String, Vec<ObjectName>> = BTreeMap::new();
+        for backend in router.references().backends() {
+            let service = self.services.get(&backend.service.namespace, &backend.service.name);
+            if let Some(name) = service.and_then(|it| it.spec.as_ref()?.external_name.clone()) {
+                users.entry(name).or_default().push(backend.service.clone());
+            }
+        }
+        users
+    }
+
+    async fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
+        // The host's resolver does not know the cluster's domain.
+        let relative = name.trim_end_matches('.');
+        let service = relative.strip_suffix(&self.service_suffix).or(relative.strip_suffix(".svc"));
+        if let Some((service, namespace)) = service.and_then(|it| it.split_once('.')) {
+            let service = self.services.get(namespace, service);
+            return Some(
+                service.and_then(|it| cluster_ip(it.spec.as_ref()?)).into_iter().collect(),
+            );
+        }
+        let found = tokio::net::lookup_host((name, 0)).await;
+        let found = found.inspect_err(|error| {
+            tracing::debug!(name, %error, "failed to resolve the name of an ExternalName Service");
+        });
+        let mut addresses: Vec<IpAddr> =
+            found.ok()?.map(|address| address.ip()).filter(is_allowed_external_address).collect();
+        addresses.sort();
+        addresses.dedup();
+        Some(addresses)
+    }
+}
+
+/// The proxy runs in the host's network, so an ExternalName must not reach the addresses that an
+/// EndpointSlice may not have: loopback, and link-local ones such as a cloud's metadata service.
+pub(super) fn is_allowed_external_address(address: &IpAddr) -> bool {
+    let IpAddr::V4(ip) = address else { return false };
+    !(ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast())
+}
+
+fn cluster_ip(spec: &core::ServiceSpec) -> Option<IpAddr> {
+    spec.cluster_ip.as_deref()?.parse().ok()
+}
+
+fn find_port<'a>(spec: &'a core::ServiceSpec, port: &ServicePort) -> Option<&'a core::ServicePort> {
+    let ports = spec.ports.iter().flatten();
+    let mut ports = ports.filter(|it| it.protocol.as_deref().is_none_or(|it| it == "TCP"));
+    ports.find(|candidate| match port {
+        ServicePort::Number(number) => candidate.port == i32::from(*number),
+        ServicePort::Name(name) => candidate.name.as_deref() == Some(&**name),
+    })
+}
+
+/// Returns the ready endpoints of a port or, if there are none, the terminating ones that still serve.
+fn usable_addresses(slices: &[Arc<EndpointSlice>], port_name: &str) -> Vec<SocketAddr> {
+    let (mut ready, mut terminating) = (Vec::new(), Vec::new());
+    for slice in slices {
+        let mut ports = slice.ports.iter().flatten();
+        let port = ports.find(|port| port.name.as_deref().unwrap_or_default() == port_name);
+        let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
+        for endpoint in slice.endpoints.iter().flatten() {
+            let ip = endpoint.addresses.first().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
+            let Some(address) = ip.map(|ip| SocketAddr::from((ip, port))) else { continue };
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            if conditions.ready != Some(false) {
+                ready.push(address);
+            } else if conditions.terminating == Some(true) && conditions.serving != Some(false) {
+                terminating.push(address);
+            }
+        }
+    }
+    let mut addresses = if ready.is_empty() { terminating } else { ready };
+    addresses.sort();
+    addresses.dedup();
+    addresses
+}

@@ -1,0 +1,173 @@
+//! Tests of the node's controller against a fake API server.
+
+use std::time::Duration;
+
+use http::{HeaderMap, Method};
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::client::fake::FakeServer;
+use crate::ingress::table::{Endpoints, Listener, Route, RouteRequest};
+use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
+use crate::reconcile::Object;
+use crate::stdx::clock::SystemClock;
+
+struct Fixture {
+    server: FakeServer,
+    router: Arc<Router>,
+    tasks: Tasks,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let (clock, tasks) = (SystemClock::shared(), Tasks::new());
+        let (server, router) = (FakeServer::new(clock.clone()), Arc::new(Router::default()));
+        server.put(&Node::gvr(), json!({"metadata": {"name": "node"}}));
+        let class =
+            json!({"metadata": {"name": CLASS_NAME}, "spec": {"controller": CONTROLLER_NAME}});
+        server.put(&IngressClass::gvr(), class);
+        let context = NodeContext {
+            node_name: "node".to_owned(),
+            node_ip: [192, 0, 2, 1].into(),
+            cluster_domain: "cluster.local".to_owned(),
+            informers: Informers::new(server.client(), &tasks),
+            clock,
+        };
+        endpoints::start(&router, &context, &tasks);
+        controller::start(&router, &context, &tasks);
+        Self { server, router, tasks }
+    }
+
+    fn put<T: Object>(&self, name: &str, mut object: Value) {
+        object["metadata"]["name"] = name.into();
+        object["metadata"]["namespace"] = "default".into();
+        self.server.put(&T::gvr(), object);
+    }
+
+    fn find(&self, host: &str, path: &str) -> Option<(Arc<Route>, Option<Arc<Route>>)> {
+        let (listener, method, headers) = (Listener::HTTP, &Method::GET, &HeaderMap::new());
+        let request = RouteRequest { listener, host, path, query: None, method, headers };
+        self.router.table().find(&request).map(|it| (it.route.clone(), it.canary.cloned()))
+    }
+
+    /// Returns the name of the Service that gets a request, or "".
+    fn service(&self, host: &str, path: &str) -> String {
+        let backend = self.find(host, path).and_then(|it| it.0.choose_backend()?.backend.clone());
+        backend.map(|backend| backend.service.name.to_string()).unwrap_or_default()
+    }
+
+    fn endpoints(&self, host: &str) -> Option<Arc<Endpoints>> {
+        let backend = self.find(host, "/")?.0.choose_backend()?.backend.clone()?;
+        Some(Arc::clone(&backend.endpoints()))
+    }
+
+    async fn wait_for_addresses(&self, host: &str, expected: &[&str]) {
+        let expected: Vec<std::net::SocketAddr> =
+            expected.iter().map(|address| address.parse().unwrap()).collect();
+        wait_until(|| self.endpoints(host).is_some_and(|it| it.addresses == expected)).await;
+    }
+}
+
+async fn wait_until(is_met: impl Fn() -> bool) {
+    let poll = async {
+        while !is_met() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), poll).await.expect("the condition is met");
+}
+
+fn backend(service: &str) -> Value {
+    json!({"service": {"name": service, "port": {"number": 80}}})
+}
+
+fn ingress(host: &str, path: &str, service: &str) -> Value {
+    let paths = json!([{"path": path, "pathType": "Prefix", "backend": backend(service)}]);
+    let rules = json!([{"host": host, "http": {"paths": paths}}]);
+    json!({"spec": {"ingressClassName": CLASS_NAME, "rules": rules}})
+}
+
+#[tokio::test]
+async fn endpoints_change_without_a_new_route() {
+    let node = Fixture::start();
+    node.put::<Ingress>("web", ingress("web", "/", "web"));
+    wait_until(|| node.endpoints("web").is_some_and(|it| !it.service_exists)).await;
+    let route = node.find("web", "/").unwrap().0;
+    let ports =
+        json!([{"name": "dns", "port": 80, "protocol": "UDP"}, {"name": "http", "port": 80}]);
+    node.put::<Service>("web", json!({"spec": {"clusterIP": "10.43.0.9", "ports": ports}}));
+    let put_slice = |is_first_ready: bool| {
+        let endpoint = |ip: &str, conditions| json!({"addresses": [ip], "conditions": conditions});
+        let endpoints = [
+            endpoint("10.42.0.1", json!({"ready": is_first_ready})),
+            endpoint("10.42.0.2", json!({"ready": false, "serving": true, "terminating": true})),
+            endpoint("10.42.0.3", json!({"ready": false, "serving": false, "terminating": true})),
+        ];
+        let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4", "endpoints": endpoints,
+            "ports": [{"name": "dns", "port": 53}, {"name": "http", "port": 8080}]});
+        node.put::<EndpointSlice>("web-1", slice);
+    };
+    put_slice(true);
+    node.wait_for_addresses("web", &["10.42.0.1:8080"]).await;
+    put_slice(false);
+    node.wait_for_addresses("web", &["10.42.0.2:8080"]).await;
+    assert!(Arc::ptr_eq(&route, &node.find("web", "/").unwrap().0));
+
+    let external_name = |name| json!({"spec": {"type": "ExternalName", "externalName": name}});
+    node.put::<Ingress>("alias", ingress("alias", "/", "alias"));
+    node.put::<Service>("alias", external_name("web.default.svc.cluster.local"));
+    node.wait_for_addresses("alias", &["10.43.0.9:80"]).await;
+    node.tasks.shutdown().await;
+}
+
+#[test]
+fn external_names_may_not_resolve_to_the_host() {
+    for (ip, expected) in
+        [("192.0.2.1", true), ("127.0.0.2", false), ("169.254.0.1", false), ("0.0.0.0", false)]
+    {
+        assert_eq!(endpoints::is_allowed_external_address(&ip.parse().unwrap()), expected, "{ip}");
+    }
+}
+
+#[tokio::test]
+async fn default_backends_and_canaries_do_not_take_other_requests() {
+    let node = Fixture::start();
+    let mut with_rules = ingress("a", "/api", "api");
+    with_rules["spec"]["defaultBackend"] = backend("default-of-a");
+    node.put::<Ingress>("a", with_rules);
+    wait_until(|| node.service("other", "/") == "default-of-a").await;
+    let mut canary = ingress("a", "/api/", "canary");
+    canary["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/canary": "true",
+        "nginx.ingress.kubernetes.io/canary-weight": "50"});
+    node.put::<Ingress>("canary", canary);
+    let spec = json!({"ingressClassName": CLASS_NAME, "defaultBackend": backend("default")});
+    node.put::<Ingress>("without-rules", json!({"spec": spec}));
+    wait_until(|| node.service("other", "/") == "default").await;
+    assert_eq!([node.service("a", "/api"), node.service("a", "/")], ["api", "default-of-a"]);
+    assert_eq!(&*node.find("a", "/api").unwrap().1.unwrap().source.name, "canary");
+    assert!(node.find("a", "/").unwrap().1.is_none());
+    node.tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_secret_is_loaded_only_while_a_served_ingress_names_it() {
+    let node = Fixture::start();
+    let mut web = ingress("web", "/", "web");
+    web["spec"]["tls"] = json!([{"secretName": "tls"}]);
+    node.put::<Ingress>("web", web.clone());
+    wait_until(|| node.router.table().has_tls_host("web")).await;
+    let loaded = || node.router.references().secrets().first()?.data()?.get("key").cloned();
+    for (encoded, value) in [("YQ==", b"a"), ("Yg==", b"b")] {
+        node.put::<Secret>("tls", json!({"data": {"key": encoded}}));
+        wait_until(|| loaded() == Some(value.to_vec())).await;
+    }
+    web["spec"]["ingressClassName"] = "traefik".into();
+    node.put::<Ingress>("web", web);
+    wait_until(|| node.router.references().secrets().is_empty()).await;
+    wait_until(|| node.router.listeners().borrow().is_empty()).await;
+    node.tasks.shutdown().await;
+}
