@@ -1,1 +1,316 @@
-//! Route filters and ingress-nginx annotations.
+//! What a route does besides forwarding: access control, limits, redirects, rewrites, headers and affinity.
+//!
+//! [`parse_annotations`] builds [`Filters`] from ingress-nginx's annotations, and [`Filters::new`] from the
+//! filters of Gateway API. The proxy enforces [`RouteSettings`] itself, and calls [`Filters::on_request`]
+//! only for a route that has rules.
+
+mod access;
+mod affinity;
+mod annotations;
+mod basic_auth;
+mod canary;
+mod cors;
+mod external_auth;
+mod headers;
+mod password_hash;
+mod rate_limit;
+mod redirect;
+mod response_rewrite;
+mod rewrite;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+
+use self::access::AccessControl;
+use self::affinity::{CookieAffinity, Session};
+pub(crate) use self::annotations::{ParsedAnnotations, auth_secret_name, parse_annotations};
+use self::basic_auth::HashPermits;
+use self::canary::Canary;
+pub(crate) use self::cors::Cors;
+use self::external_auth::AuthClient;
+pub(crate) use self::headers::HeaderModifier;
+use self::rate_limit::{ClientCounters, ConnectionPermit, RateLimit};
+use self::redirect::TemplateRedirect;
+pub(crate) use self::redirect::{Redirect, redirect_to_https};
+use self::response_rewrite::{LocationRewrite, ResponseRewrite};
+use self::rewrite::TemplateRewrite;
+pub(crate) use self::rewrite::{PathModifier, UrlRewrite};
+use self::variables::Template;
+
+/// The protocol between the proxy and a backend. A backend's certificate is not verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum BackendProtocol {
+    Http,
+    Https,
+    /// HTTP/2 without TLS.
+    Grpc,
+    /// HTTP/2 over TLS.
+    Grpcs,
+}
+
+/// When a request without TLS is redirected to HTTPS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HttpsRedirect {
+    #[default]
+    Never,
+    /// If TLS is configured for the request's host.
+    IfCertificate,
+    Always,
+}
+
+/// The values that the proxy enforces itself. `None` selects the proxy's default.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct RouteSettings {
+    pub(crate) protocol: Option<BackendProtocol>,
+    pub(crate) https_redirect: HttpsRedirect,
+    pub(crate) body_bytes_max: Option<u64>,
+    pub(crate) connect_timeout: Option<Duration>,
+    /// The longest pause between two writes to the backend.
+    pub(crate) send_timeout: Option<Duration>,
+    /// The longest pause between two reads from the backend.
+    pub(crate) read_timeout: Option<Duration>,
+    pub(crate) request_timeout: Option<Duration>,
+    /// How many endpoints a request may be sent to.
+    pub(crate) tries: Option<u8>,
+    /// Whether requests go to the Service's cluster IP instead of its endpoints.
+    pub(crate) use_cluster_address: bool,
+    pub(crate) skip_access_log: bool,
+}
+
+/// What the proxy knows about a request besides its head.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestInfo<'a> {
+    /// The client's address, after the PROXY protocol and trusted forwarded headers.
+    pub(crate) client: IpAddr,
+    /// Whether the client used TLS, to this node or to a trusted proxy.
+    pub(crate) https: bool,
+    /// In lower case and without a port.
+    pub(crate) host: &'a str,
+    /// The listener's port.
+    pub(crate) port: u16,
+    /// The port for redirects to HTTPS.
+    pub(crate) https_port: u16,
+}
+
+impl RequestInfo<'_> {
+    fn scheme(&self) -> &'static str {
+        if self.https { "https" } else { "http" }
+    }
+}
+
+/// The state that all routes of a node share. It outlives changes of the routes.
+pub(crate) struct FilterState {
+    counters: Arc<ClientCounters>,
+    hash_permits: HashPermits,
+    auth_client: AuthClient,
+}
+
+impl FilterState {
+    pub(crate) fn new(cluster_domain: &str) -> Self {
+        Self {
+            counters: Arc::default(),
+            hash_permits: HashPermits::default(),
+            auth_client: AuthClient::new(cluster_domain),
+        }
+    }
+}
+
+/// One step in the handling of a request and its response.
+#[derive(Clone, Debug)]
+pub(crate) enum FilterRule {
+    RequestHeaders(HeaderModifier),
+    ResponseHeaders(HeaderModifier),
+    Redirect(Redirect),
+    Rewrite(UrlRewrite),
+    Cors(Cors),
+    /// Answers every request with this status.
+    Respond(StatusCode),
+    TemplateRedirect(Arc<TemplateRedirect>),
+    TemplateRewrite(Arc<TemplateRewrite>),
+    ResponseRewrite(Arc<ResponseRewrite>),
+    RateLimit(Arc<RateLimit>),
+    Access(Arc<AccessControl>),
+    CookieAffinity(Arc<CookieAffinity>),
+    /// Sends requests with the same value to the same endpoint.
+    HashBy(Template),
+}
+
+/// The settings and rules of a route or of one of its backends.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Filters {
+    pub(crate) settings: RouteSettings,
+    rules: Option<Arc<[FilterRule]>>,
+    canary: Option<Arc<Canary>>,
+}
+
+impl Filters {
+    /// The rules are applied in order.
+    pub(crate) fn new(settings: RouteSettings, rules: Vec<FilterRule>) -> Self {
+        Self { settings, rules: (!rules.is_empty()).then(|| rules.into()), canary: None }
+    }
+
+    /// Whether [`Self::on_request`] has anything to do.
+    pub(crate) fn has_rules(&self) -> bool {
+        self.rules.is_some()
+    }
+
+    /// Whether the route only takes a share of another route's requests.
+    pub(crate) fn is_canary(&self) -> bool {
+        self.canary.is_some()
+    }
+
+    /// Whether this canary route takes the request. `exchange` comes from the main route's filters.
+    pub(crate) fn selects_canary(
+        &self,
+        headers: &HeaderMap,
+        exchange: Option<&mut Exchange>,
+    ) -> bool {
+        let Some(canary) = &self.canary else { return false };
+        match exchange {
+            Some(exchange) => canary.selects(headers, &mut exchange.0.session),
+            None => canary.selects(headers, &mut None),
+        }
+    }
+
+    /// Applies the rules to a request whose path is normalized and whose Host and forwarded headers are set.
+    /// An error is the complete response for the client.
+    pub(crate) async fn on_request(
+        &self,
+        state: &FilterState,
+        request: &mut Parts,
+        info: &RequestInfo<'_>,
+    ) -> Result<Exchange, Response<Bytes>> {
+        let rules = self.rules.clone();
+        let mut exchange = Exchange(Box::new(ExchangeState { rules, ..ExchangeState::default() }));
+        for rule in self.rules.as_deref().unwrap_or_default() {
+            if let Err(mut response) = exchange.0.apply(rule, state, request, info).await {
+                exchange.on_response(response.status(), response.headers_mut(), None);
+                return Err(response);
+            }
+        }
+        Ok(exchange)
+    }
+}
+
+/// What the rules remember between a request and its response. It counts as a connection of the client
+/// until it is dropped.
+pub(crate) struct Exchange(Box<ExchangeState>);
+
+#[derive(Default)]
+struct ExchangeState {
+    rules: Option<Arc<[FilterRule]>>,
+    cors_headers: HeaderMap,
+    auth_cookies: Vec<HeaderValue>,
+    location_rewrite: Option<LocationRewrite>,
+    session: Option<Session>,
+    hash_key: Option<u64>,
+    connection: Option<ConnectionPermit>,
+}
+
+impl ExchangeState {
+    async fn apply(
+        &mut self,
+        rule: &FilterRule,
+        state: &FilterState,
+        request: &mut Parts,
+        info: &RequestInfo<'_>,
+    ) -> Result<(), Response<Bytes>> {
+        match rule {
+            FilterRule::RequestHeaders(modifier) => modifier.apply(&mut request.headers),
+            FilterRule::ResponseHeaders(_) => {}
+            FilterRule::Redirect(redirect) => return Err(redirect.respond(request, info)),
+            FilterRule::Rewrite(rewrite) => rewrite.apply(request).map_err(error_response)?,
+            FilterRule::Cors(cors) => {
+                self.cors_headers = cors.response_headers(request);
+                if cors.answers(request) {
+                    return Err(empty_response(StatusCode::NO_CONTENT));
+                }
+            }
+            FilterRule::Respond(status) => return Err(error_response(*status)),
+            FilterRule::TemplateRedirect(redirect) => return Err(redirect.respond(request, info)),
+            FilterRule::TemplateRewrite(rewrite) => {
+                rewrite.apply(request, info).map_err(error_response)?;
+            }
+            FilterRule::ResponseRewrite(rewrite) => {
+                self.location_rewrite = rewrite.location_rewrite(request, info);
+            }
+            FilterRule::RateLimit(limit) => {
+                let admitted = limit.admit(&state.counters, info.client);
+                self.connection = admitted.map_err(error_response)?;
+            }
+            FilterRule::Access(access) => {
+                access.check(state, request, info, &mut self.auth_cookies).await?;
+            }
+            FilterRule::CookieAffinity(affinity) => {
+                self.session = Some(Session::new(affinity.clone(), &request.headers, info.https));
+            }
+            FilterRule::HashBy(key) => {
+                let key = key.expand(request, info, &[]);
+                self.hash_key = Some(affinity::stable_hash(key.as_bytes()));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Exchange {
+    /// The index of the endpoint to try first, or `None` to balance as usual.
+    pub(crate) fn preferred_endpoint(&self, ready: &[SocketAddr]) -> Option<usize> {
+        match &self.0.session {
+            Some(session) => session.preferred_endpoint(ready),
+            None => affinity::endpoint_for_key(self.0.hash_key?, ready),
+        }
+    }
+
+    /// Applies the rules to a response. `endpoint` is the one that answered, or `None` if the proxy did.
+    pub(crate) fn on_response(
+        &self,
+        status: StatusCode,
+        headers: &mut HeaderMap,
+        endpoint: Option<SocketAddr>,
+    ) {
+        let state = &*self.0;
+        let mut auth_cookies: &[HeaderValue] = &[];
+        for rule in state.rules.as_deref().unwrap_or_default() {
+            match rule {
+                FilterRule::ResponseHeaders(modifier) => modifier.apply(headers),
+                FilterRule::Cors(cors) => cors.apply(&state.cors_headers, headers),
+                FilterRule::ResponseRewrite(rewrite) if endpoint.is_some() => {
+                    rewrite.apply(state.location_rewrite.as_ref(), headers);
+                }
+                FilterRule::Access(access) if access.forwards_cookies(status) => {
+                    auth_cookies = &state.auth_cookies;
+                }
+                _ => {}
+            }
+        }
+        let session = state.session.as_ref().zip(endpoint);
+        let session_cookie = session.and_then(|(session, endpoint)| session.cookie(endpoint));
+        for cookie in auth_cookies.iter().cloned().chain(session_cookie) {
+            headers.append(SET_COOKIE, cookie);
+        }
+    }
+}
+
+fn empty_response(status: StatusCode) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = status;
+    response
+}
+
+/// A response whose body is the status, such as `403 Forbidden`.
+fn error_response(status: StatusCode) -> Response<Bytes> {
+    let mut response = empty_response(status).map(|_| Bytes::from(format!("{status}\n")));
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}

@@ -1,0 +1,295 @@
+//! Translates ingress-nginx's annotations into the filters of an Ingress's paths.
+//!
+//! An annotation that is unsupported or invalid is ignored with a warning. If it may restrict access, the
+//! Ingress answers all requests with 503 instead, as ingress-nginx does for a location that it denies.
+
+mod access;
+mod backend;
+mod messages;
+mod reader;
+mod unsupported;
+
+use std::sync::{Arc, LazyLock};
+
+use http::{HeaderName, StatusCode};
+use k8s_openapi::api::networking::v1::Ingress;
+
+use self::reader::{PREFIX, Reader};
+use super::access::AccessControl;
+use super::affinity::CookieAffinity;
+use super::basic_auth::BasicAuth;
+use super::redirect::{Redirect, TemplateRedirect};
+use super::rewrite::{Target, TemplateRewrite};
+use super::variables::Template;
+use super::{Cors, FilterRule, Filters, HttpsRedirect, RouteSettings};
+use crate::ingress::table::{HostMatch, ObjectName, PathMatch, References, SecretData};
+
+/// Each warning becomes an event.
+const WARNINGS_MAX: usize = 20;
+
+/// Paths below it need neither HTTPS nor authentication, so that an ACME client such as cert-manager works.
+const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge";
+
+/// The characters that end the literal start of a regular expression. A dot is usually meant literally.
+const REGEX_OPERATORS: [char; 10] = ['\\', '(', '[', '{', '|', '*', '+', '?', '^', '$'];
+
+/// The filters that all Ingresses without annotations share.
+static PLAIN_FILTERS: LazyLock<Arc<Filters>> = LazyLock::new(|| {
+    let https_redirect = HttpsRedirect::IfCertificate;
+    Arc::new(Filters::new(RouteSettings { https_redirect, ..RouteSettings::default() }, Vec::new()))
+});
+
+/// The annotations of one Ingress.
+#[derive(Debug, Default)]
+pub(crate) struct ParsedAnnotations {
+    /// Further hosts for every rule that has a host.
+    pub(crate) server_aliases: Vec<String>,
+    /// [`Self::for_path`] may add to them.
+    pub(crate) warnings: Vec<String>,
+    is_denied: bool,
+    /// The filters of all paths, if this is a canary Ingress.
+    canary: Option<Arc<Filters>>,
+    settings: RouteSettings,
+    uses_regex: bool,
+    cors: Option<Cors>,
+    redirect: Option<(Target, StatusCode)>,
+    app_root: Option<Target>,
+    redirects_www: bool,
+    rate_limit: Option<FilterRule>,
+    access: Option<Arc<AccessControl>>,
+    cookie_affinity: Option<CookieAffinity>,
+    hash_by: Option<Template>,
+    response_rewrite: Option<FilterRule>,
+    /// The annotation's text, and its parsed form.
+    rewrite_target: Option<(String, Target)>,
+    request_headers: Vec<(HeaderName, Template)>,
+}
+
+/// The Secret that an Ingress names for basic authentication.
+pub(crate) fn auth_secret_name(ingress: &Ingress) -> Option<ObjectName> {
+    let mut reader = Reader::new(ingress.metadata.annotations.as_ref());
+    if reader.flag("canary") {
+        return None;
+    }
+    let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+    access::read_basic_auth_secret(&mut reader, namespace).map(|(secret, _)| secret)
+}
+
+pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> ParsedAnnotations {
+    let metadata = &ingress.metadata;
+    let Some(annotations) = &metadata.annotations else {
+        return ParsedAnnotations { settings: PLAIN_FILTERS.settings, ..Default::default() };
+    };
+    let mut reader = Reader::new(Some(annotations));
+    let mut parsed = read_canary_ingress(&mut reader).unwrap_or_else(|| {
+        let namespace = metadata.namespace.as_deref().unwrap_or_default();
+        let name = ObjectName::new(namespace, metadata.name.as_deref().unwrap_or_default());
+        let parsed = read_main_ingress(&mut reader, &name, references);
+        unsupported::report_unread(&mut reader, annotations);
+        parsed
+    });
+    parsed.is_denied = !reader.denials.is_empty();
+    parsed.warnings =
+        reader.denials.into_iter().chain(reader.warnings).take(WARNINGS_MAX).collect();
+    parsed
+}
+
+/// A canary's requests pass the filters of the main Ingress. Tools copy that Ingress's annotations to the
+/// canary, so only those that a user could rely on for protection get a warning.
+fn read_canary_ingress(reader: &mut Reader<'_>) -> Option<ParsedAnnotations> {
+    let canary = Some(Arc::new(backend::read_canary(reader)?));
+    for (name, _) in std::mem::take(&mut reader.unread) {
+        if name.starts_with("canary") {
+            reader.warn(name, "it is not supported, or it needs canary-by-header");
+        } else if unsupported::may_restrict_access(name) {
+            reader.warn(name, "a canary has the access control of the main Ingress");
+        }
+    }
+    let filters = Filters { canary, ..Filters::default() };
+    Some(ParsedAnnotations { canary: Some(Arc::new(filters)), ..Default::default() })
+}
+
+fn read_main_ingress(
+    reader: &mut Reader<'_>,
+    name: &ObjectName,
+    references: &References,
+) -> ParsedAnnotations {
+    let access = access::read_access_control(reader, name, references);
+    let cookie_affinity = backend::read_cookie_affinity(reader);
+    let hash_by = reader.parse("upstream-hash-by", |key| match cookie_affinity {
+        Some(_) => Err("affinity takes precedence".to_owned()),
+        None => Template::parse(key),
+    });
+    let parse_rewrite = |text: &str| Ok((text.to_owned(), Target::parse_rewrite(text)?));
+    ParsedAnnotations {
+        server_aliases: messages::read_server_aliases(reader),
+        settings: backend::read_settings(reader),
+        uses_regex: reader.flag("use-regex"),
+        cors: messages::read_cors(reader),
+        redirect: messages::read_redirect(reader),
+        app_root: messages::read_app_root(reader),
+        redirects_www: reader.flag("from-to-www-redirect"),
+        rate_limit: access::read_rate_limit(reader, name).map(Arc::new).map(FilterRule::RateLimit),
+        access: (!access.is_empty()).then(|| Arc::new(access)),
+        cookie_affinity,
+        hash_by,
+        response_rewrite: messages::read_response_rewrite(reader)
+            .map(|rewrite| FilterRule::ResponseRewrite(Arc::new(rewrite))),
+        rewrite_target: reader.parse("rewrite-target", parse_rewrite),
+        request_headers: messages::read_request_headers(reader),
+        ..Default::default()
+    }
+}
+
+fn answering_filters(rule: FilterRule) -> Arc<Filters> {
+    Arc::new(Filters::new(RouteSettings::default(), vec![rule]))
+}
+
+fn denying_filters() -> Arc<Filters> {
+    answering_filters(FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE))
+}
+
+fn redirect_rule(path: &PathMatch, url: &Target, status: StatusCode) -> FilterRule {
+    let redirect = TemplateRedirect { path: path.clone(), url: url.clone(), status };
+    FilterRule::TemplateRedirect(Arc::new(redirect))
+}
+
+impl ParsedAnnotations {
+    /// How to match one path of a rule, and its filters. `host` is empty if the rule has none, and `declared`
+    /// is the match for the path's type. `None` if the path cannot be served.
+    pub(crate) fn for_path(
+        &mut self,
+        host: &str,
+        path: &str,
+        declared: PathMatch,
+    ) -> Option<(PathMatch, Arc<Filters>)> {
+        let has_operators = path.contains(REGEX_OPERATORS);
+        if let Some(filters) = &self.canary {
+            // The text must equal that of the main Ingress, whose path may be a regular expression.
+            let regex = has_operators.then(|| PathMatch::nginx_regex(path).ok()).flatten();
+            return Some((regex.unwrap_or(declared), filters.clone()));
+        }
+        let is_fallback = matches!(declared, PathMatch::Fallback);
+        let rewrites =
+            !is_fallback && self.rewrite_target.as_ref().is_some_and(|(to, _)| to != path);
+        let is_literal = is_fallback || (matches!(declared, PathMatch::Exact(_)) && !has_operators);
+        let matcher = if (self.uses_regex || rewrites) && !is_literal {
+            match PathMatch::nginx_regex(path) {
+                Ok(regex) => regex,
+                Err(error) => return self.for_invalid_regex(path, &error),
+            }
+        } else {
+            declared
+        };
+        if self.is_denied || self.lets_client_select_auth_service(host) {
+            return Some((matcher, denying_filters()));
+        }
+        let filters = self.build_filters(path, &matcher, rewrites);
+        let is_plain = !filters.has_rules() && filters.settings == PLAIN_FILTERS.settings;
+        Some((matcher, if is_plain { PLAIN_FILTERS.clone() } else { Arc::new(filters) }))
+    }
+
+    /// A protected path is not dropped, because a shorter path of the same backend would take its requests.
+    fn for_invalid_regex(&mut self, path: &str, error: &str) -> Option<(PathMatch, Arc<Filters>)> {
+        let problem = format!("the path {path:?} is not a supported regular expression: {error}");
+        if !self.is_denied && self.access.is_none() {
+            self.warn(format!("A path is ignored because {problem}"));
+            return None;
+        }
+        let literal = path.split(REGEX_OPERATORS).next().unwrap_or("/");
+        let literal = literal.strip_suffix('.').unwrap_or(literal);
+        self.warn(format!("Requests for {literal:?} are refused with 503 because {problem}"));
+        let matcher = PathMatch::nginx_regex(&regex::escape(literal));
+        Some((matcher.unwrap_or_else(|_| PathMatch::string_prefix(literal)), denying_filters()))
+    }
+
+    fn lets_client_select_auth_service(&mut self, host: &str) -> bool {
+        let external = self.access.as_ref().and_then(|access| access.external.as_ref());
+        let selects = host.is_empty() && external.is_some_and(|auth| auth.url.depends_on_host());
+        if selects {
+            let problem = "with $host in it, every rule needs a host";
+            self.warn(reader::format_denial(&format!("{PREFIX}auth-url"), problem));
+        }
+        selects
+    }
+
+    fn warn(&mut self, warning: String) {
+        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// The rules are in the order of nginx's phases: answers, limits, access, and then the upstream request.
+    fn build_filters(&self, path: &str, matcher: &PathMatch, rewrites: bool) -> Filters {
+        let mut settings = self.settings;
+        let mut rules: Vec<FilterRule> = self.cors.iter().cloned().map(FilterRule::Cors).collect();
+        let target = self.rewrite_target.as_ref().filter(|_| rewrites);
+        let rewrite_url = target.filter(|(text, _)| messages::is_absolute_url(text));
+        let redirect = self.redirect.as_ref().map(|(url, status)| (url, *status));
+        if let Some((url, status)) =
+            redirect.or(rewrite_url.map(|(_, url)| (url, StatusCode::FOUND)))
+        {
+            settings.https_redirect = HttpsRedirect::Never;
+            rules.push(redirect_rule(matcher, url, status));
+            return Filters::new(settings, rules);
+        }
+        let mut access = self.access.clone();
+        if path.starts_with(ACME_CHALLENGE_PATH) && !path.contains('|') && !path.contains("..") {
+            settings.https_redirect = HttpsRedirect::Never;
+            access = access.map(|access| Arc::new(access.without_authentication()));
+        }
+        rules.extend(self.rate_limit.clone());
+        rules.extend(access.map(FilterRule::Access));
+        if let Some(mut affinity) = self.cookie_affinity.clone() {
+            if affinity.path.is_empty() {
+                let is_usable = path.starts_with('/') && !path.contains(REGEX_OPERATORS);
+                let rule_path = backend::parse_cookie_attribute(path).ok().filter(|_| is_usable);
+                affinity.path = rule_path.unwrap_or_else(|| "/".to_owned());
+            }
+            rules.push(FilterRule::CookieAffinity(Arc::new(affinity)));
+        }
+        rules.extend(self.hash_by.clone().map(FilterRule::HashBy));
+        rules.extend(self.response_rewrite.clone());
+        if target.is_some() || !self.request_headers.is_empty() {
+            rules.push(FilterRule::TemplateRewrite(Arc::new(TemplateRewrite {
+                path: matcher.clone(),
+                target: target.map(|(_, target)| target.clone()),
+                headers: self.request_headers.clone(),
+            })));
+        }
+        Filters::new(settings, rules)
+    }
+
+    /// The routes that `app-root` and `from-to-www-redirect` add for a host. Their filters always answer.
+    pub(crate) fn redirect_routes(&self, host: &str) -> Vec<(HostMatch, PathMatch, Arc<Filters>)> {
+        let mut routes = Vec::new();
+        if let Some(url) = self.app_root.as_ref().filter(|_| !self.is_denied) {
+            let root = PathMatch::exact("/");
+            let filters = answering_filters(redirect_rule(&root, url, StatusCode::FOUND));
+            routes.push((HostMatch::ingress(host), root, filters));
+        }
+        if self.redirects_www
+            && !host.starts_with('*')
+            && let Ok(redirect) = Redirect::new(None, Some(host), None, None, 308)
+        {
+            let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), From::from);
+            let filters = answering_filters(FilterRule::Redirect(redirect));
+            routes.push((HostMatch::ingress(&other), PathMatch::Fallback, filters));
+        }
+        routes
+    }
+
+    fn basic_auth(&self) -> Option<&BasicAuth> {
+        self.access.as_ref()?.basic.as_ref()
+    }
+
+    /// The Secret with the users of basic authentication.
+    pub(crate) fn auth_secret(&self) -> Option<&ObjectName> {
+        self.basic_auth().map(BasicAuth::secret_name)
+    }
+
+    /// A warning about the content of [`Self::auth_secret`], which is `None` if the Secret does not exist.
+    pub(crate) fn check_auth_secret(&self, data: Option<&SecretData>) -> Option<String> {
+        self.basic_auth()?.check_secret(data)
+    }
+}

@@ -1,0 +1,128 @@
+//! Hands out the annotations of an Ingress one at a time, and collects the problems with them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::stdx::duration;
+
+pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
+
+/// The longest explanation in a warning, which may quote a long value.
+const PROBLEM_CHARACTERS_MAX: usize = 300;
+
+/// The annotations with ingress-nginx's prefix that have not been read yet.
+pub(super) struct Reader<'a> {
+    /// By name without the prefix. Values are trimmed.
+    pub(super) unread: BTreeMap<&'a str, &'a str>,
+    pub(super) warnings: Vec<String>,
+    /// Why the Ingress must refuse all requests.
+    pub(super) denials: Vec<String>,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(annotations: Option<&'a BTreeMap<String, String>>) -> Self {
+        let entries = annotations.into_iter().flatten();
+        let unread =
+            entries.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim())));
+        Self { unread: unread.collect(), warnings: Vec::new(), denials: Vec::new() }
+    }
+
+    /// An empty value counts as a missing annotation.
+    pub(super) fn text(&mut self, name: &str) -> Option<&'a str> {
+        self.unread.remove(name).filter(|value| !value.is_empty())
+    }
+
+    /// An invalid value is ignored with a warning.
+    pub(super) fn parse<T>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, String>,
+    ) -> Option<T> {
+        parse(self.text(name)?).inspect_err(|problem| self.warn(name, problem)).ok()
+    }
+
+    /// An invalid or empty value makes the Ingress refuse all requests.
+    pub(super) fn parse_or_deny<T>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, String>,
+    ) -> Option<T> {
+        let value = self.unread.remove(name)?;
+        let parsed = if value.is_empty() { Err("it is empty".to_owned()) } else { parse(value) };
+        parsed.inspect_err(|problem| self.deny(name, problem)).ok()
+    }
+
+    /// Whether the annotation is present and true.
+    pub(super) fn flag(&mut self, name: &str) -> bool {
+        self.parse(name, parse_bool).unwrap_or(false)
+    }
+
+    pub(super) fn warn(&mut self, name: &str, problem: &str) {
+        self.warnings.push(format_warning(&format!("{PREFIX}{name}"), problem));
+    }
+
+    /// Reports that one entry of a list is ignored.
+    pub(super) fn warn_entry(&mut self, name: &str, problem: &str) {
+        self.warnings.push(format!(
+            "An entry of the annotation {PREFIX}{name} is ignored: {problem:.PROBLEM_CHARACTERS_MAX$}"
+        ));
+    }
+
+    pub(super) fn deny(&mut self, name: &str, problem: &str) {
+        self.denials.push(format_denial(&format!("{PREFIX}{name}"), problem));
+    }
+}
+
+pub(super) fn format_warning(key: &str, problem: &str) -> String {
+    format!("The annotation {key} is ignored: {problem:.PROBLEM_CHARACTERS_MAX$}")
+}
+
+pub(super) fn format_denial(key: &str, problem: &str) -> String {
+    format!(
+        "Requests are refused with 503 because the annotation {key} may restrict access and cannot be applied: {problem:.PROBLEM_CHARACTERS_MAX$}"
+    )
+}
+
+/// Accepts what Go's `strconv.ParseBool` accepts.
+pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+        _ => Err(format!("{text:?} is not \"true\" or \"false\"")),
+    }
+}
+
+pub(super) fn parse_number(text: &str) -> Result<u32, String> {
+    text.parse().map_err(|_| format!("{text:?} is not a whole number from 0 to {}", u32::MAX))
+}
+
+/// Parses a number of seconds, or a duration with a unit.
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+    let timeout = duration::parse_flag(text).ok().filter(|timeout| !timeout.is_zero());
+    let timeout = timeout.ok_or_else(|| format!("{text:?} is not a positive number of seconds"))?;
+    Ok(timeout.min(YEAR))
+}
+
+/// Parses a number of bytes with an optional suffix `k`, `m` or `g`, for powers of 1024.
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+    let (number, unit) = duration::split_while(text, |character| character.is_ascii_digit());
+    let exponent = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known));
+    let exponent = exponent.or(unit.eq_ignore_ascii_case("b").then_some(0));
+    let size = || number.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent?));
+    size().ok_or_else(|| format!("{text:?} is not a size like 512k or 8m"))
+}
+
+/// Finds `text` among `choices`, ignoring case.
+pub(super) fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+    let choice = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+    choice.map(|(_, value)| *value).ok_or_else(|| {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        format!("{text:?} is not supported; use {}", names.join(" or "))
+    })
+}
+
+/// The entries of a comma-separated list that are not empty.
+pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
+}

@@ -1,0 +1,313 @@
+//! External authentication: a request to `auth-url` decides whether a client's request is forwarded.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::header::{HOST, SET_COOKIE, WWW_AUTHENTICATE};
+use http::request::Parts;
+use http::uri::Authority;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use parking_lot::Mutex;
+
+use super::redirect::redirect_response;
+use super::variables::{self, Template};
+use super::{RequestInfo, error_response, rewrite};
+use crate::ingress::proxy::SubrequestClient;
+use crate::ingress::table::{Backend, ObjectName, References, ServicePort};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const ADDRESS_TTL: Duration = Duration::from_secs(30);
+const CACHED_HOSTS_MAX: usize = 256;
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Counts nested authentication requests, which ends the loop of an `auth-url` that needs itself.
+const DEPTH_HEADER: &str = "x-clusterd-auth-depth";
+const DEPTH_MAX: usize = 3;
+
+/// Headers that describe the body or the connection, or that a service could take for the proxy's own.
+const OMITTED_HEADERS: [&str; 9] = [
+    "connection",
+    "content-length",
+    "expect",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+    "x-forwarded-method",
+    "x-forwarded-proto",
+    "x-forwarded-uri",
+];
+
+/// The URL of an authentication service.
+#[derive(Debug)]
+pub(super) struct AuthUrl {
+    /// `None` for the scheme of the client's request.
+    https: Option<bool>,
+    authority: Template,
+    target: Template,
+    /// For a host `NAME.NAMESPACE.svc[.DOMAIN]`: the Service's port, and the domain.
+    service: Option<(Arc<Backend>, String)>,
+}
+
+impl AuthUrl {
+    /// Errors do not quote the URL, which may hold a token.
+    pub(super) fn parse(url: &str, references: &References) -> Result<Self, String> {
+        let (https, rest) = match url.split_once("://") {
+            Some(("http", rest)) => (Some(false), rest),
+            Some(("https", rest)) => (Some(true), rest),
+            Some(("$scheme", rest)) => (None, rest),
+            _ => return Err("it must start with http:// or https://".to_owned()),
+        };
+        let ends = ["/", "?", "$request_uri", "$uri"].into_iter().filter_map(|end| rest.find(end));
+        let (host_and_port, target) = rest.split_at(ends.min().unwrap_or(rest.len()));
+        let authority = Template::parse_authority(host_and_port)?;
+        let mut service = None;
+        if !authority.has_variables() {
+            let parsed = Authority::try_from(host_and_port).ok().filter(has_only_host_and_port);
+            let parsed = parsed.ok_or("it must have a host, an optional port, and no user name")?;
+            let host = parsed.host().trim_end_matches('.').to_ascii_lowercase();
+            let address = host.trim_matches(['[', ']']).parse();
+            if host == "localhost" || address.is_ok_and(is_node_local) {
+                return Err("its host must not be a loopback or link-local address".to_owned());
+            }
+            let port = parsed.port_u16().unwrap_or(default_port(https == Some(true)));
+            let labels: Vec<&str> = host.split('.').collect();
+            if let [name, namespace, "svc", domain @ ..] = &labels[..] {
+                let name = ObjectName::new(namespace, name);
+                service =
+                    Some((references.backend(name, ServicePort::Number(port)), domain.join(".")));
+            }
+        }
+        Ok(Self { https, authority, target: Template::parse(target)?, service })
+    }
+
+    /// Whether the request's host selects the service.
+    pub(super) fn depends_on_host(&self) -> bool {
+        self.authority.has_variables()
+    }
+
+    fn expand(&self, request: &Parts, info: &RequestInfo<'_>) -> Result<Uri, String> {
+        let scheme = if self.https.unwrap_or(info.https) { "https" } else { "http" };
+        let authority = self.authority.expand(request, info, &[]);
+        let target = rewrite::encode_url(&self.target.expand(request, info, &[]));
+        let slash = if target.starts_with('/') { "" } else { "/" };
+        let uri = format!("{scheme}://{authority}{slash}{target}").parse();
+        uri.map_err(|_| "the URL is not valid after its variables are replaced".to_owned())
+    }
+}
+
+fn has_only_host_and_port(authority: &Authority) -> bool {
+    let has_valid_port = authority.port_u16().is_some() || authority.host() == authority.as_str();
+    !authority.host().is_empty() && !authority.as_str().contains('@') && has_valid_port
+}
+
+fn default_port(https: bool) -> u16 {
+    if https { 443 } else { 80 }
+}
+
+/// The proxy runs in the node's network namespace. An Ingress must not reach what only the node can reach.
+fn is_node_local(address: IpAddr) -> bool {
+    let is_link_local = match address.to_canonical() {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    is_link_local || address.to_canonical().is_loopback() || address.to_canonical().is_unspecified()
+}
+
+/// Finds and reaches authentication services, and reports failures.
+pub(super) struct AuthClient {
+    http: SubrequestClient,
+    cluster_domain: String,
+    /// The results of the host's resolver, with their expiry.
+    resolved: Mutex<HashMap<(String, u16), (Instant, Vec<SocketAddr>)>>,
+    last_warning: Mutex<Option<Instant>>,
+}
+
+impl AuthClient {
+    pub(super) fn new(cluster_domain: &str) -> Self {
+        Self {
+            http: SubrequestClient::default(),
+            cluster_domain: cluster_domain.trim_matches('.').to_ascii_lowercase(),
+            resolved: Mutex::default(),
+            last_warning: Mutex::default(),
+        }
+    }
+
+    /// The addresses to try in order; never none.
+    async fn addresses(&self, url: &AuthUrl, uri: &Uri) -> Result<Vec<SocketAddr>, String> {
+        let host = uri.host().unwrap_or_default();
+        let mut addresses = match &url.service {
+            Some((backend, domain)) if domain.is_empty() || *domain == self.cluster_domain => {
+                let mut addresses = backend.endpoints().addresses.clone();
+                let Some(first) = backend.next_index().checked_rem(addresses.len()) else {
+                    let (service, port) = (&backend.service, &backend.port);
+                    return Err(format!(
+                        "the Service {service} has no ready endpoint for port {port}"
+                    ));
+                };
+                addresses.rotate_left(first);
+                addresses
+            }
+            _ => {
+                let port =
+                    uri.port_u16().unwrap_or(default_port(uri.scheme_str() == Some("https")));
+                self.resolve(host.trim_matches(['[', ']']), port).await?
+            }
+        };
+        addresses.retain(|address| !is_node_local(address.ip()));
+        if addresses.is_empty() {
+            return Err(format!("{host} has only loopback or link-local addresses"));
+        }
+        Ok(addresses)
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+        let (key, now) = ((host.to_owned(), port), Instant::now());
+        let cached = self.resolved.lock().get(&key).cloned();
+        if let Some((_, addresses)) = cached.filter(|(expiry, _)| *expiry > now) {
+            return Ok(addresses);
+        }
+        let found = tokio::net::lookup_host((host, port)).await.map_err(|error| {
+            format!("cannot resolve {host} (name a Service as NAME.NAMESPACE.svc): {error}")
+        })?;
+        let addresses: Vec<SocketAddr> = found.collect();
+        let mut resolved = self.resolved.lock();
+        if resolved.len() >= CACHED_HOSTS_MAX {
+            resolved.clear();
+        }
+        resolved.insert(key, (now + ADDRESS_TTL, addresses.clone()));
+        Ok(addresses)
+    }
+
+    fn warn(&self, ingress: &ObjectName, error: &str) {
+        let mut last = self.last_warning.lock();
+        if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            *last = Some(Instant::now());
+            tracing::warn!(%ingress, error, "the request to auth-url failed");
+        }
+    }
+}
+
+/// The external authentication of one Ingress.
+#[derive(Debug)]
+pub(super) struct ExternalAuth {
+    pub(super) ingress: ObjectName,
+    pub(super) url: AuthUrl,
+    pub(super) method: Method,
+    /// Where a client without credentials is redirected to.
+    pub(super) sign_in: Option<Template>,
+    /// The value of X-Auth-Request-Redirect, if it is not the request's path and query.
+    pub(super) request_redirect: Option<Template>,
+    /// The headers that are copied from the service's response to the backend's request.
+    pub(super) identity_headers: Vec<HeaderName>,
+    /// Whether error responses also carry the service's cookies.
+    pub(super) always_sets_cookies: bool,
+}
+
+impl ExternalAuth {
+    /// Removes what a client sent under the names of the identity headers. Many backends do not tell `_`
+    /// from `-` in a name.
+    pub(super) fn remove_identity_headers(&self, headers: &mut HeaderMap) {
+        fn unified(name: &HeaderName) -> impl Iterator<Item = u8> {
+            name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
+        }
+        let is_identity = |name: &&HeaderName| {
+            self.identity_headers.iter().any(|identity| unified(identity).eq(unified(name)))
+        };
+        let names: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
+        for name in names {
+            headers.remove(name);
+        }
+    }
+
+    pub(super) fn redirect_to_sign_in(
+        &self,
+        request: &Parts,
+        info: &RequestInfo<'_>,
+    ) -> Option<Response<Bytes>> {
+        let url = self.sign_in.as_ref()?.expand(request, info, &[]);
+        Some(redirect_response(StatusCode::FOUND, &url))
+    }
+
+    /// A 2xx from the service admits the request, 401 and 403 are passed on, and anything else is a 500.
+    pub(super) async fn check(
+        &self,
+        client: &AuthClient,
+        request: &mut Parts,
+        info: &RequestInfo<'_>,
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<(), Response<Bytes>> {
+        let fail = |error: String| {
+            client.warn(&self.ingress, &error);
+            error_response(StatusCode::INTERNAL_SERVER_ERROR)
+        };
+        let subrequest = self.build_subrequest(request, info).map_err(fail)?;
+        let addresses = client.addresses(&self.url, subrequest.uri()).await.map_err(fail)?;
+        // As in ingress-nginx, the service's certificate is not verified.
+        let answer = client.http.send(subrequest, &addresses, TIMEOUT).await.map_err(fail)?;
+        cookies.extend(answer.headers().get_all(SET_COOKIE).iter().cloned());
+        match answer.status() {
+            status if status.is_success() => {
+                self.remove_identity_headers(&mut request.headers);
+                for name in &self.identity_headers {
+                    copy_header(name, answer.headers(), &mut request.headers);
+                }
+                Ok(())
+            }
+            status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+                let mut response = error_response(status);
+                copy_header(&WWW_AUTHENTICATE, answer.headers(), response.headers_mut());
+                Err(response)
+            }
+            status => Err(fail(format!("the status {status} is not 2xx, 401 or 403"))),
+        }
+    }
+
+    /// The client's headers without its body, and the headers that ingress-nginx adds.
+    fn build_subrequest(
+        &self,
+        request: &Parts,
+        info: &RequestInfo<'_>,
+    ) -> Result<Request<()>, String> {
+        let text = |name: &str| request.headers.get(name).and_then(|value| value.to_str().ok());
+        let depth: usize = text(DEPTH_HEADER).and_then(|depth| depth.parse().ok()).unwrap_or(0);
+        if depth >= DEPTH_MAX {
+            return Err("the URL leads to a route that needs external authentication".to_owned());
+        }
+        let uri = self.url.expand(request, info)?;
+        let target = variables::path_and_query(&request.uri);
+        let redirect = self.request_redirect.as_ref().map(|url| url.expand(request, info, &[]));
+        let original_host = text(HOST.as_str()).unwrap_or(info.host);
+        let mut headers = request.headers.clone();
+        for name in OMITTED_HEADERS {
+            headers.remove(name);
+        }
+        let added: [(&'static str, &str); 8] = [
+            ("host", uri.host().unwrap_or_default()),
+            ("x-original-url", &format!("{}://{original_host}{target}", info.scheme())),
+            ("x-original-uri", target),
+            ("x-original-method", request.method.as_str()),
+            ("x-scheme", info.scheme()),
+            ("x-sent-from", "nginx-ingress-controller"),
+            ("x-auth-request-redirect", redirect.as_deref().unwrap_or(target)),
+            (DEPTH_HEADER, &(depth + 1).to_string()),
+        ];
+        for (name, value) in added {
+            let value = value.parse().map_err(|_| format!("the header {name} is not valid"))?;
+            headers.insert(name, value);
+        }
+        let mut subrequest = Request::new(());
+        *subrequest.method_mut() = self.method.clone();
+        *subrequest.uri_mut() = uri;
+        *subrequest.headers_mut() = headers;
+        Ok(subrequest)
+    }
+}
+
+fn copy_header(name: &HeaderName, from: &HeaderMap, to: &mut HeaderMap) {
+    for value in from.get_all(name).iter().filter(|value| !value.is_empty()) {
+        to.append(name, value.clone());
+    }
+}
