@@ -126,6 +126,11 @@ impl Node {
         listener::serve(&self.host, listener);
     }
 
+    /// Adds another component's metrics, in the Prometheus text format, to the kubelet's `/metrics`.
+    pub(crate) fn add_metrics(&self, write: impl Fn(&mut String) + Send + Sync + 'static) {
+        self.host.stats.other_metrics.lock().push(Box::new(write));
+    }
+
     /// Enables the container log symlinks under `/var/log/pods` and `/var/log/containers`.
     pub(crate) fn with_log_links(self, links: LogLinks) -> Self {
         Self { log_links: Some(links), ..self }

@@ -39,6 +39,23 @@ impl InlineExecutor {
         })
         .await
     }
+
+    /// Polls the futures until all have ended, including those that they add. For a client connection,
+    /// whose I/O is itself one of the futures.
+    pub(crate) async fn run_all(self) {
+        let mut running = FuturesUnordered::new();
+        poll_fn(|context| {
+            loop {
+                let polled = running.poll_next_unpin(context);
+                let added = std::mem::take(&mut *self.0.lock());
+                if added.is_empty() && polled != Poll::Ready(Some(())) {
+                    return polled.map(drop);
+                }
+                running.extend(added);
+            }
+        })
+        .await
+    }
 }
 
 // Former names, kept for compatibility.

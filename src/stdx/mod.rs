@@ -20,6 +20,7 @@ pub(crate) mod progress;
 pub mod spdy;
 pub mod tasks;
 pub(crate) mod text;
+pub(crate) mod tls;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]

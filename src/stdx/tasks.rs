@@ -140,7 +140,14 @@ impl Tasks {
         #[allow(clippy::disallowed_methods)] // This is the supervisor.
         let handle = tokio::spawn(run);
         let mut running = self.inner.running.lock();
-        running.retain(|(_, handle)| !handle.is_finished());
+        // Finished tasks are removed only when the list is full, so that a spawn takes constant time on
+        // average even beside thousands of connections.
+        if running.len() == running.capacity() {
+            running.retain(|(_, handle)| !handle.is_finished());
+            let unfinished = running.len();
+            running.shrink_to(2 * unfinished);
+            running.reserve_exact(unfinished);
+        }
         running.push((name, handle));
     }
 
@@ -253,6 +260,20 @@ mod tests {
         assert!(tasks.failure().is_none());
         tasks.shutdown().await;
         assert_eq!(runs.load(Ordering::SeqCst), 3);
+    }
+
+    #[tokio::test]
+    async fn finished_tasks_do_not_accumulate() {
+        let tasks = Tasks::new();
+        for _ in 0..10 {
+            tasks.spawn_loop("stays", RESTART, std::future::pending);
+        }
+        for _ in 0..1000 {
+            tasks.spawn_once("ends", async {});
+            tokio::task::yield_now().await;
+            assert!(tasks.inner.running.lock().len() <= 32);
+        }
+        tasks.shutdown().await;
     }
 
     #[tokio::test]

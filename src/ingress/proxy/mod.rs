@@ -1,1 +1,112 @@
-//! The HTTP proxy.
+//! The ingress data plane: an HTTP reverse proxy that serves the route table.
+//!
+//! `listeners` binds the ports that the table asks for. `connection` runs the PROXY protocol, TLS and
+//! hyper's servers. `request` checks and routes a request and runs its filters, and `backend` forwards it.
+//! All of that runs in the task of the client's connection, unless the backend speaks HTTP/2.
+//!
+//! No port is bound and no timer runs while the table has no listener.
+
+mod access_log;
+mod backend;
+mod client_stream;
+mod connection;
+mod failure;
+mod forwarded;
+mod framing;
+mod headers;
+mod listeners;
+mod metrics;
+mod path;
+mod proxy_protocol;
+mod request;
+mod request_body;
+mod response;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod transport;
+mod tunnel;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use self::access_log::AccessLog;
+pub(crate) use self::backend::SubrequestClient;
+use self::metrics::Metrics;
+pub(crate) use self::metrics::RouteMetrics;
+use super::filters::FilterState;
+use super::options::IngressOptions;
+use super::table::{Listener, Router};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// A handle to a node's proxy.
+#[derive(Clone)]
+pub(crate) struct Proxy {
+    state: Arc<ProxyState>,
+}
+
+/// The result of binding a listener's port.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Binding {
+    pub listener: Listener,
+    /// The bound address, or a message for the user.
+    pub result: Result<SocketAddr, String>,
+}
+
+/// What all listeners and connections share.
+struct ProxyState {
+    router: Arc<Router>,
+    options: IngressOptions,
+    filters: FilterState,
+    tls: tls::ServerConfigs,
+    pool: Arc<backend::Pool>,
+    metrics: Metrics,
+    access_log: Option<Arc<AccessLog>>,
+    connections: listeners::ConnectionLimit,
+    bindings: watch::Sender<Vec<Binding>>,
+}
+
+impl Proxy {
+    /// Serves the routes of `router` until `tasks` stops, and then drains the connections.
+    pub(crate) fn start(
+        router: Arc<Router>,
+        options: IngressOptions,
+        cluster_domain: &str,
+        tasks: &Tasks,
+    ) -> Self {
+        let state = Arc::new(ProxyState {
+            router,
+            filters: FilterState::new(cluster_domain),
+            tls: tls::ServerConfigs::default(),
+            pool: Arc::default(),
+            metrics: Metrics::default(),
+            access_log: options
+                .ingress_access_log
+                .clone()
+                .map(|path| AccessLog::start(path, tasks)),
+            connections: listeners::ConnectionLimit::new(),
+            bindings: watch::Sender::new(Vec::new()),
+            options,
+        });
+        let proxy = Self { state: state.clone() };
+        tasks.spawn("ingress listeners", RESTART, move |stop| listeners::run(state.clone(), stop));
+        proxy
+    }
+
+    /// Returns the result of binding each listener of the table. A retry that fails again is no change.
+    pub(crate) fn bindings(&self) -> watch::Receiver<Vec<Binding>> {
+        self.state.bindings.subscribe()
+    }
+
+    /// Appends the proxy's metrics in the Prometheus text format.
+    pub(crate) fn write_metrics(&self, out: &mut String) {
+        self.state.metrics.write(out);
+        if !self.state.bindings.borrow().is_empty()
+            && let Some(log) = &self.state.access_log
+        {
+            log.write_metrics(out);
+        }
+    }
+}

@@ -143,17 +143,20 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["metrics", "cadvisor"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
         }
-        ["metrics"] => Ok(text_response(
-            METRICS_CONTENT_TYPE,
-            stats::volumes::render_volume_metrics(host).await
-                + &stats::metrics::running_pod_metrics(host)
-                + &kubelet::process_metrics(host),
-        )),
+        ["metrics"] => Ok(text_response(METRICS_CONTENT_TYPE, node_metrics(host).await)),
         ["metrics", "probes"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host)))
         }
         _ => Err(Status::no_such_path()),
     }
+}
+
+async fn node_metrics(host: &SharedHost) -> String {
+    let mut text = stats::volumes::render_volume_metrics(host).await
+        + &stats::metrics::running_pod_metrics(host)
+        + &kubelet::process_metrics(host);
+    host.stats.other_metrics.lock().iter().for_each(|write| write(&mut text));
+    text
 }
 
 /// The content type of the Prometheus text format.

@@ -76,6 +76,8 @@ pub struct SampleWithCpuRates {
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: super::kubelet::ProbeCounts,
+    /// Each appends the metrics of another component of the node to `/metrics`.
+    pub(crate) other_metrics: parking_lot::Mutex<Vec<Box<dyn Fn(&mut String) + Send + Sync>>>,
     processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
     /// The last sample. It is locked while sampling, so that concurrent requests share one result.
     last: tokio::sync::Mutex<Option<Arc<SampleWithCpuRates>>>,

@@ -1,0 +1,65 @@
+//! Opens a connection to an endpoint.
+
+use std::io;
+use std::time::Duration;
+
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_rustls::TlsConnector;
+
+use super::{Attempt, Target, has_endpoint};
+use crate::ingress::proxy::failure::Failure;
+use crate::ingress::proxy::tls;
+use crate::ingress::proxy::transport::Transport;
+
+/// How often a pending connect checks that its endpoint still exists. A deleted pod answers no packet.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long other endpoints are preferred after a connect failed, or timed out.
+const AVOID_AFTER_ERROR: Duration = Duration::from_secs(1);
+const AVOID_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn connect(
+    attempt: &Attempt<'_>,
+    deadline: Instant,
+) -> Result<Transport, Failure> {
+    let (address, started) = (attempt.target.address, Instant::now());
+    let removed = async {
+        loop {
+            sleep(REMOVAL_CHECK_INTERVAL).await;
+            if attempt.backend.is_some_and(|backend| !has_endpoint(backend, address)) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = open(&attempt.target, attempt.is_http2) => result.map_err(|error| {
+            tracing::debug!(endpoint = %address, %error, "failed to connect to an ingress backend");
+            // An unreachable host is reported only after seconds, which costs as much as a timeout.
+            let was_slow = started.elapsed() > AVOID_AFTER_ERROR;
+            let duration = if was_slow { AVOID_AFTER_TIMEOUT } else { AVOID_AFTER_ERROR };
+            attempt.pool.mark_failed(address, duration);
+            Failure::Connect
+        }),
+        () = removed => Err(Failure::Connect),
+        () = sleep_until(deadline) => {
+            if !attempt.timeouts.is_past_deadline() {
+                attempt.pool.mark_failed(address, AVOID_AFTER_TIMEOUT);
+            }
+            Err(Failure::ConnectTimeout)
+        }
+    }
+}
+
+async fn open(target: &Target, is_http2: bool) -> io::Result<Transport> {
+    let socket = TcpStream::connect(target.address).await?;
+    socket.set_nodelay(true)?;
+    if !target.uses_tls {
+        return Ok(Transport::Plain(socket));
+    }
+    let name = target.server_name.clone().and_then(|name| ServerName::try_from(name).ok());
+    let name = name.unwrap_or_else(|| target.address.ip().into());
+    let stream = TlsConnector::from(tls::backend_config(is_http2)?).connect(name, socket).await?;
+    Ok(Transport::Tls(Box::new(stream.into())))
+}

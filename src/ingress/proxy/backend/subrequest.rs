@@ -1,0 +1,58 @@
+//! Requests that filters send themselves, such as those of external authentication.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::HOST;
+use http::uri::Scheme;
+use http::{HeaderValue, Request, Response};
+
+use super::{BackendRequest, Destination, Pool, forward};
+use crate::ingress::filters::{BackendProtocol, RouteSettings};
+use crate::ingress::proxy::request_body::RequestBody;
+
+/// A longer response body is not read to its end, and its connection is closed instead of reused.
+const BODY_BYTES_MAX: usize = 64 * 1024;
+
+/// An HTTP/1.1 client with a connection pool.
+#[derive(Default)]
+pub(crate) struct SubrequestClient {
+    pool: Arc<Pool>,
+}
+
+impl SubrequestClient {
+    /// Sends a request with an absolute URI to the first of `addresses` that works, and returns the head of
+    /// the response. The server's certificate is not verified.
+    pub(crate) async fn send(
+        &self,
+        request: Request<()>,
+        addresses: &[SocketAddr],
+        timeout: Duration,
+    ) -> Result<Response<()>, String> {
+        let (mut head, ()) = request.into_parts();
+        let authority = head.uri.authority().cloned().ok_or("the URL has no host")?;
+        let host = HeaderValue::from_str(authority.as_str()).map_err(|error| error.to_string())?;
+        head.headers.entry(HOST).or_insert(host);
+        let uses_tls = head.uri.scheme() == Some(&Scheme::HTTPS);
+        let settings = RouteSettings {
+            protocol: Some(if uses_tls { BackendProtocol::Https } else { BackendProtocol::Http }),
+            request_timeout: Some(timeout),
+            ..RouteSettings::default()
+        };
+        let destination = Destination::Addresses { addresses, server_name: authority.host() };
+        let body = RequestBody::Complete(Bytes::new());
+        let mut request = BackendRequest { head: &mut head, forwarded: None, upgrade: None, body };
+        let response = forward(&self.pool, &mut request, destination, &settings, &mut None).await;
+        let (head, mut body) = response.map_err(|failure| failure.to_string())?.into_parts();
+        let mut received = 0;
+        while received <= BODY_BYTES_MAX
+            && let Some(Ok(frame)) = poll_fn(|context| body.poll_frame(&self.pool, context)).await
+        {
+            received += frame.data_ref().map_or(0, Bytes::len);
+        }
+        Ok(Response::from_parts(head, ()))
+    }
+}

@@ -1,0 +1,145 @@
+//! The stream that hyper serves. It times out clients that are idle, send a head slowly, or do not read.
+//!
+//! One coarse timer per connection does this, so an ordinary request sets no timer for its client.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::connection::Client;
+use super::framing::RequestScanner;
+use super::transport::Transport;
+
+/// How long a client may take to send the head of a request.
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(25);
+/// After this many checks in which nothing was written and no request waited for a backend, the connection
+/// is closed. That is at least nginx's 75 s, and above the 60 s that cloud load balancers keep connections.
+const IDLE_CHECKS_MAX: u8 = 4;
+
+pub(super) struct ClientStream {
+    pub transport: Transport,
+    client: Arc<Client>,
+    /// Cancelling it closes the connection gracefully.
+    stop: CancellationToken,
+    /// `None` for HTTP/2.
+    scanner: Option<RequestScanner>,
+    /// Runs while a head is incomplete.
+    head_timer: Option<Pin<Box<Sleep>>>,
+    idle_timer: Pin<Box<Sleep>>,
+    idle_checks: u8,
+}
+
+impl ClientStream {
+    pub(super) fn new(
+        transport: Transport,
+        client: Arc<Client>,
+        is_http2: bool,
+        stop: CancellationToken,
+    ) -> Self {
+        let scanner = (!is_http2).then(RequestScanner::default);
+        let idle_timer = Box::pin(sleep(IDLE_CHECK_INTERVAL));
+        Self { transport, client, stop, scanner, head_timer: None, idle_timer, idle_checks: 0 }
+    }
+
+    pub(super) fn has_head_timed_out(&self) -> bool {
+        self.head_timer.as_ref().is_some_and(|timer| timer.is_elapsed())
+    }
+
+    fn poll_idle_timer(&mut self, context: &mut Context<'_>) {
+        while self.idle_timer.as_mut().poll(context).is_ready() {
+            self.idle_timer.as_mut().reset(Instant::now() + IDLE_CHECK_INTERVAL);
+            let is_idle = self.client.waiting_requests.load(Ordering::Relaxed) == 0;
+            self.idle_checks = if is_idle { self.idle_checks.saturating_add(1) } else { 0 };
+            if self.idle_checks >= IDLE_CHECKS_MAX {
+                self.stop.cancel();
+            }
+        }
+    }
+
+    fn after_write(&mut self, is_ready: bool, context: &mut Context<'_>) {
+        if is_ready {
+            self.idle_checks = 0;
+        } else {
+            self.poll_idle_timer(context);
+        }
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let start = buffer.filled().len();
+        let result = Pin::new(&mut this.transport).poll_read(context, buffer);
+        match (&mut this.scanner, result.is_ready()) {
+            (Some(scanner), true) => {
+                if scanner.scan(&buffer.filled()[start..]) {
+                    this.head_timer = None;
+                }
+                if scanner.is_ambiguous() {
+                    this.client.has_ambiguous_length.store(true, Ordering::Relaxed);
+                }
+            }
+            (Some(scanner), false) if scanner.is_inside_head() => {
+                let timer = this.head_timer.get_or_insert_with(|| Box::pin(sleep(HEAD_TIMEOUT)));
+                return timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
+            }
+            (None, true) => {}
+            (_, false) => this.poll_idle_timer(context),
+        }
+        result
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.transport).poll_write(context, bytes);
+        self.after_write(result.is_ready(), context);
+        result
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.transport).poll_write_vectored(context, slices);
+        self.after_write(result.is_ready(), context);
+        result
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.transport).poll_flush(context);
+        if result.is_pending() {
+            self.poll_idle_timer(context);
+        }
+        result
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.transport).poll_shutdown(context);
+        if result.is_pending() {
+            self.poll_idle_timer(context);
+        }
+        result
+    }
+}

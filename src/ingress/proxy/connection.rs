@@ -1,0 +1,230 @@
+//! Serves one client connection: the PROXY protocol, TLS, and then HTTP/1.1 or HTTP/2.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use super::client_stream::{ClientStream, HEAD_TIMEOUT};
+use super::failure::Failure;
+use super::proxy_protocol::{self, ProxyHeader};
+use super::response::{ResponseBody, failure_text};
+use super::transport::Transport;
+use super::tunnel::Tunnel;
+use super::{ProxyState, request, tls};
+use crate::ingress::table::{Listener, Scheme};
+use crate::stdx::http2::InlineExecutor;
+
+/// The maximum size of a request's head, as in ingress-nginx. A larger one gets a 431.
+const HEAD_BYTES_MAX: usize = 32 * 1024;
+/// How much is buffered for one request or response before its sender has to wait.
+const BUFFER_BYTES_MAX: usize = 128 * 1024;
+const HTTP2_STREAMS_MAX: u32 = 128;
+/// How long running requests may continue once their connection is being closed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the rest of a refused request is read. Closing a socket with unread data resets the
+/// connection, and the client may lose the response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+const TLS_HANDSHAKE_RECORD: u8 = 0x16;
+
+/// What the requests of one connection share.
+pub(super) struct Client {
+    pub state: Arc<ProxyState>,
+    pub listener: Listener,
+    pub local_ip: IpAddr,
+    /// The peer's address, or the one from the PROXY protocol.
+    pub address: IpAddr,
+    pub address_text: String,
+    /// The port that the client connected to.
+    pub port_text: String,
+    pub is_trusted_proxy: bool,
+    /// The requests that wait for something other than the client to read. They have their own timeouts.
+    pub waiting_requests: AtomicUsize,
+    pub has_ambiguous_length: AtomicBool,
+    /// Set by a request that switches protocols.
+    pub tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+struct RequestService(Arc<Client>);
+
+impl hyper::service::Service<Request<Incoming>> for RequestService {
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        Box::pin(request::handle(self.0.clone(), request))
+    }
+}
+
+impl Drop for RequestService {
+    /// A tunnel refers to its client, so one that never started must be removed.
+    fn drop(&mut self) {
+        let tunnel = self.0.tunnel.lock().take();
+        drop(tunnel);
+    }
+}
+
+pub(super) fn is_in_ranges(ranges: &[IpNet], address: IpAddr) -> bool {
+    ranges.iter().any(|range| range.contains(&address))
+}
+
+/// Serves a connection until it ends. Once `stop` is cancelled, it finishes its requests and closes.
+pub(super) async fn serve(
+    state: Arc<ProxyState>,
+    listener: Listener,
+    socket: TcpStream,
+    peer: SocketAddr,
+    stop: CancellationToken,
+) {
+    // Each phase is boxed, so that a connection holds only the memory of its current one.
+    let opening = Box::pin(timeout(HEAD_TIMEOUT, open(state, listener, socket, peer.ip())));
+    let Some(opened) = stop.run_until_cancelled(opening).await else { return };
+    match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok((client, transport, is_http2)) => {
+            let stream = ClientStream::new(transport, client.clone(), is_http2, stop.clone());
+            if is_http2 {
+                Box::pin(serve_http2(stream, RequestService(client), &stop)).await;
+            } else {
+                Box::pin(serve_http1(stream, RequestService(client), &stop)).await;
+            }
+        }
+        Err(error) => tracing::debug!(%peer, %error, "failed to open an ingress connection"),
+    }
+}
+
+/// Reads what precedes the first request. Also returns whether the client uses HTTP/2.
+async fn open(
+    state: Arc<ProxyState>,
+    listener: Listener,
+    mut socket: TcpStream,
+    peer: IpAddr,
+) -> io::Result<(Arc<Client>, Transport, bool)> {
+    socket.set_nodelay(true)?;
+    let local = socket.local_addr()?;
+    let local_ip = local.ip().to_canonical();
+    let (mut address, mut port) = (peer.to_canonical(), local.port());
+    if is_in_ranges(&state.options.ingress_proxy_protocol_from, address)
+        && let ProxyHeader::Forwarded { source, destination_port } =
+            proxy_protocol::read_header(&mut socket).await?
+    {
+        (address, port) = (source.to_canonical(), destination_port);
+    }
+    let mut start = [0; 4];
+    if socket.peek(&mut start).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let (transport, is_http2) = match listener.scheme {
+        Scheme::Http => (Transport::Plain(socket), &start == b"PRI "),
+        Scheme::Https if start[0] == TLS_HANDSHAKE_RECORD => {
+            let config = state.tls.for_connection(&state.router, listener, local_ip)?;
+            let stream = TlsAcceptor::from(config).accept(socket).await?;
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_HTTP2);
+            (Transport::Tls(Box::new(stream.into())), is_http2)
+        }
+        Scheme::Https => {
+            let failure = Failure::BadRequest("a plain HTTP request was sent to an HTTPS port");
+            close(Transport::Plain(socket), Some(failure)).await;
+            return Err(io::Error::other(failure));
+        }
+    };
+    let client = Client {
+        listener,
+        local_ip,
+        address,
+        address_text: address.to_string(),
+        port_text: port.to_string(),
+        is_trusted_proxy: is_in_ranges(&state.options.ingress_trusted_proxies, address),
+        waiting_requests: AtomicUsize::new(0),
+        has_ambiguous_length: AtomicBool::new(false),
+        tunnel: Mutex::new(None),
+        state,
+    };
+    Ok((Arc::new(client), transport, is_http2))
+}
+
+async fn serve_http1(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
+    let mut connection = http1::Builder::new()
+        .header_read_timeout(None)
+        .max_header_size(HEAD_BYTES_MAX)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let result = tokio::select! {
+        biased;
+        result = &mut connection => result,
+        () = stop.cancelled() => {
+            Pin::new(&mut connection).graceful_shutdown();
+            let _ = timeout(DRAIN_TIMEOUT, &mut connection).await;
+            return;
+        }
+    };
+    let http1::Parts { io, read_buf, service, .. } = connection.into_parts();
+    let (stream, tunnel) = (io.into_inner(), service.0.tunnel.lock().take());
+    match (result, tunnel) {
+        (Ok(()), Some(tunnel)) => {
+            stop.run_until_cancelled(tunnel.run(stream.transport, read_buf)).await;
+        }
+        _ if stream.has_head_timed_out() => {
+            close(stream.transport, Some(Failure::ClientTimeout)).await
+        }
+        // hyper has answered a request that it could not parse.
+        (Err(error), _) if !error.is_parse() => {}
+        _ => close(stream.transport, None).await,
+    }
+}
+
+async fn serve_http2(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
+    let executor = InlineExecutor::default();
+    let connection = http2::Builder::new(executor.clone())
+        .max_concurrent_streams(HTTP2_STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .max_send_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let serve_until_stopped = async move {
+        let mut connection = pin!(connection);
+        tokio::select! {
+            biased;
+            _ = connection.as_mut() => {}
+            () = stop.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                let _ = timeout(DRAIN_TIMEOUT, connection).await;
+            }
+        }
+    };
+    executor.run(serve_until_stopped).await;
+}
+
+/// Sends the response for a failure that hyper does not know of, and discards input until the client closes.
+async fn close(mut transport: Transport, failure: Option<Failure>) {
+    let linger = async {
+        if let Some(failure) = failure {
+            let (status, text) = (failure.status(), failure_text(failure));
+            let response = format!(
+                "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: {}\r\n\r\n{text}",
+                text.len()
+            );
+            transport.write_all(response.as_bytes()).await?;
+            transport.shutdown().await?;
+        }
+        while !poll_fn(|context| transport.poll_read_bytes(context)).await?.is_empty() {}
+        io::Result::Ok(())
+    };
+    let _ = timeout(LINGER_TIMEOUT, linger).await;
+}

@@ -1,0 +1,74 @@
+//! The reasons for which the proxy answers a request itself.
+
+use http::StatusCode;
+
+/// Why a request got no response from a backend, or only part of one. Clients see the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("{0}")]
+    BadRequest(&'static str),
+    #[error("no route matches this host and path")]
+    NoRoute,
+    #[error("CONNECT is not supported")]
+    ConnectMethod,
+    #[error("the request was not received in time")]
+    ClientTimeout,
+    #[error("the request body is too large")]
+    BodyTooLarge,
+    #[error("the URI is too long")]
+    UriTooLong,
+    #[error("the route has no valid backend")]
+    InvalidBackend,
+    #[error("the backend has no ready endpoint")]
+    NoEndpoint,
+    #[error("cannot connect to the backend")]
+    Connect,
+    #[error("connecting to the backend timed out")]
+    ConnectTimeout,
+    /// The backend certainly did not process the request.
+    #[error("the backend did not accept the request")]
+    NotAccepted,
+    /// The backend may have processed the request.
+    #[error("the backend closed the connection")]
+    BackendClosed,
+    #[error("the backend's response is invalid or incomplete")]
+    InvalidResponse,
+    #[error("the backend did not respond in time")]
+    BackendTimeout,
+}
+
+impl Failure {
+    pub(super) fn status(self) -> StatusCode {
+        match self {
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::NoRoute => StatusCode::NOT_FOUND,
+            Self::ConnectMethod => StatusCode::METHOD_NOT_ALLOWED,
+            Self::ClientTimeout => StatusCode::REQUEST_TIMEOUT,
+            Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::UriTooLong => StatusCode::URI_TOO_LONG,
+            Self::InvalidBackend => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Connect | Self::NotAccepted | Self::BackendClosed | Self::InvalidResponse => {
+                StatusCode::BAD_GATEWAY
+            }
+            Self::ConnectTimeout | Self::BackendTimeout => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+
+    /// Whether the request can be sent again without the risk that it takes effect twice.
+    pub(super) fn allows_retry(self, is_idempotent: bool) -> bool {
+        match self {
+            Self::Connect | Self::ConnectTimeout | Self::NotAccepted => true,
+            Self::BackendClosed => is_idempotent,
+            _ => false,
+        }
+    }
+
+    /// Whether the rest of an HTTP/1 connection cannot be trusted to begin with a request.
+    pub(super) fn closes_connection(self) -> bool {
+        matches!(
+            self,
+            Self::BadRequest(_) | Self::ConnectMethod | Self::ClientTimeout | Self::BodyTooLarge
+        )
+    }
+}

@@ -1,0 +1,147 @@
+//! The client's real address and scheme, and the headers that tell them to the backend.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::header::HOST;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::connection::{Client, is_in_ranges};
+use super::headers::{list_items, remove_where};
+use crate::ingress::table::Scheme;
+
+const FOR: &str = "x-forwarded-for";
+const FORWARDED_HOST: &str = "x-forwarded-host";
+const PORT: &str = "x-forwarded-port";
+const PROTO: &str = "x-forwarded-proto";
+const SCHEME: &str = "x-forwarded-scheme";
+const REAL_IP: &str = "x-real-ip";
+pub(super) const REQUEST_ID: &str = "x-request-id";
+
+/// Where a request came from. The headers are written straight into an HTTP/1 request if no filter needs
+/// them in the header map.
+pub(super) struct Forwarded<'a> {
+    client: &'a Client,
+    pub address: IpAddr,
+    pub is_https: bool,
+    /// `None` if the client sent its own.
+    pub request_id: Option<[u8; 32]>,
+    trusted: Option<Box<TrustedValues>>,
+}
+
+/// The header values for a request from a trusted proxy.
+struct TrustedValues {
+    chain: Vec<u8>,
+    address: String,
+    host: Option<HeaderValue>,
+    port: Option<HeaderValue>,
+}
+
+impl<'a> Forwarded<'a> {
+    /// Removes the forwarded headers from a request, and uses them if its sender is trusted.
+    pub(super) fn take_from(headers: &mut HeaderMap, client: &'a Client) -> Self {
+        let has_id = headers.keys().any(|name| name.as_str() == REQUEST_ID);
+        let mut forwarded = Self {
+            client,
+            address: client.address,
+            is_https: client.listener.scheme == Scheme::Https,
+            request_id: (!has_id).then(random_id),
+            trusted: None,
+        };
+        if client.is_trusted_proxy {
+            forwarded.read_trusted(headers);
+        }
+        remove_where(headers, |name| {
+            let name = name.as_str();
+            let is_replaced = [FOR, FORWARDED_HOST, PORT, PROTO, SCHEME, REAL_IP].contains(&name);
+            is_forwarding_header(name)
+                && (is_replaced || !client.is_trusted_proxy || name.contains('_'))
+        });
+        forwarded
+    }
+
+    fn read_trusted(&mut self, headers: &HeaderMap) {
+        let mut chain: Vec<&[u8]> =
+            headers.get_all(FOR).iter().map(HeaderValue::as_bytes).collect();
+        if chain.is_empty() {
+            chain.extend(headers.get(REAL_IP).map(HeaderValue::as_bytes));
+        }
+        // Each proxy appends its peer. What precedes the last untrusted address is the client's own claim.
+        let hops = chain.iter().copied().flat_map(list_items).rev();
+        for address in hops.map_while(parse_address) {
+            self.address = address;
+            if !is_in_ranges(&self.client.state.options.ingress_trusted_proxies, address) {
+                break;
+            }
+        }
+        chain.push(self.client.address_text.as_bytes());
+        let mut port = headers.get(PORT).cloned();
+        if let Some(value) = headers.get_all(PROTO).iter().next_back() {
+            let scheme = list_items(value.as_bytes()).next_back().unwrap_or_default();
+            self.is_https =
+                scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
+            port.get_or_insert(HeaderValue::from_static(if self.is_https { "443" } else { "80" }));
+        }
+        self.trusted = Some(Box::new(TrustedValues {
+            chain: chain.join(&b", "[..]),
+            address: self.address.to_string(),
+            host: headers.get(FORWARDED_HOST).cloned(),
+            port,
+        }));
+    }
+
+    /// Returns the names and values of the headers for a request with this Host header.
+    pub(super) fn headers<'b>(
+        &'b self,
+        host: Option<&'b HeaderValue>,
+    ) -> impl Iterator<Item = (&'static str, &'b [u8])> {
+        let (peer, trusted) = (self.client.address_text.as_bytes(), self.trusted.as_deref());
+        let scheme: &[u8] = if self.is_https { b"https" } else { b"http" };
+        let host = trusted.and_then(|values| values.host.as_ref()).or(host);
+        let port = trusted.and_then(|values| values.port.as_ref());
+        let headers = [
+            (FOR, trusted.map_or(peer, |values| values.chain.as_slice())),
+            (REAL_IP, trusted.map_or(peer, |values| values.address.as_bytes())),
+            (FORWARDED_HOST, host.map(HeaderValue::as_bytes).unwrap_or_default()),
+            (PORT, port.map_or(self.client.port_text.as_bytes(), HeaderValue::as_bytes)),
+            (PROTO, scheme),
+            (SCHEME, scheme),
+        ];
+        headers.into_iter().chain(self.request_id.as_ref().map(|id| (REQUEST_ID, id.as_slice())))
+    }
+
+    pub(super) fn insert_into(&self, headers: &mut HeaderMap) {
+        let host = headers.get(HOST).cloned();
+        for (name, value) in self.headers(host.as_ref()) {
+            if let Ok(value) = HeaderValue::from_bytes(value) {
+                headers.insert(HeaderName::from_static(name), value);
+            }
+        }
+    }
+}
+
+/// Whether only a proxy may set a header. CGI and WSGI programs cannot tell `_` from `-`.
+fn is_forwarding_header(name: &str) -> bool {
+    let starts_with = |prefix: &str| {
+        let is_same =
+            |(expected, byte): (u8, u8)| byte == expected || (byte, expected) == (b'_', b'-');
+        name.len() >= prefix.len() && prefix.bytes().zip(name.bytes()).all(is_same)
+    };
+    name == "forwarded"
+        || ["x-forwarded-", "x-original-forwarded-", REAL_IP].into_iter().any(starts_with)
+}
+
+/// Parses an item of X-Forwarded-For. Some load balancers include the port.
+fn parse_address(item: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(item).ok()?;
+    let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
+    text.parse::<IpAddr>().ok().or_else(with_port).map(|address| address.to_canonical())
+}
+
+fn random_id() -> [u8; 32] {
+    let mut id = [0; 32];
+    for (digits, byte) in id.chunks_exact_mut(2).zip(rand::random::<u128>().to_le_bytes()) {
+        digits[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
+        digits[1] = b"0123456789abcdef"[usize::from(byte & 15)];
+    }
+    id
+}

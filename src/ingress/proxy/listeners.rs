@@ -1,0 +1,177 @@
+//! Binds the ports that the route table asks for, accepts their connections, and drains them at the end.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::Semaphore;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Binding, ProxyState, connection};
+use crate::ingress::options::IngressOptions;
+use crate::ingress::table::Listener;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// How often a port that could not be bound is tried again.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay after a failed accept (such as `EMFILE`), to avoid a busy loop.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long running requests may delay the exit of the process. The ports are closed meanwhile.
+const EXIT_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKLOG: u32 = 4096;
+const CONNECTIONS_MAX: u32 = 32_768;
+
+/// Limits the client connections of all listeners. Further clients wait in the kernel's backlog.
+pub(super) struct ConnectionLimit {
+    permits: Arc<Semaphore>,
+    total: u32,
+}
+
+impl ConnectionLimit {
+    /// Clients get a quarter of the file descriptors. The rest is for backends and the rest of the process.
+    pub(super) fn new() -> Self {
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let total = u32::try_from(descriptors / 4).unwrap_or(u32::MAX).min(CONNECTIONS_MAX);
+        Self { permits: Arc::new(Semaphore::new(total as usize)), total }
+    }
+}
+
+/// A bound port. Stopping its tasks closes the socket and drains its connections.
+struct OpenPort {
+    address: SocketAddr,
+    tasks: Tasks,
+    _stop: DropGuard,
+}
+
+#[derive(Default)]
+struct OpenPorts {
+    ports: BTreeMap<Listener, OpenPort>,
+}
+
+/// Keeps the bound ports equal to the table's listeners until `stop` is cancelled.
+pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyhow::Result<()> {
+    let mut listeners = state.router.listeners();
+    let mut open = OpenPorts::default();
+    while !stop.is_cancelled() {
+        let wanted = listeners.borrow_and_update().clone();
+        open.close_except(&wanted).await;
+        let bind = |listener| Binding { listener, result: open.bind(&state, listener) };
+        let bindings: Vec<Binding> = wanted.into_iter().map(bind).collect();
+        let has_failed = bindings.iter().any(|binding| binding.result.is_err());
+        if *state.bindings.borrow() != bindings {
+            state.bindings.send_replace(bindings);
+        }
+        tokio::select! {
+            changed = listeners.changed() => changed?,
+            () = tokio::time::sleep(BIND_RETRY_INTERVAL), if has_failed => {}
+            () = stop.cancelled() => {}
+        }
+    }
+    open.close_except(&[]).await;
+    let drained = state.connections.permits.acquire_many(state.connections.total);
+    let _ = tokio::time::timeout(EXIT_DRAIN_TIMEOUT, drained).await;
+    if let Some(log) = &state.access_log {
+        log.flush().await;
+    }
+    Ok(())
+}
+
+impl OpenPorts {
+    async fn close_except(&mut self, wanted: &[Listener]) {
+        for (listener, port) in std::mem::take(&mut self.ports) {
+            if wanted.contains(&listener) {
+                self.ports.insert(listener, port);
+            } else {
+                port.tasks.shutdown().await;
+                tracing::info!(address = %port.address, "the ingress stopped listening");
+            }
+        }
+    }
+
+    fn bind(&mut self, state: &Arc<ProxyState>, listener: Listener) -> Result<SocketAddr, String> {
+        if let Some(port) = self.ports.get(&listener) {
+            return Ok(port.address);
+        }
+        let (port, flag) = host_port(&state.options, listener);
+        let address = SocketAddr::new(state.options.ingress_bind_address, port);
+        let port = listen(state, listener, address).map_err(|error| {
+            let advice = match error.kind() {
+                io::ErrorKind::AddrInUse => format!(". Stop the program that uses it, or {flag}"),
+                io::ErrorKind::AddrNotAvailable => ". Check --ingress-bind-address".to_owned(),
+                _ => String::new(),
+            };
+            format!("The ingress cannot listen on port {port} of {}: {error}{advice}", address.ip())
+        })?;
+        let address = port.address;
+        tracing::info!(%address, scheme = listener.scheme.as_str(), "the ingress is listening");
+        self.ports.insert(listener, port);
+        Ok(address)
+    }
+}
+
+fn listen(
+    state: &Arc<ProxyState>,
+    listener: Listener,
+    address: SocketAddr,
+) -> io::Result<OpenPort> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Not SO_REUSEPORT, which would share the port with another proxy instead of failing.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    let socket = socket.listen(BACKLOG)?;
+    let (address, tasks) = (socket.local_addr()?, Tasks::new());
+    let acceptor =
+        Arc::new(Acceptor { state: state.clone(), listener, socket, connections: tasks.child() });
+    tasks.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
+    Ok(OpenPort { address, _stop: tasks.stop_token().drop_guard(), tasks })
+}
+
+/// Returns the host's port for a listener, and how a user can change it.
+fn host_port(options: &IngressOptions, listener: Listener) -> (u16, &'static str) {
+    if listener.port == Listener::HTTP.port {
+        (options.ingress_http_port, "set --ingress-http-port")
+    } else if listener.port == Listener::HTTPS.port {
+        (options.ingress_https_port, "set --ingress-https-port")
+    } else {
+        (listener.port, "change the port of the Gateway's listener")
+    }
+}
+
+struct Acceptor {
+    state: Arc<ProxyState>,
+    listener: Listener,
+    socket: TcpListener,
+    connections: Tasks,
+}
+
+impl Acceptor {
+    async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        let mut is_failing = false;
+        loop {
+            let permit = self.state.connections.permits.clone().acquire_owned().await?;
+            match self.socket.accept().await {
+                Ok((socket, peer)) => {
+                    is_failing = false;
+                    // A token of its own, so that polling it takes no lock that other threads use.
+                    let (state, stop) =
+                        (self.state.clone(), self.connections.stop_token().child_token());
+                    let listener = self.listener;
+                    self.connections.spawn_once("ingress connection", async move {
+                        connection::serve(state, listener, socket, peer, stop).await;
+                        drop(permit);
+                    });
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(%error, "the ingress failed to accept a connection");
+                    }
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}

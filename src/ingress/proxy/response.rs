@@ -1,0 +1,207 @@
+//! The proxy's own responses, the body type of all responses, and the record of a finished request.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode, Version};
+use http_body::{Body, Frame, SizeHint};
+
+use super::access_log::LoggedRequest;
+use super::backend::BackendBody;
+use super::connection::Client;
+use super::failure::Failure;
+use super::forwarded::Forwarded;
+use crate::ingress::filters::Exchange;
+use crate::ingress::table::Route;
+
+/// nginx's status for a request whose client left before the response.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+pub(super) fn plain_text(status: StatusCode, body: Bytes) -> Response<Bytes> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}
+
+pub(super) fn failure_text(failure: Failure) -> String {
+    format!("{}: {failure}\n", failure.status())
+}
+
+pub(super) fn for_failure(failure: Failure, version: Version) -> Response<Bytes> {
+    let mut response = plain_text(failure.status(), failure_text(failure).into());
+    if failure.closes_connection() && version < Version::HTTP_2 {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// Adapts one of the proxy's own responses to a gRPC or HEAD request.
+pub(super) fn adapt_local(
+    response: Response<Bytes>,
+    is_grpc: bool,
+    is_head: bool,
+) -> Response<Bytes> {
+    let (mut head, mut body) = response.into_parts();
+    if is_grpc && !head.status.is_success() {
+        let text = String::from_utf8_lossy(&body);
+        let message =
+            text.lines().next().filter(|line| line.is_ascii() && !line.contains(['%', '<']));
+        let message = message.and_then(|line| HeaderValue::from_str(line).ok());
+        head.headers.insert("grpc-status", grpc_status(head.status).into());
+        head.headers.insert("grpc-message", message.unwrap_or_else(|| head.status.as_u16().into()));
+        head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        head.headers.remove(CONTENT_LENGTH);
+        (head.status, body) = (StatusCode::OK, Bytes::new());
+    } else if is_head && !body.is_empty() {
+        head.headers.insert(CONTENT_LENGTH, std::mem::take(&mut body).len().into());
+    }
+    Response::from_parts(head, body)
+}
+
+/// gRPC's mapping of HTTP statuses. Gateway API also wants UNAVAILABLE for an invalid backend.
+fn grpc_status(status: StatusCode) -> u16 {
+    const UNKNOWN: u16 = 2;
+    const RESOURCE_EXHAUSTED: u16 = 8;
+    const PERMISSION_DENIED: u16 = 7;
+    const UNIMPLEMENTED: u16 = 12;
+    const INTERNAL: u16 = 13;
+    const UNAVAILABLE: u16 = 14;
+    const UNAUTHENTICATED: u16 = 16;
+    match status.as_u16() {
+        400 => INTERNAL,
+        401 => UNAUTHENTICATED,
+        403 => PERMISSION_DENIED,
+        404 => UNIMPLEMENTED,
+        413 => RESOURCE_EXHAUSTED,
+        429 | 500 | 502..=504 => UNAVAILABLE,
+        _ => UNKNOWN,
+    }
+}
+
+/// What is known of a request. Dropping it, however the request ended, counts and logs the request.
+pub(super) struct RequestRecord {
+    client: Arc<Client>,
+    started: Instant,
+    is_waiting: bool,
+    logged: Option<Box<LoggedRequest>>,
+    pub route: Option<Arc<Route>>,
+    /// The filters' state, which must live as long as the request.
+    pub route_exchange: Option<Exchange>,
+    pub backend_exchange: Option<Exchange>,
+    /// The endpoint of the last attempt.
+    pub endpoint: Option<SocketAddr>,
+    pub status: Option<StatusCode>,
+    pub failure: Option<Failure>,
+    pub response_bytes: u64,
+}
+
+impl RequestRecord {
+    pub(super) fn new(client: Arc<Client>, request: &Parts) -> Self {
+        let is_logged = client.state.access_log.is_some();
+        let mut record = Self {
+            logged: is_logged.then(|| Box::new(LoggedRequest::new(request, client.address))),
+            client,
+            started: Instant::now(),
+            is_waiting: false,
+            route: None,
+            route_exchange: None,
+            backend_exchange: None,
+            endpoint: None,
+            status: None,
+            failure: None,
+            response_bytes: 0,
+        };
+        record.set_waiting(true);
+        record
+    }
+
+    pub(super) fn set_origin(&mut self, forwarded: &Forwarded<'_>) {
+        if let Some(logged) = &mut self.logged {
+            logged.set_origin(forwarded);
+        }
+    }
+
+    /// Sets whether the request counts in [`Client::waiting_requests`].
+    pub(super) fn set_waiting(&mut self, is_waiting: bool) {
+        match (std::mem::replace(&mut self.is_waiting, is_waiting), is_waiting) {
+            (false, true) => self.client.waiting_requests.fetch_add(1, Ordering::Relaxed),
+            (true, false) => self.client.waiting_requests.fetch_sub(1, Ordering::Relaxed),
+            _ => return,
+        };
+    }
+
+    pub(super) fn status_code(&self) -> u16 {
+        self.status.map_or(CLIENT_CLOSED_REQUEST, |status| status.as_u16())
+    }
+}
+
+impl Drop for RequestRecord {
+    fn drop(&mut self) {
+        self.set_waiting(false);
+        let (state, duration) = (&self.client.state, self.started.elapsed());
+        let route = self.route.as_deref();
+        state.metrics.of_route(route).observe(self.status_code(), duration, self.response_bytes);
+        if let (Some(log), Some(request)) = (&state.access_log, &self.logged)
+            && !route.is_some_and(|route| route.filters.settings.skip_access_log)
+        {
+            log.append(request, self, duration);
+        }
+    }
+}
+
+pub(super) struct ResponseBody {
+    body: BackendBody,
+    /// `None` if a tunnel continues the request.
+    record: Option<RequestRecord>,
+}
+
+impl ResponseBody {
+    pub(super) fn new(body: BackendBody, record: Option<RequestRecord>) -> Self {
+        Self { body, record }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Failure;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+        let this = self.get_mut();
+        let Some(record) = &mut this.record else { return Poll::Ready(None) };
+        let polled = this.body.poll_frame(&record.client.state.pool, context);
+        record.set_waiting(polled.is_pending());
+        match &polled {
+            Poll::Ready(Some(Ok(frame))) => {
+                record.response_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+            }
+            Poll::Ready(Some(Err(failure))) => record.failure = Some(*failure),
+            Poll::Ready(None) | Poll::Pending => {}
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(&self.body, BackendBody::Complete(bytes) if bytes.is_empty())
+    }
+
+    /// The length of a streamed body is in the backend's Content-Length header.
+    fn size_hint(&self) -> SizeHint {
+        match &self.body {
+            BackendBody::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            BackendBody::Http1(_) | BackendBody::Http2(_) => SizeHint::default(),
+        }
+    }
+}
