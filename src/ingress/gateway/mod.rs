@@ -1,1 +1,31 @@
-//! The Gateway API.
+//! Gateway API: GatewayClass, Gateway, HTTPRoute, GRPCRoute and ReferenceGrant.
+//!
+//! The kinds are custom resources, so `installation` starts and stops their informers as the definitions
+//! come and go. Serving nodes and the leader run the same pure functions on those caches: `gateways`
+//! validates listeners, `attachment` attaches routes to them, and `rules` translates the rules. A node puts
+//! the result into its route table (`node`), and the leader reports it as status (`leader`).
+
+mod addresses;
+mod attachment;
+mod caches;
+mod certificates;
+mod conditions;
+mod gateways;
+mod installation;
+mod leader;
+mod node;
+mod resources;
+mod rules;
+mod status;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use leader::{Demand, LeaderContext, remove_class, start_leader};
+pub(crate) use node::start_node;
+
+/// The `controllerName` of our GatewayClasses.
+const CONTROLLER_NAME: &str = "clusterd.io/gateway";
+/// The GatewayClass that the leader creates.
+const CLASS_NAME: &str = "clusterd";
+/// The API group of Gateway API.
+const GROUP: &str = "gateway.networking.k8s.io";

@@ -1,0 +1,105 @@
+//! The leader's watches on the Secrets that listeners name. Only the result of parsing one is kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::Secret;
+use parking_lot::Mutex;
+use tokio_util::sync::DropGuard;
+
+use super::caches::ChangeQueue;
+use crate::client::{SharedClient, Target};
+use crate::ingress::table::parse_certificate;
+use crate::reconcile::reflector::{self, Scope, Sink};
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::tasks::Tasks;
+
+/// Whether a Secret holds a certificate and its key, or what is wrong with it.
+pub(super) type Validity = Result<(), String>;
+
+pub(super) struct CertificateWatches {
+    tasks: Tasks,
+    client: SharedClient,
+    queue: Arc<ChangeQueue>,
+    watches: BTreeMap<ObjectKey, (Arc<CertificateSink>, DropGuard)>,
+}
+
+impl CertificateWatches {
+    pub(super) fn new(tasks: Tasks, client: SharedClient, queue: Arc<ChangeQueue>) -> Self {
+        Self { tasks, client, queue, watches: BTreeMap::new() }
+    }
+
+    /// Starts and stops watches, so that exactly these Secrets are watched.
+    pub(super) fn watch_only(&mut self, secrets: &BTreeSet<ObjectKey>) {
+        self.watches.retain(|key, _| secrets.contains(key));
+        for key in secrets {
+            if self.watches.contains_key(key) {
+                continue;
+            }
+            let sink = Arc::new(CertificateSink {
+                validity: Mutex::new(None),
+                revision: AtomicU64::new(0),
+                queue: self.queue.clone(),
+            });
+            let mut scope = Scope::all(Target::all(&Secret::gvr(), &key.namespace));
+            scope.field_selector = format!("metadata.name={}", key.name);
+            let tasks = self.tasks.child();
+            reflector::start(&tasks, self.client.clone(), scope, sink.clone());
+            self.watches.insert(key.clone(), (sink, tasks.stop_token().drop_guard()));
+        }
+    }
+
+    /// Returns `None` until the Secret has been read.
+    pub(super) fn validity(&self, secret: &ObjectKey) -> Option<Validity> {
+        self.watches.get(secret)?.0.validity.lock().clone()
+    }
+}
+
+struct CertificateSink {
+    validity: Mutex<Option<Validity>>,
+    revision: AtomicU64,
+    queue: Arc<ChangeQueue>,
+}
+
+impl CertificateSink {
+    fn store(&self, secret: Option<Secret>) {
+        let validity = secret.ok_or_else(|| "not found".to_owned()).and_then(|secret| {
+            let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
+            parse_certificate(&data.collect()).map(drop)
+        });
+        *self.validity.lock() = Some(validity);
+        self.queue.request_pass();
+    }
+
+    fn decode(&self, object: &[u8]) -> Option<Secret> {
+        let secret = Secret::from_json(object).ok()?;
+        self.progress(secret.revision());
+        Some(secret)
+    }
+}
+
+impl Sink for CertificateSink {
+    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+        self.store(items.first().and_then(|item| self.decode(item)));
+        self.revision.store(revision, Ordering::Relaxed);
+    }
+
+    fn upsert(&self, object: Bytes) {
+        self.store(self.decode(&object));
+    }
+
+    fn remove(&self, object: Bytes) {
+        self.decode(&object);
+        self.store(None);
+    }
+
+    fn progress(&self, revision: u64) {
+        self.revision.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,302 @@
+//! Validates our GatewayClasses, their Gateways and the Gateways' listeners.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::addresses::{Addresses, assign_addresses, parse_pool};
+use super::caches::Caches;
+use super::conditions::Problem;
+use super::resources::{Gateway, GatewayClass, ListenerSpec, RouteKind};
+use super::{CONTROLLER_NAME, GROUP};
+use crate::ingress::table::{Listener, Scheme, creation_seconds};
+use crate::object::selector::{Selector, is_dns_subdomain};
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::cidr::Cidr;
+
+/// Ports that a listener could take from their owner while that restarts.
+const RESERVED_PORTS: [(u16, &str); 4] =
+    [(22, "SSH"), (6443, "the API server"), (10053, "DNS"), (10250, "the kubelet API")];
+
+/// The Gateways of our classes.
+pub(super) type Gateways = BTreeMap<ObjectKey, ResolvedGateway>;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ResolvedGateway {
+    pub(super) created: i64,
+    /// The generation that was resolved.
+    pub(super) generation: Option<i64>,
+    /// Why the Gateway as a whole is not accepted.
+    pub(super) rejection: Option<Problem>,
+    pub(super) addresses: Addresses,
+    pub(super) listeners: Vec<ResolvedListener>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ResolvedListener {
+    pub(super) name: String,
+    pub(super) port: u16,
+    /// `None` for an unsupported protocol.
+    pub(super) scheme: Option<Scheme>,
+    /// An exact or wildcard hostname, or "" for all.
+    pub(super) hostname: String,
+    pub(super) kinds: Vec<RouteKind>,
+    /// The namespaces whose routes may attach, or `None` for only that of the Gateway.
+    pub(super) namespaces: Option<Selector>,
+    /// The Secrets that the listener may use. They need not exist.
+    pub(super) certificates: Vec<ObjectKey>,
+    /// Why the listener is not accepted.
+    pub(super) rejection: Option<Problem>,
+    /// The first certificate reference or route kind that is invalid.
+    pub(super) unresolved: Option<Problem>,
+}
+
+impl ResolvedGateway {
+    /// Returns where one of the Gateway's listeners is served, which may be nowhere. An address equal to
+    /// `node_ip` stays shared, so that a Gateway that names it does not hide the node's other routes.
+    pub(super) fn table_listeners(
+        &self,
+        listener: &ResolvedListener,
+        node_ip: Option<IpAddr>,
+    ) -> Vec<Listener> {
+        let Some(scheme) = listener.scheme else { return Vec::new() };
+        let lacks_certificate = scheme == Scheme::Https && listener.certificates.is_empty();
+        if self.rejection.is_some() || listener.rejection.is_some() || lacks_certificate {
+            return Vec::new();
+        }
+        let at = |address: Option<IpAddr>| Listener {
+            address: address.filter(|address| Some(*address) != node_ip),
+            port: listener.port,
+            scheme,
+        };
+        match &self.addresses {
+            Addresses::Nodes => vec![at(None)],
+            Addresses::Dedicated(ips) => ips.iter().map(|ip| at(Some((*ip).into()))).collect(),
+            Addresses::Unassigned(_) => Vec::new(),
+        }
+    }
+}
+
+/// Returns the address pool of one of our classes, or why the class is not accepted.
+pub(super) fn resolve_class(class: &GatewayClass) -> Result<Vec<Cidr>, Problem> {
+    if class.spec.parameters_ref.is_some() {
+        return Err(Problem::new("InvalidParameters", "spec.parametersRef is not supported"));
+    }
+    parse_pool(class).map_err(|message| Problem::new("InvalidParameters", message))
+}
+
+pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
+    let mut classes = BTreeMap::new();
+    for class in caches.classes.list("") {
+        if class.spec.controller_name == CONTROLLER_NAME {
+            classes.insert(class.name().to_owned(), resolve_class(&class));
+        }
+    }
+    let mut ours: Vec<(Arc<Gateway>, Vec<Cidr>)> = Vec::new();
+    for gateway in caches.gateways.list("") {
+        if let Some(class) = classes.get(&gateway.spec.gateway_class_name) {
+            ours.push((gateway, class.clone().unwrap_or_default()));
+        }
+    }
+    ours.sort_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
+    let (mut gateways, mut port_owners) = (Gateways::new(), BTreeMap::new());
+    for ((gateway, _), addresses) in ours.iter().zip(assign_addresses(&ours)) {
+        let class = &gateway.spec.gateway_class_name;
+        let class_problem = classes[class].as_ref().err().map(|problem| {
+            let message = format!("GatewayClass {class} is not accepted: {}", problem.message);
+            Problem::new(problem.reason, message)
+        });
+        let rejection = class_problem.or_else(|| check_gateway(gateway).err());
+        let specs = gateway.spec.listeners.iter();
+        let mut listeners: Vec<_> =
+            specs.map(|spec| resolve_listener(caches, gateway, spec)).collect();
+        reject_conflicting_listeners(&mut listeners);
+        if rejection.is_none() {
+            claim_ports(&gateway.key(), &mut listeners, &mut port_owners);
+        }
+        let (created, generation) =
+            (creation_seconds(&gateway.metadata), gateway.metadata.generation);
+        let resolved = ResolvedGateway { created, generation, rejection, addresses, listeners };
+        gateways.insert(gateway.key(), resolved);
+    }
+    gateways
+}
+
+/// Resolves the Gateways again, and returns the keys of those that were added, changed or removed.
+pub(super) fn refresh_gateways(gateways: &mut Gateways, caches: &Caches) -> BTreeSet<ObjectKey> {
+    let old = std::mem::replace(gateways, resolve_gateways(caches));
+    let keys = old.keys().chain(gateways.keys());
+    keys.filter(|key| old.get(*key) != gateways.get(*key)).cloned().collect()
+}
+
+fn check_gateway(gateway: &Gateway) -> Result<(), Problem> {
+    let spec = &gateway.spec;
+    if !spec.infrastructure["parametersRef"].is_null() {
+        let message = "spec.infrastructure.parametersRef is not supported";
+        return Err(Problem::new("InvalidParameters", message));
+    }
+    let mut types = spec.addresses.iter().filter_map(|address| address.type_.as_deref());
+    if let Some(type_) = types.find(|type_| *type_ != "IPAddress") {
+        let message = format!("the address type {type_} is not supported; use IPAddress");
+        return Err(Problem::new("UnsupportedAddress", message));
+    }
+    let is_enabled = |value: Option<&str>| value.is_some_and(|value| value != "None");
+    let field = if let Some(field) = spec.tls.keys().next() {
+        format!("tls.{field}")
+    } else if is_enabled(spec.allowed_listeners["namespaces"]["from"].as_str()) {
+        "allowedListeners".to_owned()
+    } else if is_enabled(spec.default_scope.as_deref()) {
+        "defaultScope".to_owned()
+    } else if let Some(field) = spec.other.keys().next() {
+        field.clone()
+    } else {
+        return Ok(());
+    };
+    Err(Problem::new("Invalid", format!("spec.{field} is not supported")))
+}
+
+fn resolve_listener(caches: &Caches, gateway: &Gateway, spec: &ListenerSpec) -> ResolvedListener {
+    let scheme = match spec.protocol.as_str() {
+        "HTTP" => Some(Scheme::Http),
+        "HTTPS" => Some(Scheme::Https),
+        _ => None,
+    };
+    let (mut certificates, mut problems) = (Vec::new(), Vec::new());
+    if scheme == Some(Scheme::Https) {
+        certificates = resolve_certificates(caches, gateway.namespace(), spec, &mut problems);
+    }
+    let mut kinds = if scheme.is_some() { RouteKind::ALL.to_vec() } else { Vec::new() };
+    let allowed = &spec.allowed_routes.kinds;
+    if !allowed.is_empty() {
+        kinds.retain(|kind| allowed.iter().any(|allowed| allowed.is_to(GROUP, kind.name())));
+    }
+    for allowed in allowed {
+        if !kinds.iter().any(|kind| allowed.is_to(GROUP, kind.name())) {
+            let message = format!("the route kind {} is not supported", allowed.qualified_kind());
+            problems.push(Problem::new("InvalidRouteKinds", message));
+        }
+    }
+    let namespaces = allowed_namespaces(spec);
+    ResolvedListener {
+        name: spec.name.clone(),
+        port: spec.port,
+        scheme,
+        hostname: spec.hostname.clone(),
+        kinds,
+        certificates,
+        rejection: check_listener(spec, scheme).err().or_else(|| namespaces.clone().err()),
+        namespaces: namespaces.unwrap_or_default(),
+        unresolved: problems.into_iter().next(),
+    }
+}
+
+fn resolve_certificates(
+    caches: &Caches,
+    namespace: &str,
+    spec: &ListenerSpec,
+    problems: &mut Vec<Problem>,
+) -> Vec<ObjectKey> {
+    if spec.tls.certificate_refs.is_empty() {
+        let message = "an HTTPS listener needs tls.certificateRefs";
+        problems.push(Problem::new("InvalidCertificateRef", message));
+    }
+    let mut certificates = Vec::new();
+    for reference in &spec.tls.certificate_refs {
+        let secret = reference.target_key(namespace);
+        if !reference.is_to("", "Secret") {
+            let kind = reference.qualified_kind();
+            let message = format!("a certificate must be a Secret, not a {kind}");
+            problems.push(Problem::new("InvalidCertificateRef", message));
+        } else if !is_dns_subdomain(&secret.name) {
+            let message = format!("{:?} is not a valid Secret name", secret.name);
+            problems.push(Problem::new("InvalidCertificateRef", message));
+        } else if let Err(problem) = caches.check_reference("Gateway", namespace, "Secret", &secret)
+        {
+            problems.push(problem);
+        } else {
+            certificates.push(secret);
+        }
+    }
+    certificates
+}
+
+fn allowed_namespaces(spec: &ListenerSpec) -> Result<Option<Selector>, Problem> {
+    let namespaces = &spec.allowed_routes.namespaces;
+    let selector = match namespaces.from.as_deref().unwrap_or("Same") {
+        "Same" => Ok(None),
+        "All" => Ok(Some(Selector::everything())),
+        "Selector" => Selector::from_label_selector(&namespaces.selector).map(Some),
+        other => Err(format!("{other:?} is not supported")),
+    };
+    selector.map_err(|error| {
+        Problem::new("UnsupportedValue", format!("allowedRoutes.namespaces: {error}"))
+    })
+}
+
+fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Problem> {
+    let (port, protocol) = (spec.port, &spec.protocol);
+    let Some(scheme) = scheme else {
+        let message = format!("the protocol {protocol} is not supported; use HTTP or HTTPS");
+        return Err(Problem::new("UnsupportedProtocol", message));
+    };
+    let owner = match (port, scheme) {
+        (80, Scheme::Https) => Some("HTTP"),
+        (443, Scheme::Http) => Some("HTTPS"),
+        _ => RESERVED_PORTS.iter().find(|(own, _)| *own == port).map(|(_, owner)| *owner),
+    };
+    if let Some(owner) = owner {
+        return Err(Problem::new("PortUnavailable", format!("port {port} is reserved for {owner}")));
+    }
+    let field = if let Some(mode) = spec.tls.mode.as_deref().filter(|mode| *mode != "Terminate") {
+        format!("tls.mode {mode}")
+    } else if let Some(option) = spec.tls.options.keys().next() {
+        format!("tls.options[{option}]")
+    } else if let Some(field) = spec.tls.other.keys().next() {
+        format!("tls.{field}")
+    } else if let Some(field) = spec.other.keys().next() {
+        field.clone()
+    } else {
+        return Ok(());
+    };
+    Err(Problem::new("UnsupportedValue", format!("{field} is not supported")))
+}
+
+/// Rejects all listeners of one Gateway that a request could not tell apart.
+fn reject_conflicting_listeners(listeners: &mut [ResolvedListener]) {
+    let accepted: Vec<_> =
+        listeners.iter().filter(|listener| listener.rejection.is_none()).cloned().collect();
+    for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
+        let conflict = |other: &ResolvedListener| {
+            let (reason, difference) = if other.port != listener.port || other.name == listener.name {
+                return None;
+            } else if other.scheme != listener.scheme {
+                ("ProtocolConflict", "another protocol")
+            } else if other.hostname == listener.hostname {
+                ("HostnameConflict", "the same hostname")
+            } else {
+                return None;
+            };
+            let message = format!("listener {} has the same port and {difference}", other.name);
+            Some(Problem::new(reason, message))
+        };
+        listener.rejection = accepted.iter().find_map(conflict);
+    }
+}
+
+/// Rejects the listeners whose port an older Gateway uses with another protocol. A node has one socket
+/// per port for all addresses.
+fn claim_ports(
+    gateway: &ObjectKey,
+    listeners: &mut [ResolvedListener],
+    owners: &mut BTreeMap<u16, (ObjectKey, Option<Scheme>)>,
+) {
+    for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
+        let port = listener.port;
+        let (owner, scheme) =
+            owners.entry(port).or_insert_with(|| (gateway.clone(), listener.scheme));
+        if *scheme != listener.scheme {
+            let message = format!("Gateway {owner} uses port {port} with another protocol");
+            listener.rejection = Some(Problem::new("ProtocolConflict", message));
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Detects which Gateway API definitions are installed, and restarts their consumer when that changes.
+//!
+//! Until the definition of GatewayClass exists, the only cost is one watch for it by name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending, select_all};
+
+use super::GROUP;
+use super::resources::Definition;
+use crate::client::{SharedClient, Target};
+use crate::object::Gvr;
+use crate::reconcile::informer::CacheSync;
+use crate::reconcile::reflector::{self, Scope, Sink};
+use crate::reconcile::{Informer, Object};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The resources that clusterd reads, with the versions that it understands, preferred first.
+const RESOURCES: [(&str, &[&str]); 5] = [
+    ("gatewayclasses", &["v1"]),
+    ("gateways", &["v1"]),
+    ("httproutes", &["v1"]),
+    ("grpcroutes", &["v1"]),
+    ("referencegrants", &["v1", "v1beta1"]),
+];
+
+/// The version to read and the uid of the definition, by resource.
+type ServedVersions = BTreeMap<&'static str, (&'static str, String)>;
+
+/// One state of the installed definitions.
+pub(super) struct Installation {
+    /// The tasks that stop when the definitions change.
+    pub(super) tasks: Tasks,
+    client: SharedClient,
+    versions: ServedVersions,
+}
+
+impl Installation {
+    pub(super) fn has_gateways(&self) -> bool {
+        self.versions.contains_key("gatewayclasses") && self.versions.contains_key("gateways")
+    }
+
+    /// Starts filling `cache` with a Gateway API resource. One that is not installed has no objects.
+    pub(super) fn watch(&self, resource: &str, cache: Arc<dyn Sink>) {
+        match self.versions.get(resource) {
+            Some((version, _)) => self.watch_resource(&Gvr::new(GROUP, *version, resource), cache),
+            None => cache.replace(Vec::new(), 0),
+        }
+    }
+
+    pub(super) fn watch_resource(&self, resource: &Gvr, cache: Arc<dyn Sink>) {
+        let scope = Scope::all(Target::all(resource, ""));
+        reflector::start(&self.tasks, self.client.clone(), scope, Arc::new(OptionalSink(cache)));
+    }
+}
+
+/// Starts a task that calls `run` for each state of the definitions, and cancels the previous call.
+pub(super) fn spawn_per_installation(
+    tasks: &Tasks,
+    name: &str,
+    client: SharedClient,
+    run: impl Fn(Installation) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+) {
+    let (parent, run) = (tasks.clone(), Arc::new(run));
+    tasks.spawn_loop(name, RESTART, move || {
+        let (tasks, client, run) = (parent.child(), client.clone(), run.clone());
+        async move {
+            let _stop_on_drop = tasks.stop_token().drop_guard();
+            let mut definitions =
+                Definitions { tasks: tasks.clone(), client: client.clone(), informers: Vec::new() };
+            let mut versions = definitions.wait_for_change(None).await;
+            loop {
+                let group = tasks.child();
+                let installation = Installation {
+                    tasks: group.clone(),
+                    client: client.clone(),
+                    versions: versions.clone(),
+                };
+                let changed = tokio::select! {
+                    changed = definitions.wait_for_change(Some(&versions)) => changed,
+                    never = run(installation).then(|()| pending::<ServedVersions>()) => never,
+                };
+                versions = changed;
+                // A watch must release its file in the node's watch cache before its successor starts.
+                group.shutdown().await;
+            }
+        }
+    });
+}
+
+/// One informer for each definition in [`RESOURCES`], or only for the first.
+struct Definitions {
+    tasks: Tasks,
+    client: SharedClient,
+    informers: Vec<Informer<Definition>>,
+}
+
+impl Definitions {
+    async fn wait_for_change(&mut self, known: Option<&ServedVersions>) -> ServedVersions {
+        loop {
+            let mut changes: Vec<_> = self.informers.iter().map(Informer::changes).collect();
+            let has_classes = self.informers.first().is_some_and(|first| !first.is_empty());
+            if self.informers.len() < if has_classes { RESOURCES.len() } else { 1 } {
+                let selector =
+                    format!("metadata.name={}.{GROUP}", RESOURCES[self.informers.len()].0);
+                let client = self.client.clone();
+                let informer = Informer::start_optional(&self.tasks, client, "", "", &selector);
+                self.informers.push(informer);
+                continue;
+            }
+            if self.informers.iter().all(|informer| CacheSync::progress(informer).synced) {
+                let versions = self.served_versions();
+                if known != Some(&versions) {
+                    return versions;
+                }
+            }
+            let waits: Vec<_> = changes.iter_mut().map(|change| change.changed().boxed()).collect();
+            // Waiting cannot fail: a channel's sender lives as long as its informer.
+            let _ = select_all(waits).await;
+        }
+    }
+
+    fn served_versions(&self) -> ServedVersions {
+        let mut served = ServedVersions::new();
+        for ((resource, versions), informer) in RESOURCES.into_iter().zip(&self.informers) {
+            if let Some(definition) = informer.list("").pop()
+                && let Some(version) = versions.iter().find(|name| is_served(&definition, name))
+            {
+                served.insert(resource, (*version, definition.uid().to_owned()));
+            }
+        }
+        served
+    }
+}
+
+fn is_served(definition: &Definition, version: &str) -> bool {
+    let mut conditions = definition.status.conditions.iter().flatten();
+    conditions.any(|condition| condition.type_ == "Established" && condition.status == "True")
+        && !definition.is_deleting()
+        && definition.spec.versions.iter().any(|own| own.served && own.name == version)
+}
+
+/// A cache whose resource may be refused for a while: another master may not serve a new definition yet,
+/// and a deleted one is noticed only afterwards.
+struct OptionalSink(Arc<dyn Sink>);
+
+impl Sink for OptionalSink {
+    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+        self.0.replace(items, revision);
+    }
+
+    fn upsert(&self, object: Bytes) {
+        self.0.upsert(object);
+    }
+
+    fn remove(&self, object: Bytes) {
+        self.0.remove(object);
+    }
+
+    fn progress(&self, revision: u64) {
+        self.0.progress(revision);
+    }
+
+    fn revision(&self) -> u64 {
+        self.0.revision()
+    }
+
+    fn is_optional(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,403 @@
+//! The fields of the Gateway API kinds that clusterd reads.
+//!
+//! Enumerations are strings, so that a value from a later release is reported instead of failing to decode.
+//! Only status is ever written, so a spec is not serialized.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::GROUP;
+use super::conditions::Condition;
+use crate::object::Value;
+use crate::reconcile::ObjectKey;
+
+/// The fields of an object that have no field in its struct.
+pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
+
+/// Defines a struct that an informer can cache.
+macro_rules! resource {
+    ($(#[$doc:meta])* $name:ident, $group:literal, $kind:literal, $plural:literal, $scope:ident, $spec:ty, $status:ty) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, Default, Deserialize, Serialize)]
+        #[serde(default)]
+        pub(super) struct $name {
+            pub(super) metadata: ObjectMeta,
+            #[serde(skip_serializing)]
+            pub(super) spec: $spec,
+            pub(super) status: $status,
+        }
+
+        impl k8s_openapi::Resource for $name {
+            const API_VERSION: &'static str = concat!($group, "/v1");
+            const GROUP: &'static str = $group;
+            const KIND: &'static str = $kind;
+            const VERSION: &'static str = "v1";
+            const URL_PATH_SEGMENT: &'static str = $plural;
+            type Scope = k8s_openapi::$scope;
+        }
+
+        impl k8s_openapi::Metadata for $name {
+            type Ty = ObjectMeta;
+
+            fn metadata(&self) -> &ObjectMeta {
+                &self.metadata
+            }
+
+            fn metadata_mut(&mut self) -> &mut ObjectMeta {
+                &mut self.metadata
+            }
+        }
+    };
+}
+
+resource! {
+    /// A CustomResourceDefinition without its schemas.
+    Definition, "apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions",
+    ClusterResourceScope, DefinitionSpec, DefinitionStatus
+}
+resource! {
+    GatewayClass, "gateway.networking.k8s.io", "GatewayClass", "gatewayclasses",
+    ClusterResourceScope, ClassSpec, ClassStatus
+}
+resource! {
+    Gateway, "gateway.networking.k8s.io", "Gateway", "gateways",
+    NamespaceResourceScope, GatewaySpec, GatewayStatus
+}
+resource! {
+    /// An HTTPRoute or a GRPCRoute, which differ only in their matches. Requests for one take their
+    /// resource from [`RouteKind`].
+    RouteObject, "gateway.networking.k8s.io", "HTTPRoute", "httproutes",
+    NamespaceResourceScope, RouteSpec, RouteStatus
+}
+resource! {
+    ReferenceGrant, "gateway.networking.k8s.io", "ReferenceGrant", "referencegrants",
+    NamespaceResourceScope, GrantSpec, Value
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RouteKind {
+    Http,
+    Grpc,
+}
+
+impl RouteKind {
+    pub(super) const ALL: [Self; 2] = [Self::Http, Self::Grpc];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Http => "HTTPRoute",
+            Self::Grpc => "GRPCRoute",
+        }
+    }
+
+    pub(super) fn plural(self) -> &'static str {
+        match self {
+            Self::Http => "httproutes",
+            Self::Grpc => "grpcroutes",
+        }
+    }
+}
+
+pub(super) type RouteKey = (RouteKind, ObjectKey);
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DefinitionSpec {
+    pub(super) versions: Vec<DefinitionVersion>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DefinitionVersion {
+    pub(super) name: String,
+    pub(super) served: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct DefinitionStatus {
+    pub(super) conditions: Option<Vec<Condition>>,
+}
+
+/// A reference to an object. The defaults of `group` and `kind` depend on the field that holds it.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Reference {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) kind: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) namespace: Option<String>,
+    pub(super) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) section_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) port: Option<u16>,
+}
+
+impl Reference {
+    /// Whether the reference is to this group and kind, which are also its defaults.
+    pub(super) fn is_to(&self, group: &str, kind: &str) -> bool {
+        self.group.as_deref().is_none_or(|own| own == group)
+            && self.kind.as_deref().is_none_or(|own| own == kind)
+    }
+
+    /// The key of the target, for a reference from an object in `namespace`.
+    pub(super) fn target_key(&self, namespace: &str) -> ObjectKey {
+        ObjectKey::new(self.namespace.as_deref().unwrap_or(namespace), &self.name)
+    }
+
+    /// The target's kind as kubectl writes it, such as `Bucket.example.com`.
+    pub(super) fn qualified_kind(&self) -> String {
+        let kind = self.kind.as_deref().unwrap_or("");
+        match self.group.as_deref() {
+            None | Some("") => kind.to_owned(),
+            Some(group) => format!("{kind}.{group}"),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ClassSpec {
+    pub(super) controller_name: String,
+    pub(super) parameters_ref: Option<IgnoredAny>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ClassStatus {
+    pub(super) conditions: Vec<Condition>,
+    pub(super) supported_features: Vec<Value>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct GatewaySpec {
+    pub(super) gateway_class_name: String,
+    pub(super) listeners: Vec<ListenerSpec>,
+    pub(super) addresses: Vec<Address>,
+    pub(super) infrastructure: Value,
+    pub(super) allowed_listeners: Value,
+    pub(super) default_scope: Option<String>,
+    pub(super) tls: OtherFields,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Address {
+    #[serde(rename = "type")]
+    pub(super) type_: Option<String>,
+    pub(super) value: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ListenerSpec {
+    pub(super) name: String,
+    pub(super) hostname: String,
+    pub(super) port: u16,
+    pub(super) protocol: String,
+    pub(super) tls: ListenerTls,
+    pub(super) allowed_routes: AllowedRoutes,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ListenerTls {
+    pub(super) mode: Option<String>,
+    pub(super) certificate_refs: Vec<Reference>,
+    pub(super) options: OtherFields,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AllowedRoutes {
+    pub(super) kinds: Vec<Reference>,
+    pub(super) namespaces: AllowedNamespaces,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AllowedNamespaces {
+    pub(super) from: Option<String>,
+    pub(super) selector: Value,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct GatewayStatus {
+    pub(super) addresses: Vec<Address>,
+    pub(super) conditions: Vec<Condition>,
+    pub(super) listeners: Vec<ListenerStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ListenerStatus {
+    pub(super) name: String,
+    pub(super) supported_kinds: Vec<Value>,
+    pub(super) attached_routes: usize,
+    pub(super) conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RouteSpec {
+    pub(super) parent_refs: Vec<Reference>,
+    pub(super) hostnames: Vec<String>,
+    pub(super) rules: Vec<Rule>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+impl RouteSpec {
+    /// The parent references that name a Gateway.
+    pub(super) fn gateway_refs(&self) -> impl Iterator<Item = &Reference> {
+        self.parent_refs.iter().filter(|parent| parent.is_to(GROUP, "Gateway"))
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Rule {
+    pub(super) name: Option<String>,
+    pub(super) matches: Vec<Match>,
+    pub(super) filters: Vec<Filter>,
+    pub(super) backend_refs: Vec<BackendRef>,
+    pub(super) timeouts: Timeouts,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Timeouts {
+    pub(super) request: Option<String>,
+    pub(super) backend_request: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Match {
+    pub(super) path: Option<NamedValue>,
+    pub(super) method: Option<MethodMatch>,
+    pub(super) headers: Vec<NamedValue>,
+    pub(super) query_params: Vec<NamedValue>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(untagged)]
+pub(super) enum MethodMatch {
+    Http(String),
+    Grpc {
+        #[serde(rename = "type")]
+        type_: Option<String>,
+        service: Option<String>,
+        method: Option<String>,
+    },
+}
+
+/// A match on a path, header or query parameter, or a header that a filter sets.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NamedValue {
+    #[serde(rename = "type")]
+    pub(super) type_: Option<String>,
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct BackendRef {
+    #[serde(flatten)]
+    pub(super) target: Reference,
+    pub(super) weight: Option<u32>,
+    pub(super) filters: Vec<Filter>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Filter {
+    #[serde(rename = "type")]
+    pub(super) type_: String,
+    pub(super) request_header_modifier: HeaderFilter,
+    pub(super) response_header_modifier: HeaderFilter,
+    pub(super) request_redirect: UrlFilter,
+    pub(super) url_rewrite: UrlFilter,
+    pub(super) cors: CorsFilter,
+    pub(super) extension_ref: Reference,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct HeaderFilter {
+    pub(super) set: Vec<NamedValue>,
+    pub(super) add: Vec<NamedValue>,
+    pub(super) remove: Vec<String>,
+}
+
+/// The parameters of a redirect or a rewrite.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct UrlFilter {
+    pub(super) scheme: Option<String>,
+    pub(super) hostname: Option<String>,
+    pub(super) port: Option<u16>,
+    pub(super) path: Option<PathReplacement>,
+    pub(super) status_code: Option<u16>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct PathReplacement {
+    #[serde(rename = "type")]
+    pub(super) type_: String,
+    pub(super) replace_full_path: String,
+    pub(super) replace_prefix_match: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct CorsFilter {
+    pub(super) allow_origins: Vec<String>,
+    pub(super) allow_methods: Vec<String>,
+    pub(super) allow_headers: Vec<String>,
+    pub(super) expose_headers: Vec<String>,
+    pub(super) allow_credentials: bool,
+    pub(super) max_age: Option<u32>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct RouteStatus {
+    pub(super) parents: Vec<ParentStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ParentStatus {
+    pub(super) parent_ref: Reference,
+    pub(super) controller_name: String,
+    pub(super) conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct GrantSpec {
+    pub(super) from: Vec<Reference>,
+    pub(super) to: Vec<Reference>,
+}

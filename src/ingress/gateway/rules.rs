@@ -1,0 +1,309 @@
+//! Translates the rules of an HTTPRoute or GRPCRoute: matches, filters and backends.
+//!
+//! An invalid rule answers its requests with 500. If it were left out, a broader rule could serve them
+//! without the filter that it lacks, such as authentication.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderName, Method, StatusCode};
+
+use super::caches::Caches;
+use super::conditions::Problem;
+use super::resources::{
+    BackendRef, Filter, HeaderFilter, Match, MethodMatch, NamedValue, OtherFields, RouteKind,
+    RouteObject, Rule, UrlFilter,
+};
+use crate::ingress::filters::{
+    BackendProtocol, Cors, FilterRule, Filters, HeaderModifier, PathModifier, Redirect,
+    RouteSettings, UrlRewrite,
+};
+use crate::ingress::table::{
+    Action, Conditions, ObjectName, PathMatch, References, ServicePort, ValueMatch, WeightedBackend,
+};
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::duration;
+
+/// Stands for a timeout of zero, which disables it.
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+
+/// One match of a rule, with what happens to its requests.
+pub(super) struct TranslatedMatch {
+    pub(super) path: PathMatch,
+    pub(super) conditions: Conditions,
+    pub(super) filters: Arc<Filters>,
+    pub(super) action: Action,
+}
+
+#[derive(Default)]
+pub(super) struct TranslatedRules {
+    pub(super) matches: Vec<TranslatedMatch>,
+    /// One message for each invalid rule.
+    pub(super) invalid_rules: Vec<String>,
+    /// The first reference that is invalid or not permitted.
+    pub(super) unresolved: Option<Problem>,
+    /// The Services and ports that the rules may use. They need not exist.
+    pub(super) services: Vec<(ObjectKey, u16)>,
+}
+
+pub(super) fn translate_rules(
+    caches: &Caches,
+    references: &References,
+    kind: RouteKind,
+    route: &RouteObject,
+) -> TranslatedRules {
+    let mut translated = TranslatedRules::default();
+    let match_all = [Match::default()];
+    for (index, rule) in route.spec.rules.iter().enumerate() {
+        let mut backends = Vec::new();
+        for backend in &rule.backend_refs {
+            let service = resolve_backend(caches, kind, route.namespace(), backend);
+            let handle = service.as_ref().ok().map(|(key, port)| {
+                let name = ObjectName::new(&key.namespace, &key.name);
+                references.backend(name, ServicePort::Number(*port))
+            });
+            let weight = backend.weight.unwrap_or(1);
+            backends.push(WeightedBackend { weight, backend: handle, filters: None });
+            match service {
+                Ok(service) => translated.services.push(service),
+                Err(problem) => translated.unresolved = translated.unresolved.or(Some(problem)),
+            }
+        }
+        translated.unresolved = translated.unresolved.or_else(|| find_extension_ref(rule));
+        let mut first_error = None;
+        for spec in if rule.matches.is_empty() { &match_all[..] } else { &rule.matches[..] } {
+            let (path, conditions) = match translate_match(spec) {
+                Ok(matcher) => matcher,
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
+            let action = reject_other_fields(&route.spec.other)
+                .and_then(|()| translate_action(kind, rule, &path, backends.clone()));
+            let (filters, action) = action.unwrap_or_else(|error| {
+                first_error.get_or_insert(error);
+                let (status, body) = (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new());
+                (Arc::default(), Action::Respond { status, body })
+            });
+            translated.matches.push(TranslatedMatch { path, conditions, filters, action });
+        }
+        if let Some(error) = first_error {
+            let name = rule.name.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
+            translated.invalid_rules.push(format!("spec.rules[{index}]{name}: {error}"));
+        }
+    }
+    translated
+}
+
+fn resolve_backend(
+    caches: &Caches,
+    kind: RouteKind,
+    namespace: &str,
+    backend: &BackendRef,
+) -> Result<(ObjectKey, u16), Problem> {
+    let target = &backend.target;
+    if !target.is_to("", "Service") {
+        let message = format!("a backend must be a Service, not a {}", target.qualified_kind());
+        return Err(Problem::new("InvalidKind", message));
+    }
+    let service = target.target_key(namespace);
+    caches.check_reference(kind.name(), namespace, "Service", &service)?;
+    match target.port {
+        Some(port) => Ok((service, port)),
+        None => {
+            let message = format!("the reference to Service {service} has no port");
+            Err(Problem::new("BackendNotFound", message))
+        }
+    }
+}
+
+fn find_extension_ref(rule: &Rule) -> Option<Problem> {
+    let backend_filters = rule.backend_refs.iter().flat_map(|backend| &backend.filters);
+    let mut filters = rule.filters.iter().chain(backend_filters);
+    let kind = filters.find(|filter| filter.type_ == "ExtensionRef")?.extension_ref.qualified_kind();
+    Some(Problem::new("InvalidKind", format!("the filter kind {kind} is not supported")))
+}
+
+fn reject_other_fields(fields: &OtherFields) -> Result<(), String> {
+    match fields.keys().next() {
+        Some(field) => Err(format!("the field {field} is not supported")),
+        None => Ok(()),
+    }
+}
+
+fn translate_match(spec: &Match) -> Result<(PathMatch, Conditions), String> {
+    reject_other_fields(&spec.other)?;
+    let mut conditions = Conditions::default();
+    let mut path = match &spec.path {
+        Some(path) => translate_path(path)?,
+        None => PathMatch::prefix("/"),
+    };
+    match &spec.method {
+        Some(MethodMatch::Http(method)) => {
+            let parsed = Method::from_bytes(method.as_bytes());
+            conditions.method = Some(parsed.map_err(|_| format!("invalid method {method:?}"))?);
+        }
+        Some(MethodMatch::Grpc { type_, service, method }) => {
+            path = grpc_path(type_.as_deref(), service.as_deref(), method.as_deref())?;
+        }
+        None => {}
+    }
+    // Of several entries with the same name, the specification uses only the first.
+    for header in &spec.headers {
+        let name = HeaderName::from_bytes(header.name.as_bytes())
+            .map_err(|_| format!("invalid header name {:?}", header.name))?;
+        if conditions.headers.iter().all(|(known, _)| *known != name) {
+            conditions.headers.push((name, translate_value(header)?));
+        }
+    }
+    for parameter in &spec.query_params {
+        if conditions.query.iter().all(|(known, _)| *known != parameter.name) {
+            conditions.query.push((parameter.name.clone(), translate_value(parameter)?));
+        }
+    }
+    Ok((path, conditions))
+}
+
+fn translate_path(path: &NamedValue) -> Result<PathMatch, String> {
+    let value = if path.value.is_empty() { "/" } else { &path.value };
+    match path.type_.as_deref().unwrap_or("PathPrefix") {
+        "Exact" => Ok(PathMatch::exact(value)),
+        "PathPrefix" => Ok(PathMatch::prefix(value)),
+        "RegularExpression" => PathMatch::full_regex(value),
+        other => Err(format!("the match type {other} is not supported")),
+    }
+}
+
+fn translate_value(spec: &NamedValue) -> Result<ValueMatch, String> {
+    match spec.type_.as_deref().unwrap_or("Exact") {
+        "Exact" => Ok(ValueMatch::Exact(spec.value.clone())),
+        "RegularExpression" => ValueMatch::full_regex(&spec.value),
+        other => Err(format!("the match type {other} is not supported")),
+    }
+}
+
+/// Translates a gRPC method match into a match on the path `/SERVICE/METHOD`.
+fn grpc_path(
+    type_: Option<&str>,
+    service: Option<&str>,
+    method: Option<&str>,
+) -> Result<PathMatch, String> {
+    let service = service.filter(|name| !name.is_empty());
+    let method = method.filter(|name| !name.is_empty());
+    // The service and the method are each matched as a whole, so their anchors are redundant.
+    let group = |pattern: Option<&str>| match pattern {
+        Some(pattern) => format!("(?:{})", pattern.trim_start_matches('^').trim_end_matches('$')),
+        None => "[^/]+".to_owned(),
+    };
+    match (type_.unwrap_or("Exact"), service, method) {
+        ("Exact", Some(service), Some(method)) => {
+            Ok(PathMatch::exact(&format!("/{service}/{method}")))
+        }
+        ("Exact", service, None) => Ok(PathMatch::prefix(&format!("/{}", service.unwrap_or("")))),
+        ("Exact", None, Some(method)) => {
+            PathMatch::full_regex(&format!("/[^/]+/{}", regex::escape(method)))
+        }
+        ("RegularExpression", ..) => {
+            PathMatch::full_regex(&format!("/{}/{}", group(service), group(method)))
+        }
+        (other, ..) => Err(format!("the match type {other} is not supported")),
+    }
+}
+
+fn translate_action(
+    kind: RouteKind,
+    rule: &Rule,
+    path: &PathMatch,
+    mut backends: Vec<WeightedBackend>,
+) -> Result<(Arc<Filters>, Action), String> {
+    reject_other_fields(&rule.other)?;
+    let mut settings = RouteSettings::default();
+    if kind == RouteKind::Grpc {
+        settings.protocol = Some(BackendProtocol::Grpc);
+        // A stream may be silent for long, and a GRPCRoute has no field to allow that.
+        settings.read_timeout = Some(LONGEST_TIMEOUT);
+        settings.send_timeout = Some(LONGEST_TIMEOUT);
+    }
+    if let Some(timeout) = shortest_timeout(rule)? {
+        settings.request_timeout = Some(timeout).filter(|timeout| *timeout < LONGEST_TIMEOUT);
+        settings.read_timeout = Some(timeout);
+    }
+    for (backend, spec) in backends.iter_mut().zip(&rule.backend_refs) {
+        if !spec.filters.is_empty() {
+            let rules = translate_filters(&spec.filters, path)?;
+            backend.filters = Some(Arc::new(Filters::new(settings, rules)));
+        }
+    }
+    let filters = Filters::new(settings, translate_filters(&rule.filters, path)?);
+    Ok((Arc::new(filters), Action::Forward(backends)))
+}
+
+fn shortest_timeout(rule: &Rule) -> Result<Option<Duration>, String> {
+    let mut timeouts = Vec::new();
+    for text in [&rule.timeouts.request, &rule.timeouts.backend_request].into_iter().flatten() {
+        let timeout = duration::parse(text).ok_or_else(|| format!("invalid timeout {text:?}"))?;
+        timeouts.push(if timeout.is_zero() { LONGEST_TIMEOUT } else { timeout });
+    }
+    Ok(timeouts.into_iter().min())
+}
+
+fn translate_filters(filters: &[Filter], path: &PathMatch) -> Result<Vec<FilterRule>, String> {
+    filters.iter().map(|filter| translate_filter(filter, path)).collect()
+}
+
+fn translate_filter(filter: &Filter, path: &PathMatch) -> Result<FilterRule, String> {
+    match filter.type_.as_str() {
+        "RequestHeaderModifier" => {
+            header_modifier(&filter.request_header_modifier).map(FilterRule::RequestHeaders)
+        }
+        "ResponseHeaderModifier" => {
+            header_modifier(&filter.response_header_modifier).map(FilterRule::ResponseHeaders)
+        }
+        "RequestRedirect" => {
+            let spec = &filter.request_redirect;
+            let (scheme, hostname) = (spec.scheme.as_deref(), spec.hostname.as_deref());
+            let (path, status) = (path_modifier(spec, path)?, spec.status_code.unwrap_or(302));
+            Redirect::new(scheme, hostname, spec.port, path, status).map(FilterRule::Redirect)
+        }
+        "URLRewrite" => {
+            let spec = &filter.url_rewrite;
+            let path = path_modifier(spec, path)?;
+            UrlRewrite::new(spec.hostname.as_deref(), path).map(FilterRule::Rewrite)
+        }
+        "CORS" => {
+            let spec = &filter.cors;
+            let cors = Cors::new(
+                &spec.allow_origins,
+                &spec.allow_methods,
+                &spec.allow_headers,
+                &spec.expose_headers,
+                spec.allow_credentials,
+                spec.max_age.unwrap_or(5),
+            );
+            cors.map(FilterRule::Cors)
+        }
+        other => Err(format!("the filter type {other} is not supported")),
+    }
+}
+
+fn header_modifier(spec: &HeaderFilter) -> Result<HeaderModifier, String> {
+    fn pairs(headers: &[NamedValue]) -> Vec<(&str, &str)> {
+        headers.iter().map(|header| (header.name.as_str(), header.value.as_str())).collect()
+    }
+    let remove: Vec<&str> = spec.remove.iter().map(String::as_str).collect();
+    HeaderModifier::new(&pairs(&spec.set), &pairs(&spec.add), &remove)
+}
+
+fn path_modifier(spec: &UrlFilter, matched: &PathMatch) -> Result<Option<PathModifier>, String> {
+    let Some(path) = &spec.path else { return Ok(None) };
+    match (path.type_.as_str(), matched) {
+        ("ReplaceFullPath", _) => Ok(Some(PathModifier::full(&path.replace_full_path))),
+        ("ReplacePrefixMatch", PathMatch::Prefix(prefix)) => {
+            Ok(Some(PathModifier::prefix(prefix, &path.replace_prefix_match)))
+        }
+        ("ReplacePrefixMatch", _) => Err("ReplacePrefixMatch needs a PathPrefix match".to_owned()),
+        (other, _) => Err(format!("the path modifier {other} is not supported")),
+    }
+}
