@@ -3,17 +3,20 @@
 //! Every node's proxy accepts traffic for a Service's ingress addresses, so no external load balancer is
 //! needed. Services with a `loadBalancerClass` are left to that class's controller. The service account
 //! and event reasons are those of upstream's cloud-provider service controller. Two Services cannot share
-//! a port: the older one gets it, and the other gets a warning event.
+//! a port: the older one gets it, and the other gets a warning event. Nor does a Service get a port that
+//! the built-in ingress uses on a node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
 use crate::client::PatchKind;
+use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -105,6 +108,24 @@ struct PlanInput<'a> {
     serving: BTreeSet<String>,
     /// The API server port, which is also bound on node addresses.
     api_port: i32,
+    /// The nodes on which the built-in ingress has a port of the Service, with that port.
+    ingress_ports: BTreeMap<String, u16>,
+}
+
+/// Returns the nodes on which the built-in ingress has one of a Service's ports, with that port.
+fn ports_taken_by_ingress(
+    service: &Service,
+    listeners: &BTreeSet<u16>,
+    nodes: &[Arc<Node>],
+) -> BTreeMap<String, u16> {
+    let (wanted, serving) = (ports(service), ServingNodes::new(nodes));
+    let taken = nodes.iter().filter(|node| serving.contains(node)).filter_map(|node| {
+        let node_ports = NodePorts::from_node(node)?;
+        let mut bound = listeners.iter().map(|port| node_ports.host_port(*port));
+        let port = bound.find(|port| wanted.contains(&("TCP".to_owned(), i32::from(*port))))?;
+        Some((node.name().to_owned(), port))
+    });
+    taken.collect()
 }
 
 /// Returns the Service's ingress addresses, or the reason why it cannot have any.
@@ -134,11 +155,20 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
             return Err(format!("port {port}/{protocol} is taken by the Service {}", other.key()));
         }
     }
+    let is_free = |host: &&IngressNode| !input.ingress_ports.contains_key(&host.name);
+    if let Some(port) = input.ingress_ports.values().next()
+        && !input.hosts.iter().any(|host| is_free(&host))
+    {
+        return Err(format!(
+            "port {port}/TCP is taken by the built-in ingress; use an Ingress or another port, or \
+             start the masters with --disable ingress"
+        ));
+    }
     let local = spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
     let serves = |host: &&IngressNode| !local || input.serving.contains(&host.name);
     let any_ready = input.hosts.iter().any(|host| host.ready);
     let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready).filter(serves);
-    let addresses: Vec<String> = hosts.map(|host| host.address.clone()).collect();
+    let addresses: Vec<String> = hosts.filter(is_free).map(|host| host.address.clone()).collect();
     match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
         Some(requested) if input.hosts.iter().all(|host| host.address != requested) => {
             Err(format!("loadBalancerIP {requested} is not the address of a node"))
@@ -162,6 +192,7 @@ pub struct LoadBalancerController {
     services: Informer<Service>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
+    classes: Informer<IngressClass>,
     api_port: u16,
 }
 
@@ -171,7 +202,7 @@ impl LoadBalancerController {
     pub fn new(informers: &Informers, api_port: u16) -> Self {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
-        Self { services: informers.of(), nodes: informers.of(), slices, api_port }
+        Self { services: informers.of(), nodes: informers.of(), slices, classes: informers.of(), api_port }
     }
 }
 
@@ -191,6 +222,7 @@ impl Controller for LoadBalancerController {
             Arc::new(self.services.clone()),
             Arc::new(self.nodes.clone()),
             Arc::new(self.slices.clone()),
+            Arc::new(self.classes.clone()),
         ]
     }
 
@@ -209,7 +241,9 @@ impl Controller for LoadBalancerController {
         };
         let (of_service, of_slice, enqueue_all_for_node) =
             (queue.clone(), queue.clone(), all.clone());
+        let enqueue_all_for_class = all.clone();
         vec![
+            self.classes.subscribe(move |_| enqueue_all_for_class()),
             self.services.subscribe(move |event| {
                 if event.old_and_new().any(|service| is_managed(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
@@ -222,8 +256,10 @@ impl Controller for LoadBalancerController {
                 }
             }),
             self.nodes.subscribe(move |event| {
-                let relevant_fields = |node: &Arc<Node>| to_ingress_node(node);
-                if event.old.and_then(relevant_fields) != event.new.and_then(relevant_fields) {
+                let relevant_fields = |node: &Arc<Node>| {
+                    (to_ingress_node(node), serving_label(node), NodePorts::from_node(node))
+                };
+                if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                     enqueue_all_for_node();
                 }
             }),
@@ -276,14 +312,16 @@ impl LoadBalancerController {
         service: &Service,
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
-        let hosts: Vec<IngressNode> =
-            self.nodes.list("").iter().filter_map(|node| to_ingress_node(node)).collect();
+        let nodes = self.nodes.list("");
+        let hosts: Vec<IngressNode> = nodes.iter().filter_map(|node| to_ingress_node(node)).collect();
+        let listeners = self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class));
         plan(&PlanInput {
             service,
             others: &managed_services(&self.services),
             hosts: &hosts,
             serving: nodes_with_endpoints(&self.slices.by_index(&BY_SERVICE, &key.to_string())),
             api_port: self.api_port.into(),
+            ingress_ports: ports_taken_by_ingress(service, &listeners.unwrap_or_default(), &nodes),
         })
     }
 }
@@ -291,6 +329,7 @@ impl LoadBalancerController {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::object::ingress::NODE_PORTS_ANNOTATION;
 
     fn service(name: &str, port: i32, more: Value) -> Arc<Service> {
         let mut spec = json!({"type": "LoadBalancer", "ports": [{"port": port}]});
@@ -315,14 +354,15 @@ mod tests {
     ) -> std::result::Result<String, String> {
         let labels = json!({"labels": {EXCLUDED: ""}});
         let nodes = [
-            node("a", "192.168.0.1", "True", json!({})),
+            node("a", "192.168.0.1", "True", json!({"annotations": {NODE_PORTS_ANNOTATION: "81,82"}})),
             node("b", "192.168.0.2", "True", json!({})),
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
         ];
         let hosts: Vec<IngressNode> = nodes.iter().filter_map(to_ingress_node).collect();
         let serving = BTreeSet::from(["b".to_owned()]);
-        let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443 };
+        let ingress_ports = ports_taken_by_ingress(service, &[80].into(), &nodes.map(Arc::new));
+        let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
         plan(&input).map(|addresses| addresses.join(" "))
     }
 
@@ -352,6 +392,8 @@ mod tests {
                 .unwrap_err()
                 .contains("80/TCP is taken by the Service ns/a")
         );
+        // The ingress has port 81 on one node.
+        assert_eq!(planned_addresses(&service("c", 81, json!({})), &[]).unwrap(), "192.168.0.2");
         assert!(planned_addresses(&service("c", 6443, json!({})), &[]).is_err());
         assert!(planned_addresses(&service("c", 10250, json!({})), &[]).is_err());
         assert!(planned_addresses(&service("c", 22, json!({})), &[]).is_err());

@@ -11,6 +11,7 @@ pub(crate) mod dns_config;
 #[cfg(test)]
 mod fuzz;
 pub mod gvk;
+pub(crate) mod ingress;
 pub mod jsonpath;
 pub mod meta;
 pub(crate) mod names;

@@ -14,6 +14,7 @@ use crate::api::authz::node::{NODE_PREFIX, ReferenceKind, node_of, references};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
+use crate::object::ingress::SERVING_LABEL;
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
@@ -417,7 +418,8 @@ pub fn is_forbidden_label(key: &str) -> bool {
     let is_kubelet_label = KUBELET_LABELS.contains(&key)
         || within("kubelet.kubernetes.io")
         || within("node.kubernetes.io");
-    within("node-restriction.kubernetes.io")
+    key == SERVING_LABEL
+        || within("node-restriction.kubernetes.io")
         || ((within("kubernetes.io") || within("k8s.io")) && !is_kubelet_label)
 }
 

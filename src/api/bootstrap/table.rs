@@ -159,9 +159,9 @@ mod tests {
     fn the_table_holds_upstreams_objects() {
         let objects = rbac_objects().unwrap();
         let count = |kind: &str| objects.iter().filter(|object| object["kind"] == kind).count();
-        // Upstream's ClusterRoles, plus one for metrics-server and one for the local-path provisioner.
-        assert_eq!(count("ClusterRole"), 31 + 1 + 38 + 1);
-        assert_eq!(count("ClusterRoleBinding"), 12 + 38 + 1);
+        // Upstream's ClusterRoles, plus one for metrics-server, three of our controllers and one for nodes.
+        assert_eq!(count("ClusterRole"), 31 + 1 + 38 + 4);
+        assert_eq!(count("ClusterRoleBinding"), 12 + 38 + 4);
         assert_eq!((count("Role"), count("RoleBinding")), (7, 7));
         let find = |kind: &str, name: &str| {
             objects.iter().find(|one| one["kind"] == kind && meta::name(one) == name).unwrap()

@@ -63,9 +63,6 @@ const STORAGE: &str = "storage.k8s.io";
 
 // Warnings for kinds that are stored but have no effect yet.
 const NO_HPA: &str = "the horizontal pod autoscaler is not implemented yet: nothing will be scaled";
-const NO_INGRESS: &str =
-    "there is no built-in ingress controller yet: install one to route this Ingress";
-const NO_NETPOL: &str = "network policies are not enforced yet";
 const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
@@ -301,16 +298,14 @@ fn networking_and_discovery() -> Vec<BuiltInKindRow> {
             .cluster_scoped(),
         net("Ingress", "ingresses", || Arc::new(networking::ingress::INGRESS))
             .with_short_names("ing")
-            .with_subresources(STATUS)
-            .with_no_effect_warning(NO_INGRESS),
+            .with_subresources(STATUS),
         net("IPAddress", "ipaddresses", || Arc::new(networking::ipaddress::IP_ADDRESS))
             .with_short_names("ip")
             .cluster_scoped(),
         net("NetworkPolicy", "networkpolicies", || {
             Arc::new(networking::networkpolicy::NETWORK_POLICY)
         })
-        .with_short_names("netpol")
-        .with_no_effect_warning(NO_NETPOL),
+        .with_short_names("netpol"),
         net("ServiceCIDR", "servicecidrs", || Arc::new(networking::servicecidr::ServiceCidr))
             .cluster_scoped()
             .with_subresources(STATUS),

@@ -174,15 +174,15 @@ async fn apply_merges_keyed_lists_and_undeclared_maps() {
 #[tokio::test]
 async fn apply_of_a_built_in_kind_needs_a_name_and_known_fields_and_every_write_warns() {
     let server = Server::start().await;
-    let path = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/a?fieldManager=x";
-    let policy = |metadata: Value| {
-        json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata,
-            "spec": {"podSelector": {}}})
+    let path = "/apis/resource.k8s.io/v1/deviceclasses/a?fieldManager=x";
+    let class = |metadata: Value| {
+        json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": metadata,
+            "spec": {}})
     };
-    assert_fails(server.patch(path, APPLY, policy(json!({}))).await, 400, "name must be provided");
-    let typo = server.patch(path, APPLY, policy(json!({"name": "a", "typo": 1}))).await;
+    assert_fails(server.patch(path, APPLY, class(json!({}))).await, 400, "name must be provided");
+    let typo = server.patch(path, APPLY, class(json!({"name": "a", "typo": 1}))).await;
     assert_fails(typo, 500, ".metadata.typo: field not declared in schema");
-    let valid = || policy(json!({"name": "a"}));
+    let valid = || class(json!({"name": "a"}));
     for response in [
         server.patch(path, APPLY, valid()).await,
         server.patch(path, MERGE, valid()).await,
