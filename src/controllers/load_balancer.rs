@@ -202,7 +202,13 @@ impl LoadBalancerController {
     pub fn new(informers: &Informers, api_port: u16) -> Self {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
-        Self { services: informers.of(), nodes: informers.of(), slices, classes: informers.of(), api_port }
+        Self {
+            services: informers.of(),
+            nodes: informers.of(),
+            slices,
+            classes: informers.of(),
+            api_port,
+        }
     }
 }
 
@@ -313,7 +319,8 @@ impl LoadBalancerController {
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
         let nodes = self.nodes.list("");
-        let hosts: Vec<IngressNode> = nodes.iter().filter_map(|node| to_ingress_node(node)).collect();
+        let hosts: Vec<IngressNode> =
+            nodes.iter().filter_map(|node| to_ingress_node(node)).collect();
         let listeners = self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class));
         plan(&PlanInput {
             service,
@@ -354,7 +361,12 @@ mod tests {
     ) -> std::result::Result<String, String> {
         let labels = json!({"labels": {EXCLUDED: ""}});
         let nodes = [
-            node("a", "192.168.0.1", "True", json!({"annotations": {NODE_PORTS_ANNOTATION: "81,82"}})),
+            node(
+                "a",
+                "192.168.0.1",
+                "True",
+                json!({"annotations": {NODE_PORTS_ANNOTATION: "81,82"}}),
+            ),
             node("b", "192.168.0.2", "True", json!({})),
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
@@ -362,7 +374,8 @@ mod tests {
         let hosts: Vec<IngressNode> = nodes.iter().filter_map(to_ingress_node).collect();
         let serving = BTreeSet::from(["b".to_owned()]);
         let ingress_ports = ports_taken_by_ingress(service, &[80].into(), &nodes.map(Arc::new));
-        let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
+        let input =
+            PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
         plan(&input).map(|addresses| addresses.join(" "))
     }
 

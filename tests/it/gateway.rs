@@ -105,7 +105,10 @@ fn check_matches_and_filters(cluster: &Cluster) {
     }
     assert_eq!((stable.requests(), canary.requests()), (before.0, before.1 + 10));
     let seen = curl("http://site.test/api/users?page=2", &[]).json();
-    assert_eq!((&seen["uri"], &seen["headers"]["x-tier"]), (&json!("/v2/users?page=2"), &json!("api")));
+    assert_eq!(
+        (&seen["uri"], &seen["headers"]["x-tier"]),
+        (&json!("/v2/users?page=2"), &json!("api"))
+    );
     let moved = curl("http://site.test/old?a=b", &[]);
     assert_eq!((moved.status, moved.header("location")), (301, Some("https://site.test/old?a=b")));
     assert_eq!(curl("http://site.test/missing", &[]).status, 500);
@@ -143,9 +146,16 @@ fn routes_are_served_while_the_definitions_are_installed() {
         grpc["kind"] = json!("GRPCRoute");
         cluster.apply(&[internal, grpc]);
         let url = "http://grpc.test:9000/shop.Cart/Add";
-        let reply = wait_for_reply(url, &["--http2-prior-knowledge"], |reply| reply.backend() == "cart");
+        let reply =
+            wait_for_reply(url, &["--http2-prior-knowledge"], |reply| reply.backend() == "cart");
         assert_eq!(reply.json()["version"], "HTTP/2.0");
-        wait_for_condition(&cluster, "grpcroute cart", "/status/parents/0", "Accepted", "True Accepted");
+        wait_for_condition(
+            &cluster,
+            "grpcroute cart",
+            "/status/parents/0",
+            "Accepted",
+            "True Accepted",
+        );
         assert_eq!(objects.map(|object| cluster.get(object)), before);
 
         cluster.ctl(&format!("delete crd gatewayclasses.{GROUP} gateways.{GROUP}"));
@@ -199,12 +209,19 @@ fn gateways_have_their_own_addresses_and_certificates() {
         let rules = json!([{"backendRefs": [{"namespace": "shop", "name": "web", "port": 80}]}]);
         cluster.apply(&[secure, route("secure", "secure", rules)]);
         let wait_for_listener = |expected: &str| {
-            wait_for_condition(&cluster, "gateway secure", "/status/listeners/0", "ResolvedRefs", expected);
+            wait_for_condition(
+                &cluster,
+                "gateway secure",
+                "/status/listeners/0",
+                "ResolvedRefs",
+                expected,
+            );
         };
         wait_for_listener("False RefNotPermitted");
         assert_eq!(curl("https://a.test/", &["-k"]).status, 0);
 
-        let from = ["Gateway", "HTTPRoute"].map(|kind| json!({"group": GROUP, "kind": kind, "namespace": "default"}));
+        let from = ["Gateway", "HTTPRoute"]
+            .map(|kind| json!({"group": GROUP, "kind": kind, "namespace": "default"}));
         let to = ["Secret", "Service"].map(|kind| json!({"group": "", "kind": kind}));
         cluster.apply(&[json!({"apiVersion": format!("{GROUP}/v1beta1"), "kind": "ReferenceGrant",
             "metadata": {"namespace": "shop", "name": "public"}, "spec": {"from": from, "to": to}})]);
@@ -216,7 +233,9 @@ fn gateways_have_their_own_addresses_and_certificates() {
             let file = cluster.path(name);
             std::fs::write(&file, certificate).unwrap();
             let arguments = ["--cacert", file.to_str().unwrap()];
-            wait_for_reply(&format!("https://{name}/"), &arguments, |reply| reply.backend() == "web");
+            wait_for_reply(&format!("https://{name}/"), &arguments, |reply| {
+                reply.backend() == "web"
+            });
         }
         wait_for_listener("True ResolvedRefs");
 

@@ -27,11 +27,14 @@ pub(super) fn attach_route<'a>(
     for parent in route.spec.gateway_refs() {
         let key = parent.target_key(route.namespace());
         let Some((key, gateway)) = gateways.get_key_value(&key) else { continue };
-        let allows_namespace = |listener: &ResolvedListener| match (&listener.namespaces, &namespace) {
-            (None, _) => key.namespace == route.namespace(),
-            (Some(selector), Some(own)) => selector.matches_labels(own.metadata.labels.as_ref()),
-            (Some(selector), None) => selector.is_everything(),
-        };
+        let allows_namespace =
+            |listener: &ResolvedListener| match (&listener.namespaces, &namespace) {
+                (None, _) => key.namespace == route.namespace(),
+                (Some(selector), Some(own)) => {
+                    selector.matches_labels(own.metadata.labels.as_ref())
+                }
+                (Some(selector), None) => selector.is_everything(),
+            };
         let listeners = select_listeners(gateway, parent, kind, route, &allows_namespace);
         attachments.push(Attachment { parent, key, gateway, listeners });
     }
@@ -50,10 +53,11 @@ fn select_listeners<'a>(
         return Err(Problem::new("NotAllowedByListeners", message));
     }
     let mut listeners: Vec<_> = gateway.listeners.iter().collect();
-    let mut keep = |test: &dyn Fn(&ResolvedListener) -> bool, reason: &'static str, message: &str| {
-        listeners.retain(|listener| test(listener));
-        if listeners.is_empty() { Err(Problem::new(reason, message)) } else { Ok(()) }
-    };
+    let mut keep =
+        |test: &dyn Fn(&ResolvedListener) -> bool, reason: &'static str, message: &str| {
+            listeners.retain(|listener| test(listener));
+            if listeners.is_empty() { Err(Problem::new(reason, message)) } else { Ok(()) }
+        };
     let is_named = |listener: &ResolvedListener| {
         parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
             && parent.port.is_none_or(|port| port == listener.port)

@@ -100,10 +100,14 @@ impl Caches {
         let mut subscriptions = vec![
             queue.subscribe(&self.classes, |_| true, |changes, _| changes.recheck_gateways = true),
             queue.subscribe(&self.gateways, |_| true, |changes, _| changes.recheck_gateways = true),
-            queue.subscribe(&self.grants, |_| true, |changes, key| {
-                changes.recheck_gateways = true;
-                changes.grant_namespaces.insert(key.namespace);
-            }),
+            queue.subscribe(
+                &self.grants,
+                |_| true,
+                |changes, key| {
+                    changes.recheck_gateways = true;
+                    changes.grant_namespaces.insert(key.namespace);
+                },
+            ),
             queue.subscribe(
                 &self.namespaces,
                 |event| differs(event, |old, new| old.metadata.labels != new.metadata.labels),

@@ -245,7 +245,10 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
         _ => RESERVED_PORTS.iter().find(|(own, _)| *own == port).map(|(_, owner)| *owner),
     };
     if let Some(owner) = owner {
-        return Err(Problem::new("PortUnavailable", format!("port {port} is reserved for {owner}")));
+        return Err(Problem::new(
+            "PortUnavailable",
+            format!("port {port} is reserved for {owner}"),
+        ));
     }
     let field = if let Some(mode) = spec.tls.mode.as_deref().filter(|mode| *mode != "Terminate") {
         format!("tls.mode {mode}")
@@ -267,7 +270,8 @@ fn reject_conflicting_listeners(listeners: &mut [ResolvedListener]) {
         listeners.iter().filter(|listener| listener.rejection.is_none()).cloned().collect();
     for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
         let conflict = |other: &ResolvedListener| {
-            let (reason, difference) = if other.port != listener.port || other.name == listener.name {
+            let (reason, difference) = if other.port != listener.port || other.name == listener.name
+            {
                 return None;
             } else if other.scheme != listener.scheme {
                 ("ProtocolConflict", "another protocol")

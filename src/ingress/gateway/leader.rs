@@ -223,7 +223,9 @@ impl Planner {
                 named.extend(listener.certificates.iter().cloned());
                 if !gateway.table_listeners(listener, None).is_empty() {
                     let secrets = listener.certificates.iter();
-                    demand.secrets.extend(secrets.map(|key| ObjectName::new(&key.namespace, &key.name)));
+                    demand
+                        .secrets
+                        .extend(secrets.map(|key| ObjectName::new(&key.namespace, &key.name)));
                     demand.ports.insert(listener.port);
                 }
             }

@@ -26,10 +26,15 @@ const GATEWAY_KIND: &str = "Gateway";
 /// Starts serving Gateway API on this node, until `tasks` shut down.
 pub(crate) fn start_node(router: Arc<Router>, context: &NodeContext, tasks: &Tasks) {
     let node_ip = context.node_ip;
-    spawn_per_installation(tasks, "gateway routes", context.informers.client(), move |installation| {
-        let table = TableWriter::new(router.clone(), node_ip);
-        run(installation, table).boxed()
-    });
+    spawn_per_installation(
+        tasks,
+        "gateway routes",
+        context.informers.client(),
+        move |installation| {
+            let table = TableWriter::new(router.clone(), node_ip);
+            run(installation, table).boxed()
+        },
+    );
 }
 
 async fn run(installation: Installation, mut table: TableWriter) {
@@ -65,7 +70,8 @@ pub(super) struct TableWriter {
 impl TableWriter {
     pub(super) fn new(router: Arc<Router>, node_ip: IpAddr) -> Self {
         let is_ours = |source: &Source| {
-            source.kind == GATEWAY_KIND || RouteKind::ALL.iter().any(|kind| kind.name() == source.kind)
+            source.kind == GATEWAY_KIND
+                || RouteKind::ALL.iter().any(|kind| kind.name() == source.kind)
         };
         let inherited = router.sources().into_iter().filter(is_ours).collect();
         Self { router, node_ip, gateways: Gateways::new(), inherited }

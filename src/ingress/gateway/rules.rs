@@ -122,7 +122,8 @@ fn resolve_backend(
 fn find_extension_ref(rule: &Rule) -> Option<Problem> {
     let backend_filters = rule.backend_refs.iter().flat_map(|backend| &backend.filters);
     let mut filters = rule.filters.iter().chain(backend_filters);
-    let kind = filters.find(|filter| filter.type_ == "ExtensionRef")?.extension_ref.qualified_kind();
+    let kind =
+        filters.find(|filter| filter.type_ == "ExtensionRef")?.extension_ref.qualified_kind();
     Some(Problem::new("InvalidKind", format!("the filter kind {kind} is not supported")))
 }
 

@@ -221,7 +221,11 @@ pub(super) fn route_status(
         let rejection = attachment.listeners.as_ref().err().or(rejection.as_ref());
         let mut conditions = vec![
             Condition::true_unless("Accepted", rejection, "The route is accepted"),
-            Condition::true_unless("ResolvedRefs", unresolved.as_ref(), "All references are resolved"),
+            Condition::true_unless(
+                "ResolvedRefs",
+                unresolved.as_ref(),
+                "All references are resolved",
+            ),
         ];
         if rejection.is_none() && !rules.invalid_rules.is_empty() {
             let message = format!("Dropped Rule {}", rules.invalid_rules.join("; "));

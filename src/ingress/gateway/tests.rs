@@ -206,7 +206,8 @@ async fn a_host_belongs_to_the_most_specific_listener_of_its_gateway() {
 
 #[tokio::test]
 async fn a_parent_reports_why_it_does_not_accept_a_route() {
-    let mut fixture = Fixture::new(&[gateway("public", &[listener("http", "*.example.com")])]).await;
+    let mut fixture =
+        Fixture::new(&[gateway("public", &[listener("http", "*.example.com")])]).await;
     let plain = || route("web", "public", &[]);
     for (object, expected) in [
         (plain(), "True Accepted"),
@@ -225,12 +226,15 @@ async fn a_parent_reports_why_it_does_not_accept_a_route() {
 
 #[tokio::test]
 async fn a_namespace_label_attaches_and_detaches_its_routes() {
-    let allowed = json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
+    let allowed =
+        json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
     let public = with(open_gateway("public"), "/spec/listeners/0", "allowedRoutes", allowed);
     let mut fixture = Fixture::new(&[public, route("web", "public", &[])]).await;
     for (labels, expected) in [(json!({}), "404"), (json!({"a": "b"}), "web"), (json!({}), "404")] {
         let metadata = json!({"name": "default", "labels": labels});
-        fixture.apply(&[json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})]).await;
+        fixture
+            .apply(&[json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})])
+            .await;
         assert_eq!(fixture.outcome("a.example", "/"), expected);
     }
 }
@@ -307,7 +311,9 @@ async fn grpc_methods_are_matched_by_service_and_name() {
 
 #[tokio::test]
 async fn gateways_share_the_nodes_addresses_unless_they_have_their_own() {
-    let at = |name: &str, ip: &str| with(open_gateway(name), "/spec", "addresses", json!([{"value": ip}]));
+    let at = |name: &str, ip: &str| {
+        with(open_gateway(name), "/spec", "addresses", json!([{"value": ip}]))
+    };
     let fixture = Fixture::new(&[
         open_gateway("a"),
         at("b", NODE_IP),
@@ -335,11 +341,16 @@ async fn a_gateway_keeps_its_address_from_the_pool() {
         open_gateway("extra"),
     ])
     .await;
-    for (name, address) in [("new", "192.0.2.20"), ("assigned", "192.0.2.8"), ("fixed", "192.0.2.9")] {
+    for (name, address) in
+        [("new", "192.0.2.20"), ("assigned", "192.0.2.8"), ("fixed", "192.0.2.9")]
+    {
         let expected = json!([{"type": "IPAddress", "value": address}]);
         assert_eq!(fixture.gateway_status(name)["addresses"], expected);
     }
-    assert_eq!(condition(&fixture.gateway_status("extra"), "Programmed"), "False AddressNotAssigned");
+    assert_eq!(
+        condition(&fixture.gateway_status("extra"), "Programmed"),
+        "False AddressNotAssigned"
+    );
 }
 
 #[tokio::test]
@@ -370,10 +381,18 @@ async fn an_invalid_listener_does_not_affect_the_others() {
         (https(6443, valid()), "Accepted", "False PortUnavailable"),
         (https(8080, valid()), "Conflicted", "True ProtocolConflict"),
         (options, "Accepted", "False UnsupportedValue"),
-        (with(https(443, valid()), "", "protocol", json!("TLS")), "Accepted", "False UnsupportedProtocol"),
+        (
+            with(https(443, valid()), "", "protocol", json!("TLS")),
+            "Accepted",
+            "False UnsupportedProtocol",
+        ),
         (https(443, json!({"name": "absent"})), "Programmed", "False Invalid"),
         (https(443, json!({"name": "a,b"})), "ResolvedRefs", "False InvalidCertificateRef"),
-        (https(443, json!({"name": "valid", "namespace": "shop"})), "ResolvedRefs", "False RefNotPermitted"),
+        (
+            https(443, json!({"name": "valid", "namespace": "shop"})),
+            "ResolvedRefs",
+            "False RefNotPermitted",
+        ),
     ] {
         let public = gateway("public", &[listener("http", ""), second.clone()]);
         let fixture = Fixture::new(&[older.clone(), public, route("web", "public", &[])]).await;
@@ -392,7 +411,8 @@ async fn route_status_keeps_transition_times_and_other_controllers_entries() {
         json!({"controllerName": controller, "parentRef": {"name": gateway, "namespace": "default"}, "conditions": [accepted]})
     };
     let foreign = entry("example.com/other", "theirs");
-    let parents = [entry(CONTROLLER_NAME, "deleted"), entry(CONTROLLER_NAME, "public"), foreign.clone()];
+    let parents =
+        [entry(CONTROLLER_NAME, "deleted"), entry(CONTROLLER_NAME, "public"), foreign.clone()];
     let web = with(route("web", "public", &[]), "", "status", json!({"parents": parents}));
     let fixture = Fixture::new(&[open_gateway("public"), web]).await;
     let parents = fixture.route_parents("default", "web");
@@ -406,7 +426,11 @@ async fn route_status_keeps_transition_times_and_other_controllers_entries() {
 fn class_status_is_written_once_even_if_the_features_are_pruned() {
     let mut class: GatewayClass = serde_json::from_value(class("ours")).unwrap();
     let status = class_status(&class, NOW).unwrap();
-    assert!(status.supported_features.is_sorted_by_key(|feature| meta::text(feature, &["name"]).to_owned()));
+    assert!(
+        status
+            .supported_features
+            .is_sorted_by_key(|feature| meta::text(feature, &["name"]).to_owned())
+    );
     class.status = status;
     assert_eq!(class_status(&class, "later"), None);
     class.status.supported_features.clear();
