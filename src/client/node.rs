@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
+use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -72,6 +73,16 @@ pub trait PodNetwork: Send + Sync + 'static {
 
     /// Returns the UIDs of the attached pods, so that the kubelet can detach deleted ones.
     async fn list(&self) -> Vec<String>;
+
+    /// Receives all pods of the node after each change, and before a new one is attached. Network policies
+    /// need their labels and ports. `is_complete` is false until all sources of pods have been read.
+    fn set_pods(&self, _pods: Vec<Arc<Pod>>, _is_complete: bool) {}
+
+    /// Waits for what [`Self::attach`] needs to know about a pod, such as its network policies. The
+    /// kubelet calls it while it creates the sandbox.
+    async fn prepare(&self, _pod: &PodRef) -> anyhow::Result<()> {
+        Ok(())
+    }
 }
 
 /// A reference-counted [`PodNetwork`].

@@ -20,6 +20,7 @@ mod load_balancer;
 mod load_balancer_cleanup;
 pub(crate) mod manifests;
 mod namespace;
+mod network_policy;
 mod node_ipam;
 mod node_lifecycle;
 mod node_taints;
@@ -82,6 +83,7 @@ use job_ttl::JobTtl;
 use kubernetes_service::KubernetesService;
 use load_balancer::LoadBalancerController;
 use namespace::NamespaceController;
+use network_policy::NetworkPolicyController;
 use node_ipam::NodeIpam;
 use node_lifecycle::NodeLifecycle;
 use node_taints::NodeTaintController;
@@ -144,10 +146,11 @@ const MIRRORING: &str = "endpointslicemirroring-controller";
 pub(crate) struct OptionalControllers {
     pub(crate) local_storage: bool,
     pub(crate) load_balancer: bool,
+    pub(crate) network_policy: bool,
 }
 
 const ALL_ENABLED: OptionalControllers =
-    OptionalControllers { local_storage: true, load_balancer: true };
+    OptionalControllers { local_storage: true, load_balancer: true, network_policy: true };
 
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
@@ -209,6 +212,8 @@ fn controller_entries(
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
         entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);
+    let peers = NetworkPolicyController::new(informers, optional.network_policy);
+    all.push(entry("endpointslice-controller", "network-policy-controller", peers));
     if optional.load_balancer {
         let controller = LoadBalancerController::new(informers, context.servers.port);
         all.push(entry(load_balancer_cleanup::ACCOUNT, "", controller));

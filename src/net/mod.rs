@@ -21,6 +21,9 @@
 //! The proxy translates port 53 of that address to the server's own port. While the process is down, its
 //! nftables rules send DNS queries to other nodes.
 //!
+//! While the cluster has a NetworkPolicy, the table `ip clusterd-policy` filters pod traffic after DNAT
+//! and before masquerading (`policy`).
+//!
 //! # Control flow
 //!
 //! [`service_sync`] watches Services and EndpointSlices. For each changed Service, two pure functions
@@ -32,7 +35,8 @@
 //!
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
 //! with protocol 201,
-//! the table `ip clusterd`, and three labelled rules in iptables' DOCKER-USER or FORWARD chain.
+//! the tables `ip clusterd` and `ip clusterd-policy`, and three labelled rules in iptables' DOCKER-USER or
+//! FORWARD chain.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 pub mod dns;
@@ -116,6 +120,11 @@ impl Config {
         NodeInfo { name: self.node_name.clone(), dns: self.cluster_dns }
     }
 
+    fn policy_settings(&self, disabled: bool) -> policy::Settings {
+        let node_name = self.node_name.clone();
+        policy::Settings { node_name, cluster: self.cluster_cidr, dns: self.cluster_dns, disabled }
+    }
+
     fn peer_settings(&self) -> peers::Settings {
         peers::Settings {
             node_name: self.node_name.clone(),
@@ -177,6 +186,8 @@ impl Network {
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let (pods, proxy) = tokio::task::spawn_blocking(prepare).await??;
+        let policy_settings = config.policy_settings(settings.disable_network_policy);
+        let pods = policy::start(policy_settings, pods, informers, tasks).await?;
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, informers, tasks, clock)?;
@@ -304,6 +315,7 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     if proxy::kernel::exists(&mut Socket::open()?)? {
         found.push(format!("nftables table ip {}", nft::TABLE));
     }
+    found.extend(policy::inventory()?);
     for (chain, rules) in docker_user::count_by_chain()? {
         found.push(format!("{rules} rules in {chain}"));
     }
@@ -318,6 +330,7 @@ pub fn uninstall() -> anyhow::Result<()> {
 fn uninstall_blocking() -> anyhow::Result<()> {
     docker_user::remove()?;
     host::remove(&mut Links::open()?)?;
+    policy::remove()?;
     proxy::kernel::remove()?;
     Ok(())
 }

@@ -11,6 +11,7 @@ pub mod driver;
 pub(crate) mod errors;
 pub mod informer;
 pub mod local_path;
+pub(crate) mod network_policy;
 pub mod predicates;
 pub mod queue;
 pub mod recorder;

@@ -264,6 +264,54 @@ fn sample_app_is_reachable_by_cluster_ip_and_dns_name() {
     assert_eq!(host.containers().len(), 6, "pods must outlive the server");
 }
 
+/// Isolates all pods, and allows only DNS and the sample's own port among its pods.
+const SAMPLE_POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: sample}
+spec:
+  podSelector: {}
+  ingress:
+  - from: [{podSelector: {matchLabels: {app: sample}}}]
+  egress:
+  - ports: [{port: http}]
+  - to:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}
+      podSelector: {matchLabels: {k8s-app: kube-dns}}
+";
+
+#[test]
+fn isolated_pods_pass_probes_and_stay_isolated_without_the_server() {
+    let Some(mut host) = TestHost::with_docker("policy") else { return };
+    host.start(&[]);
+    let file = host.dir.path().join("policy.yaml");
+    std::fs::write(&file, SAMPLE_POLICY).unwrap();
+    host.ctl(&format!("apply -f {}", file.display()));
+    host.deploy_sample();
+    let pod = host.sample_pods().pop_first().unwrap();
+    eventually("a pod reaches the Service by name", || {
+        host.try_ctl(&format!("exec {pod} -- /sample get http://sample.default.svc.cluster.local/"))
+            .ok()
+    });
+    eventually("the leader has published both peer groups", || {
+        let slices = host.ctl_json("get endpointslices -n kube-system -l clusterd.io/peer-group");
+        (slices["items"].as_array()?.len() == 2).then_some(())
+    });
+    let container = host.containers().pop_first().unwrap();
+    let pid = command(&format!("docker inspect --format {{{{.State.Pid}}}} {container}"));
+    let pod_netns = Namespace::of_process(pid.trim());
+    let _node_port = host.netns.run(|| TcpListener::bind((NODE_IP, 81)).unwrap());
+    let reaches_node = || {
+        let address = format!("{NODE_IP}:81").parse().unwrap();
+        pod_netns.run(move || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())
+    };
+    assert!(!reaches_node());
+    host.stop(Signal::KILL);
+    assert!(!reaches_node(), "without the server");
+    host.start(&["--disable=network-policy"]);
+    eventually("the policy is no longer enforced", || reaches_node().then_some(()));
+}
+
 /// The revision of each acknowledged object, by name.
 type Acknowledged = Arc<Mutex<BTreeMap<String, u64>>>;
 

@@ -197,7 +197,8 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
     let mut socket = Socket::open()?;
     let mut tables = Vec::new();
     for id in ruleset::active_tables(&mut socket)? {
-        if [FAMILY_IP, FAMILY_INET].contains(&id.family) && id != TableId::ip(nft::TABLE) {
+        let is_ours = [nft::TABLE, super::policy::TABLE].map(TableId::ip).contains(&id);
+        if [FAMILY_IP, FAMILY_INET].contains(&id.family) && !is_ours {
             tables.push(read_nftables_table(&mut socket, &id)?);
         }
     }

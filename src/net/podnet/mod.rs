@@ -20,11 +20,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::{Notify, watch};
 
 use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::net::policy::Enforcer;
 use crate::stdx::cidr::Cidr;
 
 use ipam::{Ipam, Lease};
@@ -56,6 +58,7 @@ pub struct Network {
     subnet: watch::Receiver<Option<PodSubnet>>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
+    policies: Option<Arc<Enforcer>>,
 }
 
 impl Network {
@@ -80,7 +83,16 @@ impl Network {
         let ipam = Ipam::open(directory, &live)?;
         tracing::info!(pods = ipam.leases().len(), "pod network initialized");
         let ipam = Arc::new(Mutex::new(ipam));
-        Ok(Self { ipam, subnet, ports_changed: Arc::default() })
+        Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None })
+    }
+
+    /// Returns a pod network that applies a pod's policies before it creates the pod's link.
+    pub(super) fn with_policies(self, policies: Arc<Enforcer>) -> Self {
+        Self { policies: Some(policies), ..self }
+    }
+
+    pub(super) fn ipam(&self) -> Arc<Mutex<Ipam>> {
+        self.ipam.clone()
     }
 
     /// Returns all host port mappings, each with its pod's IP.
@@ -121,7 +133,10 @@ impl Network {
         }
         let lease = Lease::new(pod, inode, ports);
         let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;
-        let result = create_pod_veth_pair(&mut links, &lease, address, gateway, mtu, netns);
+        let result =
+            self.ensure_pod_veth_pair(&mut links, pod, address, mtu, &netns).and_then(|()| {
+                configure_pod_veth_pair(&mut links, &lease, address, gateway, mtu, netns)
+            });
         if let Err(error) = result {
             // Remove the partly configured link, but keep the address for the pod's next attempt.
             links.remove_link(&pod_link(address))?;
@@ -132,6 +147,24 @@ impl Network {
         }
         tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "set up pod network");
         Ok(address)
+    }
+
+    /// Applies the pod's policies and creates its veth pair, unless that exists.
+    fn ensure_pod_veth_pair(
+        &self,
+        links: &mut Links,
+        pod: &PodRef,
+        address: Ipv4Addr,
+        mtu: u32,
+        netns: &File,
+    ) -> anyhow::Result<()> {
+        if links.link(&pod_link(address))?.is_some() {
+            return Ok(());
+        }
+        if let Some(policies) = &self.policies {
+            policies.apply_to_new_pod(&pod.namespace)?;
+        }
+        Ok(links.add_pod_pair(address, mtu, netns.as_fd())?)
     }
 
     /// Returns the pod's existing IP if its network namespace is unchanged, and otherwise allocates a new
@@ -167,6 +200,9 @@ impl Network {
         let Some((address, ports)) = existing else { return Ok(()) };
         Links::open()?.remove_link(&pod_link(address))?;
         self.ipam.lock().release(address)?;
+        if let Some(policies) = &self.policies {
+            policies.addresses_changed();
+        }
         if ports > 0 {
             self.ports_changed.notify_one();
         }
@@ -200,10 +236,34 @@ impl PodNetwork for Network {
     async fn list(&self) -> Vec<String> {
         self.ipam.lock().leases().values().map(|lease| lease.uid.clone()).collect()
     }
+
+    fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
+        if let Some(policies) = &self.policies {
+            policies.set_pods(pods, is_complete);
+        }
+    }
+
+    async fn prepare(&self, pod: &PodRef) -> anyhow::Result<()> {
+        match &self.policies {
+            Some(policies) => policies.wait_for_policies(&pod.namespace).await,
+            None => Ok(()),
+        }
+    }
 }
 
-/// Creates and configures both ends of the pod's veth pair.
-fn create_pod_veth_pair(
+/// Turns IPv6 off on the host's end of a pod's link. Otherwise the pod could reach the host at its
+/// link-local address, which no policy filters.
+fn disable_ipv6(link: &str) {
+    // The file does not exist if the kernel has no IPv6.
+    if let Err(error) = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1")
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(link, %error, "failed to disable IPv6 on a pod's link");
+    }
+}
+
+/// Configures both ends of the pod's veth pair.
+fn configure_pod_veth_pair(
     links: &mut Links,
     lease: &Lease,
     address: Ipv4Addr,
@@ -212,9 +272,7 @@ fn create_pod_veth_pair(
     netns: File,
 ) -> anyhow::Result<()> {
     let name = pod_link(address);
-    if links.link(&name)?.is_none() {
-        links.add_pod_pair(address, mtu, netns.as_fd())?;
-    }
+    disable_ipv6(&name);
     let link = links.link(&name)?.with_context(|| format!("link {name} disappeared"))?;
     links.set_mtu(&link, mtu)?;
     links.configure_pod_link(&link, &lease.label())?;

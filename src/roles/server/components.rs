@@ -167,6 +167,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     let optional = OptionalControllers {
         local_storage: !deps.additional.disable.contains(disable::LOCAL_STORAGE),
         load_balancer: !deps.additional.disable.contains(disable::SERVICE_LB),
+        network_policy: !deps.additional.disable.contains("network-policy"),
     };
     controllers::run_enabled(&context, optional, tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);

@@ -113,9 +113,9 @@ impl StaticPods {
 /// loaded.
 pub(super) fn merge_pod_sources(host: &Host, api_pods: &Informer<core::Pod>) {
     let (api_pods, merged) = (api_pods.clone(), host.pods.clone());
-    let static_pods = host.static_pods().subscribe();
+    let (static_pods, network) = (host.static_pods().subscribe(), host.network.clone());
     host.tasks.spawn_loop("pod sources", RESTART, move || {
-        let (api_pods, merged) = (api_pods.clone(), merged.clone());
+        let (api_pods, merged, network) = (api_pods.clone(), merged.clone(), network.clone());
         let (mut api_changes, mut static_pods) = (api_pods.changes(), static_pods.clone());
         async move {
             loop {
@@ -128,6 +128,8 @@ pub(super) fn merge_pod_sources(host: &Host, api_pods: &Informer<core::Pod>) {
                     entries.extend(set.pods.values().cloned().map(CacheEntry::changed));
                     progress.synced &= set.is_loaded;
                 }
+                let pods = entries.iter().map(|entry| entry.object.clone()).collect();
+                network.set_pods(pods, progress.synced);
                 merged.replace_entries(entries, progress);
                 tokio::select! {
                     changed = api_changes.changed() => changed?,

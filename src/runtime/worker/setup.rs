@@ -98,6 +98,7 @@ async fn ensure_sandbox(
     stop: &CancellationToken,
 ) -> Result<(Container, Vec<IpAddr>), String> {
     let SandboxRequest { attempt, existing, limits } = request;
+    let (pod, mut prepared) = (model.reference(), Ok(()));
     let (container, is_new) = match existing {
         Some(running) if plan::is_running(Some(&running)) => (running, false),
         dead => {
@@ -115,7 +116,12 @@ async fn ensure_sandbox(
                 permit = host.turns.sandbox() => permit,
                 () = stop.cancelled() => return Err("the pod is terminating".to_owned()),
             };
-            let created = permit.run(create_sandbox(host, model, attempt, &placement)).await;
+            let create = permit.run(create_sandbox(host, model, attempt, &placement));
+            let (created, ()) = tokio::join!(create, async {
+                if !model.host_network() {
+                    prepared = host.network.prepare(&pod).await;
+                }
+            });
             let created = created.inspect_err(|_| host.cgroups().forget_driver());
             (created.map_err(|error| error.to_string())?, true)
         }
@@ -133,7 +139,11 @@ async fn ensure_sandbox(
         return Err("the sandbox exited immediately after starting".to_owned());
     };
     let netns = PathBuf::from(format!("/proc/{pid}/ns/net"));
-    match host.network.attach(&model.reference(), &netns, &model.host_ports()).await {
+    let attached = match prepared {
+        Ok(()) => host.network.attach(&pod, &netns, &model.host_ports()).await,
+        Err(error) => Err(error),
+    };
+    match attached {
         Ok(addresses) => Ok((container, addresses.ips)),
         Err(error) => {
             // Remove a newly created sandbox, so that the retry starts clean. Keep a pre-existing

@@ -1,0 +1,338 @@
+//! The NetworkPolicy controller: publishes the addresses of the pods that policies name as peers.
+//!
+//! The work queue's keys are group IDs (see `reconcile::network_policy`). A group is split into slices by
+//! address range, so a pod's change rewrites one slice of each of its groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use parking_lot::Mutex;
+
+use super::common::{pods, service_pods};
+use crate::object::status::Result;
+use crate::reconcile::change::Pass;
+use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::network_policy::{
+    BY_GROUP, DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
+    Policy, SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
+};
+use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
+use crate::stdx::cidr::Cidr;
+
+/// The prefix length of the addresses in one slice: the pods of 16 nodes.
+const SLICE_PREFIX_LENGTH: u8 = 20;
+/// The API's limit on the addresses of one endpoint.
+const ENDPOINT_ADDRESSES_MAX: usize = 100;
+/// The group ID of [`DISABLED_SLICE`].
+const DISABLED_GROUP: &str = "disabled";
+
+/// The groups that policies use, by ID, each with its number of uses.
+type UsedGroups = BTreeMap<String, (PeerGroup, usize)>;
+/// The members of a group's slices, by slice name.
+type SliceMembers = BTreeMap<String, Vec<Member>>;
+
+/// The NetworkPolicy controller.
+pub(super) struct NetworkPolicyController {
+    /// `None` with `--disable network-policy`.
+    policies: Option<Informer<NetworkPolicy>>,
+    pods: Informer<Pod>,
+    namespaces: Informer<Namespace>,
+    slices: Informer<EndpointSlice>,
+    groups: Arc<Mutex<UsedGroups>>,
+}
+
+impl NetworkPolicyController {
+    pub(super) fn new(informers: &Informers, enabled: bool) -> Self {
+        let slices = informers.of::<EndpointSlice>();
+        slices.add_index(&BY_GROUP);
+        Self {
+            policies: enabled.then(|| informers.of()),
+            pods: informers.of(),
+            namespaces: informers.of(),
+            slices,
+            groups: Arc::default(),
+        }
+    }
+
+    fn desired_slices(&self, id: &str) -> SliceMembers {
+        if self.policies.is_none() && id == DISABLED_GROUP {
+            return SliceMembers::from([(DISABLED_SLICE.to_owned(), Vec::new())]);
+        }
+        let group = self.groups.lock().get(id).map(|(group, _)| group.clone());
+        let (mut slices, mut members) = (SliceMembers::new(), BTreeSet::new());
+        match group {
+            None => {}
+            Some(PeerGroup::Port(port)) => {
+                for pod in self.pods.list("") {
+                    let Some(address) = peer_address(&pod) else { continue };
+                    members.extend(port.numbers_in(&pod).iter().map(|number| (address, *number)));
+                }
+            }
+            Some(PeerGroup::Pods(peer)) => {
+                let namespaces = self.namespaces.list("");
+                for namespace in namespaces.iter().filter(|it| selects_namespace(&peer, it)) {
+                    if namespace.name() == SYSTEM_NAMESPACE && peer.needs_namespace_labels() {
+                        slices.insert(peer.system_namespace_slice(), Vec::new());
+                    }
+                    let mut pods = self.pods.list(namespace.name());
+                    pods.retain(|pod| peer.pods.matches_labels(pod.metadata.labels.as_ref()));
+                    members.extend(pods.iter().filter_map(|pod| Some((peer_address(pod)?, 0))));
+                }
+            }
+        }
+        for (address, port) in members {
+            let range = u32::from(Cidr::new(address, SLICE_PREFIX_LENGTH).base());
+            let name = format!("network-policy-{id}-{range:08x}-{port}");
+            slices.entry(name).or_default().push((address, port));
+        }
+        slices
+    }
+
+    fn watch_policies(&self, queue: &Queue<ObjectKey>) -> Option<Subscription> {
+        let (groups, queue) = (self.groups.clone(), queue.clone());
+        // A new subscription counts all policies again.
+        groups.lock().clear();
+        Some(self.policies.as_ref()?.subscribe(move |event| {
+            let groups_of = |policy: Option<&Arc<NetworkPolicy>>| {
+                policy.map(|policy| Policy::parse(policy).peer_groups()).unwrap_or_default()
+            };
+            let mut groups = groups.lock();
+            for group in groups_of(event.new) {
+                let id = group.id();
+                groups.entry(id.clone()).or_insert((group, 0)).1 += 1;
+                queue.add(ObjectKey::new("", id));
+            }
+            for id in groups_of(event.old).iter().map(PeerGroup::id) {
+                match groups.get_mut(&id) {
+                    Some((_, uses)) if *uses > 1 => *uses -= 1,
+                    _ => drop(groups.remove(&id)),
+                }
+                queue.add(ObjectKey::new("", id));
+            }
+        }))
+    }
+
+    fn watch_pods(&self, queue: &Queue<ObjectKey>) -> Subscription {
+        let (groups, queue) = (self.groups.clone(), queue.clone());
+        self.pods.subscribe(move |event| {
+            let groups = groups.lock();
+            let is_unchanged = |(old, new): (&Arc<Pod>, &Arc<Pod>)| {
+                old.uid() == new.uid()
+                    && old.metadata.labels == new.metadata.labels
+                    && peer_address(old) == peer_address(new)
+            };
+            if groups.is_empty() || event.old.zip(event.new).is_some_and(is_unchanged) {
+                return;
+            }
+            for pod in event.old_and_new().filter(|pod| peer_address(pod).is_some()) {
+                for (id, _) in groups.iter().filter(|(_, (group, _))| may_contain(group, pod)) {
+                    queue.add(ObjectKey::new("", id.as_str()));
+                }
+            }
+        })
+    }
+
+    fn watch_namespaces(&self, queue: &Queue<ObjectKey>) -> Subscription {
+        let (groups, queue) = (self.groups.clone(), queue.clone());
+        self.namespaces.subscribe(move |event| {
+            for (id, (group, _)) in groups.lock().iter() {
+                let PeerGroup::Pods(peer) = group else { continue };
+                let is_selected = |namespace: &Arc<Namespace>| selects_namespace(peer, namespace);
+                if event.old.is_some_and(is_selected) != event.new.is_some_and(is_selected) {
+                    queue.add(ObjectKey::new("", id.as_str()));
+                }
+            }
+        })
+    }
+}
+
+fn selects_namespace(peer: &PodPeer, namespace: &Namespace) -> bool {
+    peer.selects_namespace(namespace.name(), namespace.metadata.labels.as_ref())
+}
+
+/// Returns whether a pod may be in a group, without looking up its namespace.
+fn may_contain(group: &PeerGroup, pod: &Pod) -> bool {
+    match group {
+        PeerGroup::Port(port) => !port.numbers_in(pod).is_empty(),
+        PeerGroup::Pods(peer) => {
+            (peer.needs_namespace_labels() || peer.selects_namespace(pod.namespace(), None))
+                && peer.pods.matches_labels(pod.metadata.labels.as_ref())
+        }
+    }
+}
+
+/// Returns the address that identifies a pod's traffic. A finished pod's address may be reused, and a
+/// `hostNetwork` pod shares its address with the node.
+fn peer_address(pod: &Pod) -> Option<Ipv4Addr> {
+    if pods::is_terminal(pod) || pod.spec.as_ref()?.host_network == Some(true) {
+        return None;
+    }
+    service_pods::addresses(pod).into_iter().find_map(|address| match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    })
+}
+
+/// Builds a slice from members that all have the same port.
+fn build_slice(id: &str, name: &str, members: &[Member]) -> EndpointSlice {
+    let endpoints = members.chunks(ENDPOINT_ADDRESSES_MAX).map(|chunk| Endpoint {
+        addresses: chunk.iter().map(|(address, _)| address.to_string()).collect(),
+        ..Endpoint::default()
+    });
+    let port = members.first().map(|(_, port)| i32::from(*port)).filter(|port| *port != 0);
+    let mut slice = EndpointSlice {
+        address_type: "IPv4".to_owned(),
+        endpoints: Some(endpoints.collect()),
+        ports: port.map(|_| vec![EndpointPort { port, ..EndpointPort::default() }]),
+        ..EndpointSlice::default()
+    };
+    let labels = [(MANAGED_BY_LABEL, MANAGER), (GROUP_LABEL, id)];
+    slice.metadata.labels = Some(labels.map(|(key, value)| (key.into(), value.into())).into());
+    slice.metadata.namespace = Some(SYSTEM_NAMESPACE.to_owned());
+    slice.metadata.name = Some(name.to_owned());
+    slice
+}
+
+#[async_trait]
+impl Controller for NetworkPolicyController {
+    fn name(&self) -> &'static str {
+        "network-policy"
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        let mut caches: Vec<Arc<dyn CacheSync>> = vec![
+            Arc::new(self.pods.clone()),
+            Arc::new(self.namespaces.clone()),
+            Arc::new(self.slices.clone()),
+        ];
+        if let Some(policies) = &self.policies {
+            caches.push(Arc::new(policies.clone()));
+        }
+        caches
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let slice_queue = queue.clone();
+        let slices = self.slices.subscribe(move |event| {
+            for id in event.old_and_new().filter_map(|slice| group_of_slice(slice)) {
+                slice_queue.add(ObjectKey::new("", id));
+            }
+        });
+        let mut all = vec![slices, self.watch_pods(queue), self.watch_namespaces(queue)];
+        all.extend(self.watch_policies(queue));
+        all
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let slices = self.slices.list(SYSTEM_NAMESPACE);
+        let mut ids: BTreeSet<String> = self.groups.lock().keys().cloned().collect();
+        ids.extend(slices.iter().filter_map(|slice| group_of_slice(slice)).map(str::to_owned));
+        ids.extend(self.policies.is_none().then(|| DISABLED_GROUP.to_owned()));
+        ids.into_iter().map(|id| ObjectKey::new("", id)).collect()
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let id = key.name.as_str();
+        let desired = self.desired_slices(id);
+        let mut obsolete = self.slices.by_index(&BY_GROUP, id);
+        obsolete.retain(|slice| !desired.contains_key(slice.name()));
+        let mut changes: Vec<_> = obsolete.iter().map(|slice| Change::delete(&**slice)).collect();
+        for (name, members) in &desired {
+            let mut slice = build_slice(id, name, members);
+            match self.slices.get(SYSTEM_NAMESPACE, name) {
+                None => changes.push(Change::create(&slice)),
+                Some(old)
+                    if group_of_slice(&old) == Some(id) && members_of_slice(&old) == *members => {}
+                Some(old) => {
+                    slice.metadata.resource_version.clone_from(&old.metadata.resource_version);
+                    changes.push(Change::update(&slice));
+                }
+            }
+        }
+        for result in pass.apply_each(changes).await {
+            result?;
+        }
+        Ok(Action::Await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::client::fake::FakeServer;
+    use crate::client::{DeleteOptions, Target};
+    use crate::reconcile::{Executor, Recorder, driver};
+    use crate::stdx::clock::SystemClock;
+    use crate::stdx::tasks::Tasks;
+
+    fn start(server: &FakeServer, enabled: bool) -> Tasks {
+        let tasks = Tasks::new();
+        let informers = Informers::new(server.client(), &tasks);
+        let recorder = Recorder::new(server.client(), SystemClock::shared(), &tasks, "test", "");
+        let controller = Arc::new(NetworkPolicyController::new(&informers, enabled));
+        driver::start(&tasks, controller, Executor::new(server.client(), informers, recorder));
+        tasks
+    }
+
+    fn put_pod(server: &FakeServer, name: &str, address: &str, phase: &str, host_network: bool) {
+        let pod = json!({"metadata": {"namespace": "a", "name": name},
+            "spec": {"containers": [], "hostNetwork": host_network},
+            "status": {"phase": phase, "podIP": address}});
+        server.put(&Pod::gvr(), pod);
+    }
+
+    /// Waits for an hour of simulated time. Returns the number of writes, and each slice's addresses.
+    async fn settle(server: &FakeServer) -> (usize, Vec<String>) {
+        tokio::time::sleep(Duration::from_secs(3600)).await;
+        let addresses = |slice| {
+            let members = members_of_slice(&EndpointSlice::from_value(slice).unwrap());
+            members.iter().map(|(address, _)| address.to_string()).collect::<Vec<_>>().join(" ")
+        };
+        let slices = server.all(&EndpointSlice::gvr());
+        (server.take_log().len(), slices.into_iter().map(addresses).collect())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shared_group_is_written_once_per_change() {
+        let server = FakeServer::new(SystemClock::shared());
+        for name in ["a", SYSTEM_NAMESPACE] {
+            server.put(&Namespace::gvr(), json!({"metadata": {"name": name}}));
+        }
+        put_pod(&server, "near", "10.42.0.2", "Running", false);
+        put_pod(&server, "far", "10.42.200.2", "Pending", false);
+        put_pod(&server, "host", "192.168.0.1", "Running", true);
+        let tasks = start(&server, true);
+        assert_eq!(settle(&server).await, (0, vec![]), "without a policy");
+        for name in ["one", "two"] {
+            let policy = json!({"metadata": {"namespace": "a", "name": name}, "spec": {
+                "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}});
+            server.put(&NetworkPolicy::gvr(), policy);
+        }
+        assert_eq!(settle(&server).await, (2, vec!["10.42.0.2".into(), "10.42.200.2".into()]));
+        put_pod(&server, "far", "10.42.200.2", "Succeeded", false);
+        assert_eq!(settle(&server).await, (1, vec!["10.42.0.2".into()]));
+        let first = Target::object(&NetworkPolicy::gvr(), "a", "one");
+        server.client().delete(&first, &DeleteOptions::default()).await.unwrap();
+        server.take_log();
+        assert_eq!(settle(&server).await, (0, vec!["10.42.0.2".into()]), "still in use");
+        tasks.shutdown().await;
+
+        let tasks = start(&server, false);
+        assert_eq!(settle(&server).await, (2, vec![String::new()]));
+        assert_eq!(server.all(&EndpointSlice::gvr())[0]["metadata"]["name"], DISABLED_SLICE);
+        tasks.shutdown().await;
+        let tasks = start(&server, true);
+        assert_eq!(settle(&server).await, (2, vec!["10.42.0.2".into()]));
+        tasks.shutdown().await;
+    }
+}

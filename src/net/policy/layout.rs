@@ -1,0 +1,183 @@
+//! Encodes the table `ip clusterd-policy`: its base chains, and the changes between two rulesets.
+//!
+//! Packets are filtered in postrouting, before masquerading, and at the end of input. There they have
+//! the client's address and the endpoint's, in both proxy modes: IPVS takes its packets in input and sends
+//! them from output, so they never pass the forward hook. Egress and ingress have separate base chains,
+//! because a connection between two local pods needs the consent of both.
+//!
+//! Pods are identified by address. The table `ip clusterd` drops a pod's packets from any other address.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use super::plan::{Rule, Ruleset, SetKind, pod_chain};
+use super::{Settings, TABLE};
+use crate::net::DNS_PORT;
+use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
+use crate::reconcile::network_policy::{Direction, Protocol};
+use crate::stdx::limits::TUNNEL_PORT;
+
+/// After IPVS, which has priority 99.
+const HOST_EGRESS_HOOK: Hook = Hook { kind: "filter", number: 1, priority: 110 };
+const EGRESS_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 0 };
+const INGRESS_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 1 };
+
+pub(super) const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
+
+/// Returns the name of the verdict map from the address of an isolated pod to its chain.
+pub(super) fn isolated_pods_map(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ingress => "ingress-isolated",
+        Direction::Egress => "egress-isolated",
+    }
+}
+
+/// Returns the transaction that replaces the table, or creates it.
+pub(super) fn replace_table(settings: &Settings, ruleset: &Ruleset) -> Transaction {
+    let mut transaction = Transaction::on(TABLE);
+    transaction.add_table().delete_table().add_table();
+    for map in DIRECTIONS.map(isolated_pods_map) {
+        transaction.add_named_set(map, &[DataType::Address], SetValue::Verdict);
+    }
+    add_base_chains(&mut transaction, settings);
+    write_changes(&mut transaction, settings, &Ruleset::default(), ruleset);
+    transaction
+}
+
+fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
+    let accept_established = |rule: &mut Expr<'_>| {
+        rule.is_established_or_related().verdict(Verdict::Accept);
+    };
+    let egress_chains =
+        [("egress-input", HOST_EGRESS_HOOK, true), ("egress-postrouting", EGRESS_HOOK, false)];
+    for (chain, hook, is_for_host) in egress_chains {
+        transaction.add_chain(chain, Some(hook)).add_rule(chain, accept_established);
+        // A node would decapsulate a pod's VXLAN packet, whose inner source can be any address.
+        transaction.add_rule(chain, |rule| {
+            rule.source_address(register(0)).in_range(register(0), settings.cluster, true);
+            if !is_for_host {
+                rule.destination_address(register(0)).in_range(
+                    register(0),
+                    settings.cluster,
+                    false,
+                );
+            }
+            rule.has_protocol(Protocol::Udp as u8).has_destination_port(TUNNEL_PORT, TUNNEL_PORT);
+            rule.verdict(Verdict::Drop);
+        });
+        transaction.add_rule(chain, |rule| {
+            rule.source_address(register(0));
+            rule.dispatch(isolated_pods_map(Direction::Egress), register(0));
+        });
+    }
+    let chain = "ingress-postrouting";
+    transaction.add_chain(chain, Some(INGRESS_HOOK)).add_rule(chain, accept_established);
+    // A pod always accepts its own node's connections, such as probes.
+    transaction.add_rule(chain, |rule| {
+        rule.source_is_local().verdict(Verdict::Accept);
+    });
+    transaction.add_rule(chain, |rule| {
+        rule.destination_address(register(0));
+        rule.dispatch(isolated_pods_map(Direction::Ingress), register(0));
+    });
+}
+
+/// Adds the changes from `old` to `new`. Objects are created before their first use and deleted after
+/// their last.
+pub(super) fn write_changes(
+    transaction: &mut Transaction,
+    settings: &Settings,
+    old: &Ruleset,
+    new: &Ruleset,
+) {
+    write_sets(transaction, old, new);
+    for name in new.chains.keys().filter(|name| !old.chains.contains_key(*name)) {
+        transaction.add_chain(name, None);
+    }
+    for (name, _) in old.chains.iter().filter(|(name, rules)| new.chains.get(*name) != Some(*rules))
+    {
+        transaction.flush_chain(name);
+    }
+    for (name, rules) in
+        new.chains.iter().filter(|(name, rules)| old.chains.get(*name) != Some(*rules))
+    {
+        for rule in rules {
+            transaction.add_rule(name, |expr| write_rule(expr, rule, settings.dns));
+        }
+    }
+    for direction in DIRECTIONS {
+        let only_in = |one: &Ruleset, other: &Ruleset| -> Vec<(Vec<u8>, Data)> {
+            let pods = one.isolated.difference(&other.isolated).filter(|pod| pod.0 == direction);
+            pods.map(|pod| (pod.1.octets().to_vec(), Data::Goto(pod_chain(direction, pod.1))))
+                .collect()
+        };
+        let map = isolated_pods_map(direction);
+        transaction.add_elements(map, &only_in(new, old)).delete_elements(map, &only_in(old, new));
+    }
+    for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
+        transaction.delete_chain(name);
+    }
+    for name in old.sets.keys().filter(|name| !new.sets.contains_key(*name)) {
+        transaction.delete_set(name);
+    }
+}
+
+fn write_sets(transaction: &mut Transaction, old: &Ruleset, new: &Ruleset) {
+    const ENDPOINT: &[DataType] = &[DataType::Address, DataType::Protocol, DataType::Port];
+    let no_keys = BTreeSet::new();
+    for (name, set) in &new.sets {
+        let old_keys = old.sets.get(name).map(|set| &set.keys);
+        if old_keys.is_none() {
+            match set.kind {
+                SetKind::Addresses => {
+                    transaction.add_named_set(name, &[DataType::Address], SetValue::None)
+                }
+                SetKind::Endpoints => transaction.add_named_set(name, ENDPOINT, SetValue::None),
+                SetKind::Ranges => transaction.add_address_ranges(name, &set.keys),
+            };
+        }
+        if set.kind != SetKind::Ranges {
+            let old_keys = old_keys.unwrap_or(&no_keys);
+            let only_in = |one: &BTreeSet<Vec<u8>>, other: &BTreeSet<Vec<u8>>| -> Vec<_> {
+                one.difference(other).map(|key| (key.clone(), Data::None)).collect()
+            };
+            transaction.add_elements(name, &only_in(&set.keys, old_keys));
+            transaction.delete_elements(name, &only_in(old_keys, &set.keys));
+        }
+    }
+}
+
+fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: Ipv4Addr) {
+    let mut verdict = Verdict::Accept;
+    match rule {
+        Rule::AcceptHairpin(address) => {
+            expr.source_address(register(0)).equals(register(0), &address.octets());
+            expr.destination_address(register(0)).equals(register(0), &address.octets());
+        }
+        Rule::Peers { direction, set, ports } => {
+            if let Some(set) = set {
+                match direction {
+                    Direction::Ingress => expr.source_address(register(0)),
+                    Direction::Egress => expr.destination_address(register(0)),
+                };
+                expr.member(set, register(0));
+            }
+            verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
+        }
+        Rule::AcceptPorts { protocol, first, last } => {
+            expr.has_protocol(*protocol as u8).has_destination_port(*first, *last);
+        }
+        Rule::AcceptEndpoints(set) => {
+            expr.destination_address(register(0)).protocol(register(1));
+            expr.destination_port(register(2)).member(set, register(0));
+        }
+        Rule::AcceptDns(protocol) => {
+            expr.has_protocol(*protocol as u8);
+            expr.original_address(register(0)).equals(register(0), &dns.octets());
+            expr.original_port(register(0)).equals(register(0), &DNS_PORT.to_be_bytes());
+        }
+        Rule::Jump(chain) => verdict = Verdict::Jump(chain),
+        Rule::Drop => verdict = Verdict::Drop,
+    }
+    expr.verdict(verdict);
+}
