@@ -1,6 +1,6 @@
 //! Gateway API with the real executable: installing and removing it, routing, TLS and status.
 //!
-//! The definitions here have no schemas, so nothing is defaulted.
+//! The definitions here have no schemas, so no field is defaulted.
 
 use serde_json::{Value, json};
 

@@ -19,7 +19,10 @@ pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
 
 /// Defines a struct that an informer can cache.
 macro_rules! resource {
-    ($(#[$doc:meta])* $name:ident, $group:literal, $kind:literal, $plural:literal, $scope:ident, $spec:ty, $status:ty) => {
+    (
+        $(#[$doc:meta])* $name:ident, $group:literal, $kind:literal, $plural:literal,
+        $scope:ident, $spec:ty, $status:ty
+    ) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, Deserialize, Serialize)]
         #[serde(default)]

@@ -172,7 +172,7 @@ fn translate_path(path: &NamedValue) -> Result<PathMatch, String> {
     match path.type_.as_deref().unwrap_or("PathPrefix") {
         "Exact" => Ok(PathMatch::exact(value)),
         "PathPrefix" => Ok(PathMatch::prefix(value)),
-        "RegularExpression" => PathMatch::full_regex(value),
+        "RegularExpression" => PathMatch::full_regex(value).map_err(invalid_regex),
         other => Err(format!("the match type {other} is not supported")),
     }
 }
@@ -180,9 +180,13 @@ fn translate_path(path: &NamedValue) -> Result<PathMatch, String> {
 fn translate_value(spec: &NamedValue) -> Result<ValueMatch, String> {
     match spec.type_.as_deref().unwrap_or("Exact") {
         "Exact" => Ok(ValueMatch::Exact(spec.value.clone())),
-        "RegularExpression" => ValueMatch::full_regex(&spec.value),
+        "RegularExpression" => ValueMatch::full_regex(&spec.value).map_err(invalid_regex),
         other => Err(format!("the match type {other} is not supported")),
     }
+}
+
+fn invalid_regex(error: String) -> String {
+    format!("invalid regular expression: {error}")
 }
 
 /// Translates a gRPC method match into a match on the path `/SERVICE/METHOD`.
@@ -208,6 +212,7 @@ fn grpc_path(
         }
         ("RegularExpression", ..) => {
             PathMatch::full_regex(&format!("/{}/{}", group(service), group(method)))
+                .map_err(invalid_regex)
         }
         (other, ..) => Err(format!("the match type {other} is not supported")),
     }
