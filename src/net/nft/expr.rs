@@ -6,6 +6,8 @@
 //! The kernel accepts more than nft can print and parse again. A rule must have a form that nft itself
 //! would generate, or a saved `nft list ruleset` does not load.
 
+mod proxy;
+
 use crate::net::netlink::Message;
 
 /// Returns the ID of a 32-bit register. A concatenated key occupies consecutive registers.

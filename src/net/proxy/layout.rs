@@ -26,19 +26,20 @@ use std::str::FromStr;
 use super::affinity;
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
-use crate::net::podnet::tunnel::TUNNEL_LINK;
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::cidr::Cidr;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
-const LAYOUT_VERSION: u32 = 3;
+const LAYOUT_VERSION: u32 = 4;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
 /// `externalTrafficPolicy: Local`.
 pub const LOCAL_SLOTS: u32 = 1 << 24;
-/// The conntrack mark bit set on connections that the proxy DNATed.
+/// The conntrack mark bit set on connections to a Service.
 pub const SERVICE_MARK: u32 = 1 << 21;
+/// The name prefix of the VXLAN and WireGuard links.
+const TUNNEL_LINK_PREFIX: &str = "clusterd-";
 
 use DataType::{Address, Number, Port, Protocol};
 
@@ -310,7 +311,7 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.not_to_link(LOOPBACK).not_to_link(POD_LINK_PREFIX).masquerade();
     });
     transaction.add_rule(chain, |rule| {
-        rule.to_link(TUNNEL_LINK).source_address(register(0));
+        rule.to_link(TUNNEL_LINK_PREFIX).source_address(register(0));
         rule.in_range(register(0), ranges.cluster, false).masquerade();
     });
     transaction.add_rule(chain, |rule| {
@@ -327,7 +328,7 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "guard-prerouting";
     transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
-    for link in [POD_LINK_PREFIX, TUNNEL_LINK] {
+    for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
         transaction.add_rule(chain, |rule| {
             rule.from_link(link).source_address(register(0));
             rule.in_range(register(0), loopback_range(), true).verdict(Verdict::Drop);
@@ -350,6 +351,10 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     }
     transaction.add_rule("guard-forward", |rule| {
         rule.to_link(NODE_LINK).reject();
+    });
+    // Added Service CIDRs are routed to the node link. Here, DNATed packets still show that link.
+    transaction.add_rule("guard-output", |rule| {
+        rule.to_link(NODE_LINK).connection_mark_bit(SERVICE_MARK, false).reject();
     });
     transaction.add_rule("guard-output", |rule| {
         const REDIRECT: u8 = 5;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clusterd::client::fake::FakeServer;
-use clusterd::client::node::{PodRef, PortMapping};
+use clusterd::client::node::{PodRef, PortMapping, SharedPodNetwork};
 use clusterd::client::{DeleteOptions, Target};
 use clusterd::net::{Config, Network, PodNetworkMode};
 use clusterd::object::{Gvr, Value};
@@ -186,6 +186,10 @@ impl Host {
         }
     }
 
+    pub fn pod_network(&self) -> SharedPodNetwork {
+        self.running.as_ref().unwrap().0.pods()
+    }
+
     /// Creates a pod namespace and attaches it with these host ports.
     pub fn pod(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Ipv4Addr) {
         let space = Namespace::new().unwrap();
@@ -194,7 +198,7 @@ impl Host {
     }
 
     pub fn attach(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Ipv4Addr {
-        let network = self.running.as_ref().unwrap().0.pods();
+        let network = self.pod_network();
         let (netns, ports) = (space.path.clone(), ports.to_vec());
         let pod = PodRef { uid: uid.to_owned(), ..PodRef::default() };
         let attach = async move { network.attach(&pod, &netns, &ports).await.unwrap() };
@@ -206,7 +210,7 @@ impl Host {
     }
 
     pub fn detach(&self, uid: &str) {
-        let (network, uid) = (self.running.as_ref().unwrap().0.pods(), uid.to_owned());
+        let (network, uid) = (self.pod_network(), uid.to_owned());
         let detach = async move { network.detach(&uid).await.unwrap() };
         self.runtime.block_on(self.runtime.spawn(detach)).unwrap();
     }

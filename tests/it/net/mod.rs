@@ -4,11 +4,11 @@
 mod dns;
 mod firewall;
 mod full_stack;
-mod hosts;
-mod lan;
+pub mod hosts;
+pub mod lan;
 pub mod namespace;
-mod podnet;
-mod proxy;
+pub mod podnet;
+pub mod proxy;
 mod ruleset;
 mod service_cidrs;
-mod services;
+pub mod services;

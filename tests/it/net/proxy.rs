@@ -104,6 +104,13 @@ fn cluster_ip_load_balances_for_pods_and_the_host() {
     assert_refused(fetch(&client, &service));
     assert_refused(fetch(&client, "10.43.200.200:80"));
     assert_refused(fetch(&node.host.space, "10.43.200.200:80"));
+    // An added Service CIDR has only a route to the node link.
+    node.host.space.run(|| command("ip route add 10.44.0.0/24 dev clusterd0 src 10.42.0.1"));
+    node.set(json!({"clusterIP": "10.44.0.1"}), &[one]);
+    for from in [&client, &node.host.space] {
+        assert!(fetch(from, "10.44.0.1:80").unwrap().starts_with("one"));
+        assert_refused(fetch(from, "10.44.0.2:80"));
+    }
 }
 
 #[test]
