@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
+};
 
 use super::common::pods::{is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
@@ -65,8 +67,22 @@ fn endpoint_for_pod(
         hostname: service_pods::hostname(service, pod),
         node_name: Some(node_name(pod).to_owned()).filter(|name| !name.is_empty()),
         target_ref: Some(service_pods::target_ref(pod)),
+        hints: ready.then(|| topology_hints(service, node_name(pod), zone.as_deref())).flatten(),
         zone,
         ..Endpoint::default()
+    })
+}
+
+/// Returns the hints that implement `trafficDistribution` for a ready endpoint.
+fn topology_hints(service: &Service, node: &str, zone: Option<&str>) -> Option<EndpointHints> {
+    let for_node = match service.spec.as_ref()?.traffic_distribution.as_deref()? {
+        "PreferClose" | "PreferSameZone" => false,
+        "PreferSameNode" => !node.is_empty(),
+        _ => return None,
+    };
+    (for_node || zone.is_some()).then(|| EndpointHints {
+        for_nodes: for_node.then(|| vec![ForNode { name: node.to_owned() }]),
+        for_zones: zone.map(|zone| vec![ForZone { name: zone.to_owned() }]),
     })
 }
 
@@ -485,6 +501,27 @@ mod tests {
         let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
         assert_eq!(changes.len(), 1, "the new endpoint fills the same slice");
         assert_eq!(endpoint_counts(&apply_slice_changes(slices, &changes)), [100, 100, 50]);
+    }
+
+    #[test]
+    fn hints_follow_traffic_distribution() {
+        let (mut service, pods, mut slices) = (service(), [pod(1, true), pod(2, false)], Vec::new());
+        let (zones, nodes) = (json!([{"name": "z"}]), json!([{"name": "n"}]));
+        for (distribution, expected) in [
+            (Some("PreferSameZone"), json!({"forZones": zones})),
+            (Some("PreferSameNode"), json!({"forZones": zones, "forNodes": nodes})),
+            (Some("PreferClose"), json!({"forZones": zones})),
+            (None, Value::Null),
+        ] {
+            service.spec.as_mut().unwrap().traffic_distribution = distribution.map(str::to_owned);
+            let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
+            slices = apply_slice_changes(slices, &changes);
+            let hints: Vec<_> = endpoints_of(&slices[0]).iter().map(|it| json!(it.hints)).collect();
+            assert_eq!(hints, [expected, Value::Null], "{distribution:?}");
+            assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup), []);
+        }
+        service.spec.as_mut().unwrap().traffic_distribution = Some("PreferSameZone".to_owned());
+        assert_eq!(topology_hints(&service, "n", None), None, "the node has no zone");
     }
 
     #[test]

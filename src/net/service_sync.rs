@@ -31,6 +31,7 @@ use crate::stdx::cidr::Cidr;
 
 /// The label that links an EndpointSlice to its Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The Service whose EndpointSlices list the API servers.
 const API_SERVER_SERVICE: &str = "default/kubernetes";
 /// Indexes EndpointSlices by the key of their Service.
@@ -72,6 +73,8 @@ pub struct ServiceSync {
     health: HealthChecks,
     /// The reserved node addresses and ports that were last passed to the proxy.
     reserved: Mutex<ReservedPorts>,
+    /// The topology zone that was last passed to the proxy.
+    node_zone: Mutex<Option<String>>,
     ready: watch::Sender<bool>,
     _subscriptions: [Subscription; 3],
 }
@@ -110,6 +113,7 @@ impl ServiceSync {
                     (
                         failover_address(node, cluster),
                         ReservedPorts::of(std::slice::from_ref(node), &[]),
+                        node.label(ZONE_LABEL).map(str::to_owned),
                     )
                 };
                 if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
@@ -131,6 +135,7 @@ impl ServiceSync {
             pods,
             health,
             reserved: Mutex::default(),
+            node_zone: Mutex::default(),
             ready: watch::channel(false).0,
             _subscriptions: subscriptions,
         }
@@ -170,6 +175,7 @@ impl ServiceSync {
     async fn sync_once(&self) -> anyhow::Result<()> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
         let reserved = self.update_reserved_ports(&mut keys);
+        let node_zone = self.update_node_zone(&mut keys);
         let changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
@@ -184,6 +190,7 @@ impl ServiceSync {
             proxy.set_host_ports(&ports);
             proxy.set_resolvers(local_gateway, &others);
             proxy.set_reserved(reserved);
+            proxy.set_zone(node_zone);
             proxy.sync(changed)
         };
         let result = tokio::task::spawn_blocking(sync).await?;
@@ -209,6 +216,16 @@ impl ServiceSync {
             );
         }
         reserved
+    }
+
+    /// Returns this node's topology zone. If it changed, adds all Services to the current sync.
+    fn update_node_zone(&self, keys: &mut BTreeSet<ObjectKey>) -> Option<String> {
+        let node = self.nodes.get("", &self.node);
+        let zone = node.and_then(|node| node.label(ZONE_LABEL).map(str::to_owned));
+        if std::mem::replace(&mut *self.node_zone.lock(), zone.clone()) != zone {
+            keys.extend(self.services.keys());
+        }
+        zone
     }
 
     fn update_dns(&self, changed: &[(ObjectKey, Option<ServiceState>)]) {

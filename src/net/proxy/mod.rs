@@ -12,6 +12,7 @@ pub mod kernel;
 pub mod layout;
 pub mod plan;
 pub mod table;
+mod topology;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -30,6 +31,8 @@ use table::{Delta, Table};
 /// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
     node: NodeInfo,
+    /// This node's zone, for `trafficDistribution`.
+    zone: Option<String>,
     /// Node addresses and ports that Services may not use.
     reserved: ReservedPorts,
     table: Table,
@@ -52,6 +55,7 @@ impl Proxy {
         let kernel = Kernel::open(ranges)?;
         Ok(Self {
             node,
+            zone: None,
             reserved: ReservedPorts::default(),
             table: Table::default(),
             kernel,
@@ -96,12 +100,20 @@ impl Proxy {
         self.reserved = reserved;
     }
 
+    /// Sets this node's zone. If it changed, the caller must pass all Services to the next
+    /// [`Proxy::sync`].
+    pub(crate) fn set_zone(&mut self, zone: Option<String>) {
+        self.zone = zone;
+    }
+
     /// Applies the current state of the changed Services to the kernel. `None` means deleted.
     pub fn sync(&mut self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
         let mut delta = std::mem::take(&mut self.pending);
         let services = changed.len();
         for (key, state) in changed {
-            let planned = |state: ServiceState| plan::plan(&state, &self.node, &self.reserved);
+            let planned = |state: ServiceState| {
+                plan::plan_in_zone(&state, &self.node, self.zone.as_deref(), &self.reserved)
+            };
             let wanted = state.map_or_else(Elements::new, planned);
             self.table.set(key, wanted, &mut delta);
         }

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
+use super::topology::{Hints, Preference};
 use crate::client::node::PortMapping;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
@@ -160,6 +161,16 @@ pub type Elements = BTreeMap<ElementKey, Value>;
 
 /// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
 pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
+    plan_in_zone(state, node, None, reserved)
+}
+
+/// Like [`plan`], for a node that may be in a zone.
+pub(super) fn plan_in_zone(
+    state: &ServiceState,
+    node: &NodeInfo,
+    zone: Option<&str>,
+    reserved: &ReservedPorts,
+) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
     let labels = state.service.metadata.labels.as_ref();
@@ -174,7 +185,7 @@ pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> 
     let ranges = source_ranges(spec);
     for port in spec.ports.iter().flatten() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
-        let all = Backends::for_service_port(state, port, protocol, node);
+        let all = Backends::for_service_port(state, port, protocol, node, zone);
         let (internal_targets, external_targets) =
             (all.internal_targets(spec), all.external_targets(spec));
         let sticky = session_affinity_seconds(spec);
@@ -312,6 +323,7 @@ fn session_affinity_seconds(spec: &ServiceSpec) -> Option<u32> {
 /// The endpoints of one Service port.
 #[derive(Debug, Default)]
 struct Backends {
+    /// The endpoints on any node, limited by the topology hints.
     all: Vec<SocketAddrV4>,
     local: Vec<SocketAddrV4>,
 }
@@ -343,6 +355,7 @@ impl Backends {
         port: &ServicePort,
         protocol: Protocol,
         node: &NodeInfo,
+        zone: Option<&str>,
     ) -> Self {
         let mut found = BTreeMap::new();
         for slice in state.slices.iter().filter(|slice| slice.address_type == "IPv4") {
@@ -359,16 +372,19 @@ impl Backends {
                 if let (Some(level), Some(address)) = (endpoint_readiness(endpoint), address) {
                     // An endpoint may appear in two EndpointSlices while it moves from one to the other.
                     let entry = found.entry(SocketAddrV4::new(address, number));
-                    let current = (level, local);
+                    let current = (level, local, Hints::of(endpoint, &node.name, zone));
                     entry.and_modify(|old| *old = current.max(*old)).or_insert(current);
                 }
             }
         }
+        let ready = found.values().filter(|(level, ..)| *level == Readiness::Ready);
+        let preference = Preference::of(ready.map(|(.., hints)| *hints));
         let best = |local_only: bool| {
-            let candidates = || found.iter().filter(move |(_, (_, local))| *local || !local_only);
-            let best = candidates().map(|(_, (level, _))| *level).max();
+            let selected = |local, hints| if local_only { local } else { preference.admits(hints) };
+            let candidates = || found.iter().filter(|(_, (_, local, hints))| selected(*local, *hints));
+            let best = candidates().map(|(_, (level, ..))| *level).max();
             candidates()
-                .filter(|(_, (level, _))| Some(*level) == best)
+                .filter(|(_, (level, ..))| Some(*level) == best)
                 .map(|(address, _)| *address)
                 .collect()
         };
@@ -639,6 +655,34 @@ mod tests {
         let lines = planned_element_lines(local_policy, json!([remote]));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-0".to_owned()));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-1".to_owned()));
+    }
+
+    #[test]
+    fn topology_hints_limit_the_endpoints_unless_none_would_remain() {
+        let endpoint = |last: u8, node: &str, zone: &str| {
+            json!({"addresses": [format!("10.42.0.{last}")], "nodeName": node,
+                "hints": {"forNodes": [{"name": node}], "forZones": [{"name": zone}]}})
+        };
+        let selected = |zone, endpoints: serde_json::Value| {
+            let service = test_service(service_spec_with_overrides(json!({})));
+            let port = service.spec.as_ref().unwrap().ports.as_ref().unwrap()[0].clone();
+            let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
+            let backends =
+                Backends::for_service_port(&state, &port, Protocol::Tcp, &test_node_info(), zone);
+            backends.all.iter().map(|address| address.ip().octets()[3]).collect::<Vec<_>>()
+        };
+        let (here, near, far) =
+            (endpoint(1, "here", "a"), endpoint(2, "near", "a"), endpoint(3, "far", "b"));
+        assert_eq!(selected(Some("a"), json!([here, near, far])), [1]);
+        assert_eq!(selected(Some("a"), json!([near, far])), [2]);
+        assert_eq!(selected(Some("c"), json!([near, far])), [2, 3]);
+        assert_eq!(selected(None, json!([near, far])), [2, 3]);
+        let without_hints = json!({"addresses": ["10.42.0.4"]});
+        assert_eq!(selected(Some("a"), json!([here, far, without_hints])), [1, 3, 4]);
+        let mut terminating = here;
+        terminating["conditions"] = json!({"ready": false, "serving": true, "terminating": true});
+        assert_eq!(selected(Some("a"), json!([terminating, far])), [3]);
+        assert_eq!(selected(Some("a"), json!([terminating])), [1]);
     }
 
     #[test]

@@ -119,6 +119,15 @@ impl Lan {
 
     /// Writes the Service `web` and an EndpointSlice with these endpoint addresses and hosts.
     pub fn service(&self, spec: Value, endpoints: &[(Ipv4Addr, &Host)]) {
+        let endpoints: Vec<Value> = endpoints
+            .iter()
+            .map(|(address, host)| json!({"addresses": [address], "nodeName": host.name}))
+            .collect();
+        self.service_with_endpoints(spec, &endpoints);
+    }
+
+    /// Like [`Lan::service`], with complete endpoints.
+    pub fn service_with_endpoints(&self, spec: Value, endpoints: &[Value]) {
         let labels = json!({"kubernetes.io/service-name": "web"});
         let meta = json!({"name": "web", "namespace": "default", "labels": labels});
         let mut body = json!({"clusterIP": "10.43.1.1", "type": "NodePort", "ports": [
@@ -130,10 +139,6 @@ impl Lan {
             service["status"] = status;
         }
         self.server.put(&Gvr::new("", "v1", "services"), service);
-        let endpoints: Vec<Value> = endpoints
-            .iter()
-            .map(|(address, host)| json!({"addresses": [address], "nodeName": host.name}))
-            .collect();
         let slice = json!({"metadata": meta, "addressType": "IPv4", "endpoints": endpoints,
             "ports": [{"name": "http", "port": 8080, "protocol": "TCP"},
                 {"name": "dns", "port": 5353, "protocol": "UDP"}]});

@@ -1,5 +1,6 @@
 //! Tests of Services and host ports across hosts: which endpoint responds and which source IP it sees.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use clusterd::net::PodNetworkMode;
 use serde_json::json;
 
 use super::hosts::fetch_from;
-use super::lan::{Lan, until};
+use super::lan::{Lan, nodes, until};
 use super::namespace::{Namespace, command};
 use super::podnet::{fetch, serve};
 
@@ -158,6 +159,45 @@ fn local_traffic_policy_uses_local_endpoints_and_preserves_the_source_ip() {
     until(Some(std::io::ErrorKind::ConnectionRefused), || {
         fetch(&outside, "192.168.7.1:30080").err().map(|error| error.kind())
     });
+}
+
+#[test]
+fn traffic_distribution_prefers_the_same_node_or_zone() {
+    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let hosts = [lan.host(1), lan.host(2)];
+    let (client, _) = hosts[0].pod("client", &[]);
+    let pods = [hosts[0].pod("one", &[]), hosts[1].pod("two", &[])];
+    serve(&pods[0].0, "0.0.0.0:8080", "one");
+    serve(&pods[1].0, "0.0.0.0:8080", "two");
+    let endpoints = |hints: [serde_json::Value; 2]| {
+        [0, 1].map(|index| {
+            json!({"addresses": [pods[index].1], "nodeName": hosts[index].name, "hints": hints[index]})
+        })
+    };
+    let expect = |names: &str| {
+        until(names.to_owned(), || {
+            let responses = (0..20).map(|_| fetch(&client, "10.43.1.1:80").unwrap_or_default());
+            let names: BTreeSet<String> =
+                responses.map(|response| response.chars().take(3).collect()).collect();
+            Vec::from_iter(names).join(" ")
+        });
+    };
+    let by_zone = endpoints(["a", "b"].map(|zone| json!({"forZones": [{"name": zone}]})));
+    lan.service_with_endpoints(json!({}), &by_zone);
+    expect("one two");
+    for (zone, names) in [("a", "one"), ("b", "two"), ("c", "one two")] {
+        let labels = json!({"topology.kubernetes.io/zone": zone});
+        let node = json!({"metadata": {"name": "node-1", "labels": labels},
+            "spec": {"podCIDR": "10.42.1.0/24"},
+            "status": {"addresses": [{"type": "InternalIP", "address": hosts[0].address}]}});
+        lan.server.put(&nodes(), node);
+        expect(names);
+    }
+    let by_node = endpoints(["node-1", "node-2"].map(|node| json!({"forNodes": [{"name": node}]})));
+    lan.service_with_endpoints(json!({}), &by_node);
+    expect("one");
+    lan.service_with_endpoints(json!({}), &by_node[1..]);
+    expect("two");
 }
 
 fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> PortMapping {
