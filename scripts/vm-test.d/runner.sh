@@ -13,6 +13,11 @@ call_in_guest() {
   guest "bash -c '. /opt/vm-test/guest.sh; . /opt/vm-test/scenarios/$1.sh; $2'" </dev/null
 }
 
+build_test_executable() {
+  "$ROOT/scripts/cargo" test --locked --test it --no-run --message-format=json-render-diagnostics |
+    sed -n 's|.*"executable":"\([^"]*/it-[^"]*\)".*|\1|p'
+}
+
 # run_scenario SCENARIO INDEX
 run_scenario() {
   "$REUSE" || start_machine
@@ -21,6 +26,7 @@ run_scenario() {
     copy_in "$CLUSTERD_DEB" /opt/vm-test/clusterd.deb
   fi
   [ "$1" != upgrade ] || copy_in "$CLUSTERD_OLD_BIN" /opt/vm-test/previous-release
+  [ "$1" != ipvs-tests ] || copy_in "${CLUSTERD_TEST_BIN:-$(build_test_executable)}" /opt/vm-test/it
   call_in_guest "$1" scenario
   if grep -q '^after_reboot()' "$SCENARIOS/$1.sh"; then
     step "Rebooting"

@@ -505,7 +505,8 @@ mod tests {
 
     #[test]
     fn hints_follow_traffic_distribution() {
-        let (mut service, pods, mut slices) = (service(), [pod(1, true), pod(2, false)], Vec::new());
+        let (mut service, pods, mut slices) =
+            (service(), [pod(1, true), pod(2, false)], Vec::new());
         let (zones, nodes) = (json!([{"name": "z"}]), json!([{"name": "n"}]));
         for (distribution, expected) in [
             (Some("PreferSameZone"), json!({"forZones": zones})),

@@ -10,7 +10,8 @@
 //! for a Service address or node port to one endpoint ([`proxy`]). It rejects packets for a Service
 //! without endpoints or for an unallocated address in the Service CIDR. Packets for an unknown pod hit an
 //! `unreachable` route. So cluster traffic never leaks through the default route once [`Network::build`]
-//! has installed the routes and rules, even before the informers sync.
+//! has installed the routes and rules, even before the informers sync. In IPVS mode, the table passes most
+//! Service connections to IPVS in place of DNAT (`ipvs`).
 //!
 //! Traffic to pods on other nodes goes through a VXLAN or WireGuard tunnel, or is routed directly in host-gw
 //! mode, which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peers`]).
@@ -228,11 +229,13 @@ fn set_up_kernel_networking(
     ipvs: Option<IpvsScheduler>,
     subnet_rx: watch::Receiver<Option<PodSubnet>>,
 ) -> anyhow::Result<(podnet::Network, Proxy)> {
-    anyhow::ensure!(ipvs.is_none(), "--proxy-mode ipvs: not implemented yet");
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
     host::prepare(&mut links, &ranges, config.cluster_dns)
         .context("failed to set up the host network")?;
-    let proxy = Proxy::open(ranges, config.node_info()).context("failed to set up nftables")?;
+    let proxy = match ipvs {
+        Some(scheduler) => Proxy::open_ipvs(ranges, config.node_info(), scheduler)?,
+        None => Proxy::open(ranges, config.node_info()).context("failed to set up nftables")?,
+    };
     let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
         tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
@@ -319,6 +322,7 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     for (chain, rules) in docker_user::count_by_chain()? {
         found.push(format!("{rules} rules in {chain}"));
     }
+    found.extend(ipvs::inventory()?);
     Ok(found)
 }
 
@@ -328,6 +332,7 @@ pub fn uninstall() -> anyhow::Result<()> {
 }
 
 fn uninstall_blocking() -> anyhow::Result<()> {
+    ipvs::remove()?;
     docker_user::remove()?;
     host::remove(&mut Links::open()?)?;
     policy::remove()?;

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -163,8 +164,9 @@ impl ServiceSync {
         loop {
             let result = self.sync_once().await;
             self.health.set_healthy(result.is_ok());
-            result?;
+            let next_sync = result?;
             tokio::select! {
+                () = sleep_until(next_sync) => {}
                 () = self.dirty.wake.notified() => {}
                 () = self.pods.host_ports_changed() => {}
                 () = stop.cancelled() => return Ok(()),
@@ -172,7 +174,8 @@ impl ServiceSync {
         }
     }
 
-    async fn sync_once(&self) -> anyhow::Result<()> {
+    /// Returns when the proxy needs the next sync even if nothing changes.
+    async fn sync_once(&self) -> anyhow::Result<Option<Instant>> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
         let reserved = self.update_reserved_ports(&mut keys);
         let node_zone = self.update_node_zone(&mut keys);
@@ -191,14 +194,14 @@ impl ServiceSync {
             proxy.set_resolvers(local_gateway, &others);
             proxy.set_reserved(reserved);
             proxy.set_zone(node_zone);
-            proxy.sync(changed)
+            proxy.sync(changed).map(|()| proxy.next_sync())
         };
         let result = tokio::task::spawn_blocking(sync).await?;
-        result.context("failed to sync service rules")?;
+        let next_sync = result.context("failed to sync service rules")?;
         if !self.ready.send_replace(true) {
             tracing::info!(services, "initial sync of service rules and DNS finished");
         }
-        Ok(())
+        Ok(next_sync)
     }
 
     /// Recomputes the node addresses and ports that Services may not claim. If they changed, adds all
@@ -252,6 +255,14 @@ impl ServiceSync {
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
         let service = self.services.get_by_key(key)?;
         Some(ServiceState { service, slices: self.slices.by_index(&BY_SERVICE, &key.to_string()) })
+    }
+}
+
+/// Waits until `deadline`, or forever if there is none.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
     }
 }
 

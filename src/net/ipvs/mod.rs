@@ -1,1 +1,309 @@
-//! The IPVS mode of the service proxy.
+//! IPVS mode of the service proxy: IPVS selects the endpoints, and nftables does the rest.
+//!
+//! Every cluster IP, external IP and load balancer IP, and every node port on every address of the host,
+//! is an IPVS virtual service with NAT. The table `ip clusterd` still dispatches these frontends to their
+//! selection chains, which enforce source ranges and traffic policies. It lacks their endpoints, so the
+//! chain does not DNAT the connection but marks it for IPVS (`rules`).
+//!
+//! DNAT remains for what IPVS cannot do: node ports on 127.0.0.1, and the pods and the host as clients of
+//! `externalTrafficPolicy: Local`. It also serves host ports, cluster DNS, and any frontend whose virtual
+//! service cannot be created.
+//!
+//! The kernel holds all state. A flag labels our virtual services, and others are never changed.
+
+mod plan;
+pub(crate) mod rules;
+mod socket;
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+
+use super::options::IpvsScheduler;
+use super::podnet::links::Links;
+use super::proxy::conntrack;
+use super::proxy::layout::{SERVICE_MARK, Set};
+use super::proxy::plan::{Elements, Frontend, Protocol, frontend_key};
+use super::proxy::table::{Delta, Table};
+use plan::{FRONTEND_SETS, VirtualService};
+use socket::{DestinationChange, IpvsSocket, ServiceOptions};
+
+/// The interval of full syncs. IPVS has no notifications of changes by other programs.
+const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// How often removed endpoints are checked for remaining connections.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The sysctls in `net.ipv4.vs` that must be 1. Masquerading and NetworkPolicy need conntrack. The other
+/// two stop UDP flows, reused source ports and session affinity from leading to removed endpoints.
+const SYSCTLS: [&str; 3] = ["conntrack", "expire_nodest_conn", "expire_quiescent_template"];
+
+impl IpvsScheduler {
+    /// Returns the kernel's name of the scheduler.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Rr => "rr",
+            Self::Wrr => "wrr",
+            Self::Lc => "lc",
+            Self::Sh => "sh",
+        }
+    }
+}
+
+/// Keeps the virtual services in sync with the desired state. Its methods block.
+pub(crate) struct IpvsSync {
+    socket: IpvsSocket,
+    scheduler: IpvsScheduler,
+    dns: Ipv4Addr,
+    /// The addresses on which IPVS serves node ports. Until the next full sync, DNAT serves new ones.
+    node_addresses: BTreeSet<Ipv4Addr>,
+    /// The elements that nftables needs in this mode.
+    nftables: Table,
+    /// The frontends with removed endpoints that still have connections.
+    draining: BTreeSet<Frontend>,
+    /// The frontends whose virtual service could not be synced, so that each is logged once.
+    failed: BTreeSet<Frontend>,
+    full_sync_at: Instant,
+    drain_check_at: Instant,
+}
+
+impl IpvsSync {
+    /// Loads the kernel modules and sets the sysctls. Existing virtual services keep working.
+    pub(crate) fn open(scheduler: IpvsScheduler, dns: Ipv4Addr) -> anyhow::Result<Self> {
+        let socket = open_with_scheduler(scheduler)?;
+        for name in SYSCTLS {
+            std::fs::write(Path::new("/proc/sys/net/ipv4/vs").join(name), "1")
+                .with_context(|| format!("failed to set the sysctl net.ipv4.vs.{name} to 1"))?;
+        }
+        Ok(Self {
+            socket,
+            scheduler,
+            dns,
+            node_addresses: BTreeSet::new(),
+            nftables: Table::default(),
+            draining: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            full_sync_at: Instant::now(),
+            drain_check_at: Instant::now(),
+        })
+    }
+
+    /// Returns the elements that nftables needs in this mode.
+    pub(crate) fn nftables(&self) -> &Table {
+        &self.nftables
+    }
+
+    /// Returns when [`IpvsSync::sync`] must run even if no Service changes.
+    pub(crate) fn next_sync(&self) -> Instant {
+        if self.draining.is_empty() {
+            return self.full_sync_at;
+        }
+        self.full_sync_at.min(self.drain_check_at)
+    }
+
+    pub(crate) fn request_full_sync(&mut self) {
+        self.full_sync_at = Instant::now();
+    }
+
+    /// Applies `changes` of the desired state to IPVS. Returns the changes that nftables needs.
+    pub(crate) fn sync(&mut self, desired: &Table, changes: &Delta) -> Delta {
+        let (now, mut frontends, mut delta) = (Instant::now(), BTreeSet::new(), Delta::new());
+        for (element, (_, value)) in changes {
+            let frontend = plan::frontend_of(element);
+            frontends.extend(frontend);
+            let has_address = frontend.is_some_and(|frontend| !frontend.address.is_unspecified());
+            if !(has_address && FRONTEND_SETS.contains(&element.0)) {
+                self.nftables.set_element(element, value.clone(), &mut delta);
+            }
+        }
+        if now >= self.full_sync_at {
+            self.full_sync_at = now + FULL_SYNC_INTERVAL;
+            if let Err(error) = self.add_all_frontends(desired, &mut frontends) {
+                tracing::warn!("failed to read the state of IPVS: {error:#}");
+            }
+        }
+        if now >= self.drain_check_at {
+            self.drain_check_at = now + DRAIN_CHECK_INTERVAL;
+            frontends.extend(&self.draining);
+        }
+        for frontend in self.expand_node_ports(frontends) {
+            let elements = self.sync_frontend(desired, frontend);
+            self.replace_elements(frontend, elements, &mut delta);
+        }
+        delta
+    }
+
+    /// Reloads the node's addresses, and adds every frontend that is desired or exists.
+    fn add_all_frontends(
+        &mut self,
+        desired: &Table,
+        frontends: &mut BTreeSet<Frontend>,
+    ) -> anyhow::Result<()> {
+        let dispatched = [Set::Services, Set::NodePorts].map(|set| desired.with_prefix(set, &[]));
+        let installed = self.nftables.with_prefix(Set::Services, &[]);
+        let elements = dispatched.into_iter().flatten().chain(installed);
+        frontends.extend(elements.filter_map(|(element, _)| plan::frontend_of(element)));
+        frontends.extend(self.failed.iter().chain(&self.draining));
+        frontends.extend(self.socket.own_services()?);
+        let addresses = Links::open()?.addresses()?.into_iter().map(|assigned| assigned.address);
+        self.node_addresses =
+            addresses.filter(|address| !address.is_loopback() && *address != self.dns).collect();
+        Ok(())
+    }
+
+    /// Replaces each node port by one frontend per node address.
+    fn expand_node_ports(&self, frontends: BTreeSet<Frontend>) -> BTreeSet<Frontend> {
+        let (node_ports, mut expanded): (BTreeSet<_>, BTreeSet<_>) =
+            frontends.into_iter().partition(|frontend| frontend.address.is_unspecified());
+        for port in node_ports {
+            expanded
+                .extend(self.node_addresses.iter().map(|&address| Frontend { address, ..port }));
+        }
+        expanded
+    }
+
+    /// Syncs the virtual service of a frontend. Returns the nftables elements that the frontend needs.
+    fn sync_frontend(&mut self, desired: &Table, frontend: Frontend) -> Elements {
+        let wanted = plan::virtual_service(desired, frontend, &self.node_addresses);
+        self.draining.remove(&frontend);
+        match self.sync_virtual_service(frontend, wanted.as_ref()) {
+            Ok(()) => {
+                self.failed.remove(&frontend);
+                if let Some(wanted) = wanted {
+                    return wanted.elements;
+                }
+            }
+            Err(error) if self.failed.insert(frontend) => {
+                let address = SocketAddrV4::new(frontend.address, frontend.port);
+                tracing::warn!(%address, "using nftables for a Service address: {error:#}");
+            }
+            Err(_) => {}
+        }
+        frontend_elements(desired, frontend)
+    }
+
+    fn sync_virtual_service(
+        &mut self,
+        frontend: Frontend,
+        wanted: Option<&VirtualService>,
+    ) -> anyhow::Result<()> {
+        let existing = self.socket.service(frontend)?;
+        let is_ours = existing.as_ref().is_some_and(ServiceOptions::is_ours);
+        let Some(wanted) = wanted.filter(|wanted| is_ours || !wanted.endpoints.is_empty()) else {
+            if is_ours {
+                self.socket.delete_service(frontend)?;
+            }
+            return Ok(());
+        };
+        let options = ServiceOptions::new(self.scheduler.name(), wanted.persistence_seconds);
+        match existing {
+            None => self.socket.add_service(frontend, &options)?,
+            Some(_) if !is_ours => {
+                anyhow::bail!("another program has an IPVS virtual service there")
+            }
+            Some(existing) if existing == options || wanted.endpoints.is_empty() => {}
+            Some(_) => self.socket.update_service(frontend, &options)?,
+        }
+        if self.sync_destinations(frontend, &wanted.endpoints)? {
+            self.draining.insert(frontend);
+        } else if wanted.endpoints.is_empty() {
+            self.socket.delete_service(frontend)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether removed endpoints remain, because they have connections.
+    fn sync_destinations(
+        &mut self,
+        frontend: Frontend,
+        wanted: &BTreeSet<SocketAddrV4>,
+    ) -> anyhow::Result<bool> {
+        let mut draining = false;
+        // The second round deletes the destinations that have no connection after getting weight 0.
+        for _ in 0..2 {
+            let existing = self.socket.destinations(frontend)?;
+            draining = frontend.protocol != Protocol::Udp
+                && existing.iter().any(|it| it.connections > 0 && !wanted.contains(&it.address));
+            let changes = plan::destination_changes(frontend.protocol, &existing, wanted);
+            for change in &changes {
+                self.socket.change_destination(frontend, *change)?;
+            }
+            if !changes.iter().any(|change| matches!(change, DestinationChange::SetWeight(_, 0))) {
+                break;
+            }
+        }
+        Ok(draining)
+    }
+
+    fn replace_elements(&mut self, frontend: Frontend, wanted: Elements, delta: &mut Delta) {
+        let old = frontend_elements(&self.nftables, frontend);
+        for element in old.keys().filter(|element| !wanted.contains_key(element)) {
+            self.nftables.set_element(element, None, delta);
+        }
+        for (element, value) in wanted {
+            self.nftables.set_element(&element, Some(value), delta);
+        }
+    }
+}
+
+/// Returns the elements of a frontend in [`FRONTEND_SETS`].
+fn frontend_elements(table: &Table, frontend: Frontend) -> Elements {
+    let key = frontend_key(&frontend);
+    let elements = FRONTEND_SETS.into_iter().flat_map(|set| table.with_prefix(set, &key));
+    elements.map(|(element, value)| (element.clone(), value.clone())).collect()
+}
+
+/// Opens a socket, and creates and deletes a virtual service to load the scheduler.
+fn open_with_scheduler(scheduler: IpvsScheduler) -> anyhow::Result<IpvsSocket> {
+    let unavailable = |module: &str| {
+        format!(
+            "--proxy-mode ipvs needs root and the kernel module {module}: install the running \
+             kernel's modules, or use --proxy-mode nftables"
+        )
+    };
+    let mut socket = IpvsSocket::open().with_context(|| unavailable("ip_vs"))?;
+    // No packet has this destination.
+    let probe = Frontend { address: Ipv4Addr::BROADCAST, protocol: Protocol::Tcp, port: 1 };
+    match socket.add_service(probe, &ServiceOptions::new(scheduler.name(), None)) {
+        Err(error) if error.errno() == Some(libc::EEXIST) => {}
+        result => {
+            result.with_context(|| unavailable(&format!("ip_vs_{}", scheduler.name())))?;
+            socket.delete_service(probe)?;
+        }
+    }
+    Ok(socket)
+}
+
+/// Checks that the kernel supports IPVS with this scheduler.
+pub(crate) fn probe(scheduler: IpvsScheduler) -> anyhow::Result<()> {
+    open_with_scheduler(scheduler).map(drop)
+}
+
+/// Opens a socket if IPVS is in the kernel already. Never loads the module.
+fn open_if_loaded() -> anyhow::Result<Option<IpvsSocket>> {
+    Ok(Path::new("/proc/thread-self/net/ip_vs").exists().then(IpvsSocket::open).transpose()?)
+}
+
+/// Describes the virtual services that clusterd created, if there are any.
+pub(crate) fn inventory() -> anyhow::Result<Option<String>> {
+    let Some(mut socket) = open_if_loaded()? else { return Ok(None) };
+    let count = socket.own_services()?.len();
+    Ok((count > 0).then(|| format!("{count} IPVS virtual services")))
+}
+
+/// Deletes the virtual services that clusterd created, which ends their connections.
+pub(crate) fn remove() -> anyhow::Result<()> {
+    let Some(mut socket) = open_if_loaded()? else { return Ok(()) };
+    let frontends = socket.own_services()?;
+    for frontend in &frontends {
+        socket.delete_service(*frontend)?;
+    }
+    if !frontends.is_empty() {
+        // With its conntrack entry, a connection would bypass DNAT until it times out.
+        conntrack::delete_marked(SERVICE_MARK | rules::IPVS_MARK)?;
+        tracing::info!(services = frontends.len(), "removed IPVS virtual services");
+    }
+    Ok(())
+}

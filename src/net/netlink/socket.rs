@@ -118,22 +118,14 @@ impl Socket {
     /// ENOENT if the kernel does not have the family.
     pub(crate) fn family_id(&mut self, name: &str) -> Result<u16> {
         let mut message = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 1, 0, 0]);
-        message.text(CTRL_ATTR_FAMILY_NAME, name).flag(NLM_F_REQUEST | NLM_F_ACK);
-        let sequence = self.next_sequence();
-        self.inner.send(&message.finish(sequence), 0)?;
+        message.text(CTRL_ATTR_FAMILY_NAME, name);
         let mut id = 0;
-        loop {
-            self.receive(0)?;
-            for received in messages(&self.buffer).filter(|it| it.sequence == sequence) {
-                if received.kind == NLMSG_ERROR {
-                    let operation = format!("find the netlink family {name}");
-                    return check_ack(&operation, &received).map(|()| id);
-                }
-                let mut found = attrs(received.payload.get(4..).unwrap_or(&[]));
-                let found = found.find(|attr| attr.kind == CTRL_ATTR_FAMILY_ID);
-                id = found.map_or(id, |attr| read_native_u16(attr.value, 0));
-            }
-        }
+        self.query(&format!("find the netlink family {name}"), message, |reply| {
+            let mut found = attrs(reply.payload.get(4..).unwrap_or(&[]));
+            let found = found.find(|attr| attr.kind == CTRL_ATTR_FAMILY_ID);
+            id = found.map_or(id, |attr| read_native_u16(attr.value, 0));
+        })?;
+        Ok(id)
     }
 
     /// Returns the socket's port ID, which appears in the notifications that its requests cause.
@@ -144,16 +136,27 @@ impl Socket {
     }
 
     /// Sends one request and waits for its acknowledgement.
-    pub fn request(&mut self, operation: &str, mut message: Message) -> Result<()> {
+    pub fn request(&mut self, operation: &str, message: Message) -> Result<()> {
+        self.query(operation, message, |_| {})
+    }
+
+    /// Sends one request, and passes each reply before the acknowledgement to `each`.
+    pub(crate) fn query(
+        &mut self,
+        operation: &str,
+        mut message: Message,
+        mut each: impl FnMut(Received<'_>),
+    ) -> Result<()> {
         message.flag(NLM_F_REQUEST | NLM_F_ACK);
         let sequence = self.next_sequence();
         self.inner.send(&message.finish(sequence), 0)?;
         loop {
             self.receive(0)?;
-            for received in messages(&self.buffer) {
-                if received.sequence == sequence && received.kind == NLMSG_ERROR {
+            for received in messages(&self.buffer).filter(|reply| reply.sequence == sequence) {
+                if received.kind == NLMSG_ERROR {
                     return check_ack(operation, &received);
                 }
+                each(received);
             }
         }
     }

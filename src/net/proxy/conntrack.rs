@@ -101,6 +101,15 @@ pub fn flush(
     Ok(flushed)
 }
 
+/// Deletes the entries whose mark has all of these bits.
+pub(crate) fn delete_marked(bits: u32) -> Result<()> {
+    const MARK: u16 = 8;
+    const MARK_MASK: u16 = 21;
+    let mut message = Message::new(DELETE, 0, &[FAMILY_IP, 0, 0, 0]);
+    message.be32(MARK, bits).be32(MARK_MASK, bits);
+    Socket::open()?.request("delete conntrack entries", message)
+}
+
 fn parse_conntrack_flow(payload: &[u8]) -> Option<Flow> {
     let tuple = |kind| attrs(payload).find(|attr| attr.kind == kind);
     let (original, reply) = (tuple(TUPLE_ORIGINAL)?, tuple(TUPLE_REPLY)?);

@@ -6,11 +6,13 @@
 //! affinity.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use super::affinity;
 use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
+use crate::net::ipvs;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::ruleset::{self, Chains, Element, TableId};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
@@ -23,6 +25,8 @@ pub(crate) const PROBE_TABLE: &str = "clusterd-trial";
 pub struct Kernel {
     socket: Socket,
     ranges: ClusterCidrs,
+    /// In IPVS mode, the local address through which packets are routed to IPVS.
+    ipvs_placeholder: Option<Ipv4Addr>,
     /// The endpoint selection chains that exist in the kernel.
     picks: BTreeSet<EndpointSelectionChain>,
 }
@@ -30,8 +34,17 @@ pub struct Kernel {
 impl Kernel {
     /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
     pub fn open(ranges: ClusterCidrs) -> Result<Self> {
-        let mut kernel = Self { socket: Socket::open()?, ranges, picks: BTreeSet::new() };
-        if !kernel.has_expected_layout()? {
+        Self::open_for_mode(ranges, None)
+    }
+
+    /// Like [`Kernel::open`]. With an `ipvs_placeholder` address, the table has the rules of IPVS mode.
+    pub(super) fn open_for_mode(
+        ranges: ClusterCidrs,
+        ipvs_placeholder: Option<Ipv4Addr>,
+    ) -> Result<Self> {
+        let socket = Socket::open()?;
+        let mut kernel = Self { socket, ranges, ipvs_placeholder, picks: BTreeSet::new() };
+        if !kernel.has_expected_layout()? && !kernel.is_leaving_ipvs_mode()? {
             let existing = kernel.read_existing_services();
             if let Err(error) = kernel.replace_table(&existing) {
                 tracing::debug!(%error, "failed to migrate nftables Service rules; starting empty");
@@ -39,6 +52,21 @@ impl Kernel {
             }
         }
         Ok(kernel)
+    }
+
+    /// Returns whether the table is still that of IPVS mode. It lacks the endpoints, so it must remain
+    /// until the first resync.
+    fn is_leaving_ipvs_mode(&mut self) -> Result<bool> {
+        let chains = nft::chains(&mut self.socket, TABLE)?;
+        Ok(self.ipvs_placeholder.is_none()
+            && chains.iter().any(|chain| chain == ipvs::rules::PREROUTING_CHAIN))
+    }
+
+    fn add_pick_chain(&self, transaction: &mut Transaction, pick: EndpointSelectionChain) {
+        layout::add_pick_chain(transaction, &self.ranges, pick);
+        if self.ipvs_placeholder.is_some() {
+            ipvs::rules::add_mark_rule(transaction, &pick.to_string());
+        }
     }
 
     /// Returns the netlink port ID that identifies our own transactions in notifications.
@@ -86,7 +114,7 @@ impl Kernel {
     ) {
         let wanted = table.picks();
         for pick in wanted.difference(existing) {
-            layout::add_pick_chain(transaction, &self.ranges, *pick);
+            self.add_pick_chain(transaction, *pick);
         }
         if affinity::rule_variants(&wanted) != affinity::rule_variants(existing) {
             affinity::add_rules(transaction.flush_chain(affinity::CHAIN), &wanted);
@@ -109,7 +137,11 @@ impl Kernel {
                 return Ok(delta.len());
             }
         }
-        tracing::info!("recreating the nftables table `ip {TABLE}`, which was changed externally");
+        if !self.is_leaving_ipvs_mode()? {
+            tracing::info!(
+                "recreating the nftables table `ip {TABLE}`, which was changed externally"
+            );
+        }
         self.replace_table(table)
     }
 
@@ -149,9 +181,9 @@ impl Kernel {
         let found = id.chains(&mut self.socket)?;
         self.picks = found.keys().filter_map(|chain| chain.parse().ok()).collect();
         let mut expected = Transaction::on(TABLE);
-        layout::replace(&mut expected, &self.ranges);
+        layout::replace_for_mode(&mut expected, &self.ranges, self.ipvs_placeholder);
         for pick in &self.picks {
-            layout::add_pick_chain(&mut expected, &self.ranges, *pick);
+            self.add_pick_chain(&mut expected, *pick);
         }
         affinity::add_rules(&mut expected, &self.picks);
         let sets = id.set_names(&mut self.socket)?;
@@ -185,7 +217,7 @@ impl Kernel {
     fn replace_table(&mut self, table: &Table) -> Result<usize> {
         let everything = table.difference(&Elements::new());
         let mut transaction = Transaction::on(TABLE);
-        layout::replace(&mut transaction, &self.ranges);
+        layout::replace_for_mode(&mut transaction, &self.ranges, self.ipvs_placeholder);
         self.write_changes(&mut transaction, &BTreeSet::new(), table, &everything);
         affinity::write_timeouts(&mut transaction, &everything);
         transaction.add_expiring_elements(affinity::MAP, &self.read_affinity_entries(table)?);

@@ -17,13 +17,14 @@
 //! `allowed`. A `hostPort` is a node port, or an address and port, with one endpoint. Each node serves
 //! cluster DNS itself; while its process is down, the chain `pick-K-local-1-spare` fails over to other nodes.
 //!
-//! ClientIP session affinity is described in `affinity`.
+//! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `net::ipvs`.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use super::affinity;
+use crate::net::ipvs;
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
@@ -190,6 +191,15 @@ impl FromStr for EndpointSelectionChain {
 /// Adds to `transaction` the messages that replace the table with one that has only the static rules and
 /// empty sets.
 pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
+    replace_for_mode(transaction, ranges, None);
+}
+
+/// Like [`replace`]. With an `ipvs_placeholder` address, it adds the rules of IPVS mode.
+pub(super) fn replace_for_mode(
+    transaction: &mut Transaction,
+    ranges: &ClusterCidrs,
+    ipvs_placeholder: Option<Ipv4Addr>,
+) {
     transaction.add_table().delete_table().add_table();
     for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS]).enumerate() {
         transaction.add_set(spec, index as u32 + 1);
@@ -199,25 +209,28 @@ pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     add_dnat_chains(transaction, ranges);
     add_affinity_hooks(transaction);
     add_masquerade_chain(transaction, ranges);
-    add_filter_chains(transaction, ranges);
+    add_filter_chains(transaction, ranges, ipvs_placeholder.is_some());
+    if let Some(placeholder) = ipvs_placeholder {
+        ipvs::rules::add_chains(transaction, ranges, placeholder);
+    }
 }
 
 const fn netfilter_hook(kind: &'static str, number: u32, priority: i32) -> Option<Hook> {
     Some(Hook { kind, number, priority })
 }
 
-const PREROUTING: u32 = 0;
-const INPUT: u32 = 1;
+pub(crate) const PREROUTING: u32 = 0;
+pub(crate) const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
-const OUTPUT: u32 = 3;
-const POSTROUTING: u32 = 4;
+pub(crate) const OUTPUT: u32 = 3;
+pub(crate) const POSTROUTING: u32 = 4;
 const PRIORITY_RAW: i32 = -300;
 const PRIORITY_DNAT: i32 = -100;
 const PRIORITY_FILTER: i32 = 0;
-const PRIORITY_SNAT: i32 = 100;
+pub(crate) const PRIORITY_SNAT: i32 = 100;
 
 /// Interface matches compare a prefix. The trailing NUL makes this an exact match.
-const LOOPBACK: &str = "lo\0";
+pub(crate) const LOOPBACK: &str = "lo\0";
 
 fn loopback_range() -> Cidr {
     Cidr::new(Ipv4Addr::LOCALHOST, 8)
@@ -296,11 +309,7 @@ fn add_affinity_hooks(transaction: &mut Transaction) {
 fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "nat-postrouting";
     transaction.add_chain(chain, netfilter_hook("nat", POSTROUTING, PRIORITY_SNAT));
-    transaction.add_rule(chain, |rule| {
-        rule.destination_was_translated();
-        rule.source_address(register(0)).destination_address(register(1));
-        rule.member("hairpin", register(0)).masquerade();
-    });
+    transaction.add_rule(chain, |rule| masquerade_hairpin(rule.destination_was_translated()));
     transaction.add_rule(chain, |rule| {
         rule.destination_was_translated().source_address(register(0));
         rule.in_range(register(0), loopback_range(), true).not_to_link(LOOPBACK).masquerade();
@@ -315,17 +324,27 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.in_range(register(0), ranges.cluster, false).masquerade();
     });
     transaction.add_rule(chain, |rule| {
-        rule.destination_was_translated();
-        rule.source_address(register(0)).in_range(register(0), ranges.cluster, false);
-        rule.not_to_link(LOOPBACK);
-        load_frontend_key(rule);
-        rule.member("remote", register(1)).masquerade();
+        masquerade_to_remote_endpoint(rule.destination_was_translated(), ranges);
     });
+}
+
+/// Masquerades a local endpoint's connections to itself.
+pub(crate) fn masquerade_hairpin(rule: &mut Expr<'_>) {
+    rule.source_address(register(0)).destination_address(register(1));
+    rule.member("hairpin", register(0)).masquerade();
+}
+
+/// Masquerades connections from outside the cluster CIDR to an endpoint on another host.
+pub(crate) fn masquerade_to_remote_endpoint(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
+    rule.source_address(register(0)).in_range(register(0), ranges.cluster, false);
+    rule.not_to_link(LOOPBACK);
+    load_frontend_key(rule);
+    rule.member("remote", register(1)).masquerade();
 }
 
 /// Adds the filter rules. They reject Service traffic that was not DNATed, and drop the loopback traffic
 /// that `route_localnet` would otherwise allow on pod links and the tunnel.
-fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
+fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_ipvs: bool) {
     let chain = "guard-prerouting";
     transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
@@ -361,6 +380,9 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.to_link(POD_LINK_PREFIX).icmp_type(REDIRECT).verdict(Verdict::Drop);
     });
     transaction.add_chain("guard-input", netfilter_hook("filter", INPUT, PRIORITY_FILTER));
+    if uses_ipvs {
+        ipvs::rules::add_accept_rule(transaction, "guard-input");
+    }
     transaction.add_rule("guard-input", |rule| {
         match_node_address(rule, ranges);
         rule.protocol(register(2)).destination_port(register(3));

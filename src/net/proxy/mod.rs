@@ -3,7 +3,8 @@
 //!
 //! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
 //! defines the static rules, `affinity` adds session affinity, `conntrack` deletes stale UDP entries, and
-//! `health` serves load balancer health checks.
+//! `health` serves load balancer health checks. In IPVS mode, `net::ipvs` moves the endpoints from the
+//! merged elements to IPVS.
 
 mod affinity;
 pub mod conntrack;
@@ -16,10 +17,15 @@ mod topology;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Instant;
+
+use anyhow::Context as _;
 
 use crate::client::node::PortMapping;
 use crate::net::DNS_SERVER_PORT;
+use crate::net::ipvs::{self, IpvsSync};
 use crate::net::netlink::Result;
+use crate::net::options::IpvsScheduler;
 use crate::net::podnet::links::Links;
 use crate::reconcile::ObjectKey;
 
@@ -37,6 +43,10 @@ pub struct Proxy {
     reserved: ReservedPorts,
     table: Table,
     kernel: Kernel,
+    /// Set in IPVS mode.
+    ipvs: Option<IpvsSync>,
+    /// Whether a previous process in IPVS mode may have left virtual services that must be removed.
+    ipvs_cleanup_pending: bool,
     /// Whether nftables is known to match the desired state. If not, the next sync is a full resync.
     in_sync: bool,
     /// Host port and DNS failover changes that have not been applied yet.
@@ -52,18 +62,35 @@ impl Proxy {
     /// Installs the static rules. Elements left by a previous process keep working until the first
     /// [`Proxy::sync`].
     pub fn open(ranges: ClusterCidrs, node: NodeInfo) -> Result<Self> {
-        let kernel = Kernel::open(ranges)?;
-        Ok(Self {
+        Ok(Self::new(node, Kernel::open(ranges)?, None))
+    }
+
+    /// Like [`Proxy::open`], in IPVS mode.
+    pub fn open_ipvs(
+        ranges: ClusterCidrs,
+        node: NodeInfo,
+        scheduler: IpvsScheduler,
+    ) -> anyhow::Result<Self> {
+        let ipvs = IpvsSync::open(scheduler, node.dns)?;
+        let kernel =
+            Kernel::open_for_mode(ranges, Some(node.dns)).context("failed to set up nftables")?;
+        Ok(Self::new(node, kernel, Some(ipvs)))
+    }
+
+    fn new(node: NodeInfo, kernel: Kernel, ipvs: Option<IpvsSync>) -> Self {
+        Self {
             node,
             zone: None,
             reserved: ReservedPorts::default(),
             table: Table::default(),
             kernel,
+            ipvs_cleanup_pending: ipvs.is_none(),
+            ipvs,
             in_sync: false,
             pending: Delta::new(),
             pending_conntrack: BTreeSet::new(),
             socket_match_supported: None,
-        })
+        }
     }
 
     /// Returns the netlink port ID that identifies our own changes in notifications.
@@ -74,6 +101,14 @@ impl Proxy {
     /// Makes the next sync a full resync. Call this when the table may have been modified externally.
     pub fn request_resync(&mut self) {
         self.in_sync = false;
+        if let Some(ipvs) = &mut self.ipvs {
+            ipvs.request_full_sync();
+        }
+    }
+
+    /// Returns when [`Proxy::sync`] must run even if nothing changes. Only IPVS mode needs that.
+    pub(crate) fn next_sync(&self) -> Option<Instant> {
+        self.ipvs.as_ref().map(IpvsSync::next_sync)
     }
 
     /// Sets the host port mappings. They are applied by the next [`Proxy::sync`].
@@ -118,24 +153,33 @@ impl Proxy {
             self.table.set(key, wanted, &mut delta);
         }
         self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
-        if self.in_sync && delta.is_empty() {
-            return Ok(());
+        if let Some(ipvs) = &mut self.ipvs {
+            delta = ipvs.sync(&self.table, &delta);
         }
+        if self.in_sync && delta.is_empty() {
+            return self.flush_conntrack();
+        }
+        let nftables = self.ipvs.as_ref().map_or(&self.table, IpvsSync::nftables);
         let mut elements = delta.len();
         if self.in_sync
-            && let Err(error) = self.kernel.apply(&self.table, &delta)
+            && let Err(error) = self.kernel.apply(nftables, &delta)
         {
             tracing::warn!(%error, "failed to update service rules; doing a full resync");
             self.in_sync = false;
         }
         if !self.in_sync {
-            elements = self.kernel.resync(&self.table)?;
+            elements = self.kernel.resync(nftables)?;
             self.in_sync = true;
             if elements > 0 {
                 // UDP flows that began while rules were missing have bypassed DNAT.
                 let everything = self.table.difference(&Elements::new());
                 self.pending_conntrack.extend(conntrack::changed_udp_frontends(&everything));
             }
+        }
+        if std::mem::take(&mut self.ipvs_cleanup_pending)
+            && let Err(error) = ipvs::remove()
+        {
+            tracing::warn!("failed to remove the virtual services of IPVS mode: {error:#}");
         }
         tracing::debug!(services, elements, "synced service rules");
         self.flush_conntrack()

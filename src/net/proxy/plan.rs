@@ -381,7 +381,8 @@ impl Backends {
         let preference = Preference::of(ready.map(|(.., hints)| *hints));
         let best = |local_only: bool| {
             let selected = |local, hints| if local_only { local } else { preference.admits(hints) };
-            let candidates = || found.iter().filter(|(_, (_, local, hints))| selected(*local, *hints));
+            let candidates =
+                || found.iter().filter(|(_, (_, local, hints))| selected(*local, *hints));
             let best = candidates().map(|(_, (level, ..))| *level).max();
             candidates()
                 .filter(|(_, (level, ..))| Some(*level) == best)
@@ -484,7 +485,7 @@ pub fn frontend_key(frontend: &Frontend) -> Vec<u8> {
     [&frontend.address.octets()[..], &rest].concat()
 }
 
-fn endpoint_bytes(endpoint: &SocketAddrV4) -> Vec<u8> {
+pub(crate) fn endpoint_bytes(endpoint: &SocketAddrV4) -> Vec<u8> {
     let [high, low] = endpoint.port().to_be_bytes();
     [&endpoint.ip().octets()[..], &[high, low, 0, 0]].concat()
 }

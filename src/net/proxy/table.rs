@@ -6,7 +6,7 @@
 //! without a full resync.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::layout::{EndpointSelectionChain, Set};
 use super::plan::{ElementKey, Elements, Value};
@@ -41,6 +41,17 @@ impl Table {
         if !wanted.is_empty() {
             self.by_service.insert(service, wanted);
         }
+    }
+
+    /// Sets or removes one element, in a table whose elements are not grouped by Service.
+    pub(crate) fn set_element(
+        &mut self,
+        element: &ElementKey,
+        value: Option<Value>,
+        delta: &mut Delta,
+    ) {
+        static NO_SERVICE: LazyLock<Arc<ObjectKey>> = LazyLock::new(Arc::default);
+        self.update_element_owner(element, &NO_SERVICE, value, delta);
     }
 
     fn update_element_owner(
@@ -101,6 +112,23 @@ impl Table {
     /// Returns the desired value of an element.
     pub fn get(&self, element: &ElementKey) -> Option<&Value> {
         self.owners.get(element)?.values().next()
+    }
+
+    /// Returns the owner whose value of an element applies.
+    pub(crate) fn owner(&self, element: &ElementKey) -> Option<&ObjectKey> {
+        self.owners.get(element)?.keys().next().map(|owner| &**owner)
+    }
+
+    /// Iterates over the elements of a set whose keys start with `prefix`.
+    pub(crate) fn with_prefix<'a>(
+        &'a self,
+        set: Set,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = (&'a ElementKey, &'a Value)> {
+        let from_prefix = self.owners.range((set, prefix.to_vec())..);
+        from_prefix
+            .take_while(move |((other, key), _)| *other == set && key.starts_with(prefix))
+            .filter_map(|(element, owners)| Some((element, owners.values().next()?)))
     }
 
     /// Returns the endpoint selection chains that are in use.

@@ -124,6 +124,7 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
     results.extend(encryption.map(|state| requirement("encryption", state)));
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
     results.extend(check_kernel_modules(options.pod_network));
+    results.extend(options.ipvs_scheduler().map(|it| requirement("IPVS", check_ipvs(it))));
     results.push(recommendation("route", check_default_route(options.node_ip.is_some())));
     results
         .push(recommendation("open files", check_open_files(getrlimit(Resource::Nofile).maximum)));
@@ -297,6 +298,11 @@ fn check_kernel_modules(pod_network: PodNetworkBackend) -> Option<CheckResult> {
         ([], modules) => recommendation("modules", describe(modules, "clusters of several nodes")),
         (modules, _) => requirement("modules", describe(modules, "Services")),
     })
+}
+
+fn check_ipvs(scheduler: net::options::IpvsScheduler) -> Result<String, String> {
+    net::ipvs::probe(scheduler).map_err(|error| format!("{error:#}"))?;
+    Ok("the kernel has IPVS and the scheduler".to_owned())
 }
 
 /// Checks that no process has bound the DNS server's port on all addresses.

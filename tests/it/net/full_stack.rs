@@ -59,8 +59,9 @@ fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
             create(&api, Gvr::new("", "v1", "nodes"), "", node).await;
             let informers = Informers::new(api.clone(), &tasks);
             let clock = SystemClock::shared();
-            let network = Network::build(config(&directory), &informers, &tasks, clock).await;
-            let network = network.unwrap();
+            let (config, settings) = (config(&directory), super::node_settings());
+            let network = Network::build_with(config, settings, &informers, &tasks, clock);
+            let network = network.await.unwrap();
             let mut addresses = Vec::new();
             for (path, uid) in paths.iter().zip(["pod", "client"]) {
                 let pod = PodRef { uid: uid.into(), ..PodRef::default() };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clusterd::client::fake::FakeServer;
 use clusterd::client::node::{PodRef, PortMapping, SharedPodNetwork};
 use clusterd::client::{DeleteOptions, Target};
-use clusterd::net::{Config, Network, PodNetworkMode};
+use clusterd::net::{Config, Network, NodeSettings, PodNetworkMode};
 use clusterd::object::{Gvr, Value};
 use clusterd::reconcile::Informers;
 use clusterd::stdx::clock::SystemClock;
@@ -24,6 +24,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The bridge and the fake API server.
 pub struct Lan {
     pub server: FakeServer,
+    /// The settings of the hosts that start from now on.
+    pub settings: NodeSettings,
     switch: Namespace,
     mode: PodNetworkMode,
 }
@@ -57,7 +59,8 @@ impl Lan {
             command("ip link add br0 type bridge");
             command("ip link set br0 up");
         });
-        Some(Self { server: FakeServer::new(SystemClock::shared()), switch, mode })
+        let server = FakeServer::new(SystemClock::shared());
+        Some(Self { server, settings: super::node_settings(), switch, mode })
     }
 
     /// Connects a namespace to the bridge.
@@ -171,11 +174,12 @@ impl Host {
             pod_network: lan.mode,
         };
         let (client, network_tasks) = (lan.server.client(), tasks.clone());
+        let settings = lan.settings.clone();
         let build = async move {
             let informers = Informers::new(client, &network_tasks);
-            let network =
-                Network::build(config, &informers, &network_tasks, SystemClock::shared()).await;
-            let network = network.unwrap();
+            let clock = SystemClock::shared();
+            let network = Network::build_with(config, settings, &informers, &network_tasks, clock);
+            let network = network.await.unwrap();
             network.ready().await;
             network
         };

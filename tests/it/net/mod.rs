@@ -1,5 +1,7 @@
 //! Network tests against the real kernel. Each test creates its own namespaces, which have no default
 //! route. They need root and are skipped without it.
+//!
+//! With `CLUSTERD_TEST_PROXY_MODE=ipvs` the nodes use IPVS, as in `scripts/vm-test ipvs-tests`.
 
 mod dns;
 mod firewall;
@@ -12,3 +14,22 @@ pub mod proxy;
 mod ruleset;
 mod service_cidrs;
 pub mod services;
+
+use clusterd::net::NodeSettings;
+use clusterd::net::options::IpvsScheduler;
+
+/// Returns whether the tests run in IPVS mode.
+pub fn uses_ipvs() -> bool {
+    match std::env::var("CLUSTERD_TEST_PROXY_MODE").as_deref() {
+        Ok("ipvs") => true,
+        Ok("nftables") | Err(_) => false,
+        Ok(other) => panic!("CLUSTERD_TEST_PROXY_MODE={other}: use nftables or ipvs"),
+    }
+}
+
+/// Returns the default node settings, in the proxy mode of the tests.
+pub fn node_settings() -> NodeSettings {
+    let mut settings = NodeSettings::default();
+    settings.ipvs = uses_ipvs().then_some(IpvsScheduler::Rr);
+    settings
+}

@@ -1,11 +1,13 @@
 //! Tests of the service proxy on one node, with real TCP and UDP traffic.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clusterd::net::netlink::Result;
 use clusterd::net::nft::TABLE;
+use clusterd::net::options::IpvsScheduler;
 use clusterd::net::podnet::docker_user;
 use clusterd::net::proxy::plan::{NodeInfo, ServiceState};
 use clusterd::net::proxy::{Proxy, kernel};
@@ -15,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, GATEWAY, Host, fetch, ranges, serve};
+use super::uses_ipvs;
 
 pub const SERVICE: &str = "10.43.1.1";
 
@@ -32,8 +35,16 @@ impl Node {
     }
 
     pub fn open(host: &Host) -> Arc<Mutex<Proxy>> {
+        Self::open_in_mode(host, uses_ipvs().then_some(IpvsScheduler::Rr))
+    }
+
+    /// Opens a proxy, in IPVS mode if there is a scheduler.
+    pub fn open_in_mode(host: &Host, scheduler: Option<IpvsScheduler>) -> Arc<Mutex<Proxy>> {
         let node = NodeInfo { name: "here".into(), dns: DNS };
-        Arc::new(Mutex::new(host.space.run(move || Proxy::open(ranges(), node).unwrap())))
+        Arc::new(Mutex::new(host.space.run(move || match scheduler {
+            Some(scheduler) => Proxy::open_ipvs(ranges(), node, scheduler).unwrap(),
+            None => Proxy::open(ranges(), node).unwrap(),
+        })))
     }
 
     pub fn set(&self, spec: Value, endpoints: &[Ipv4Addr]) {
@@ -153,6 +164,62 @@ pub fn link(host: &Namespace, outside: &Namespace) {
 }
 
 #[test]
+fn endpoint_on_the_host_is_reachable() {
+    let Some(node) = Node::new() else { return };
+    let (client, address) = node.host.pod("client");
+    let outside = Namespace::new().unwrap();
+    link(&node.host.space, &outside);
+    serve(&node.host.space, "0.0.0.0:8080", "host");
+    serve(&node.host.space, "0.0.0.0:81", "not the Service");
+    node.set(json!({"type": "NodePort"}), &[Ipv4Addr::new(192, 168, 7, 1)]);
+    for to in ["10.43.1.1:80", "192.168.7.1:30080"] {
+        assert_eq!(fetch(&client, to).unwrap(), format!("host to {address}"));
+        assert!(fetch(&node.host.space, to).unwrap().starts_with("host to"), "{to}");
+    }
+    assert_eq!(fetch(&outside, "192.168.7.1:30080").unwrap(), "host to 192.168.7.2");
+    // A cluster IP does not expose the host's other ports.
+    assert_refused(fetch(&client, "10.43.1.1:81"));
+    assert_refused(fetch(&node.host.space, "10.43.1.1:81"));
+}
+
+#[test]
+fn open_connections_continue_after_their_endpoint_is_removed() {
+    let Some(node) = Node::new() else { return };
+    let (first, one) = node.host.pod("one");
+    let (second, two) = node.host.pod("two");
+    let (client, _) = node.host.pod("client");
+    let listener = first.run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
+    serve(&second, "0.0.0.0:8080", "two");
+    let spec = json!({"type": "NodePort"});
+    node.set(spec.clone(), &[one]);
+    let frontends = ["10.43.1.1:80", "10.42.0.1:30080"];
+    let mut connections = frontends.map(|to| connect(&client, to, &listener));
+    node.set(spec.clone(), &[two]);
+    for to in frontends {
+        assert!((0..4).all(|_| fetch(&client, to).unwrap().starts_with("two")));
+    }
+    connections.iter_mut().for_each(assert_open);
+    node.set(spec, &[]);
+    frontends.into_iter().for_each(|to| assert_refused(fetch(&client, to)));
+    connections.iter_mut().for_each(assert_open);
+}
+
+/// Opens a connection that `listener` accepts. Returns the client's end and the server's.
+pub fn connect(client: &Namespace, to: &'static str, listener: &TcpListener) -> [TcpStream; 2] {
+    let ends = [client.run(move || TcpStream::connect(to).unwrap()), listener.accept().unwrap().0];
+    ends.iter().for_each(|end| end.set_read_timeout(Some(Duration::from_secs(30))).unwrap());
+    ends
+}
+
+/// Sends a byte in each direction.
+pub fn assert_open(ends: &mut [TcpStream; 2]) {
+    for (from, to) in [(0, 1), (1, 0)] {
+        ends[from].write_all(b"!").unwrap();
+        ends[to].read_exact(&mut [0]).unwrap();
+    }
+}
+
+#[test]
 fn session_affinity_lasts_until_the_endpoint_is_removed() {
     let Some(node) = Node::new() else { return };
     let pods: Vec<_> = ["a", "b", "c", "d"].iter().map(|uid| node.host.pod(uid)).collect();
@@ -258,8 +325,12 @@ fn thousands_of_services_fit_one_transaction() {
     };
     node.sync(services([10, 42, 0, 9].into()).collect()).unwrap();
     let host = &node.host.space;
-    let count =
-        || host.run(|| command("nft list map ip clusterd endpoints").matches(" : 10.").count());
+    let (list, endpoint) = if uses_ipvs() {
+        ("cat /proc/thread-self/net/ip_vs", "Masq")
+    } else {
+        ("nft list map ip clusterd endpoints", " : 10.")
+    };
+    let count = || host.run(move || command(list).matches(endpoint).count());
     assert_eq!(count(), 20_000);
     node.sync(services([10, 42, 0, 8].into()).collect()).unwrap();
     assert_eq!(count(), 20_000);

@@ -112,7 +112,8 @@ fn every_external_change_is_repaired() {
     for change in [
         "flush table ip clusterd",
         "flush chain ip clusterd services",
-        "flush chain ip clusterd pick-4-for-10800s",
+        "flush chain ip clusterd node-4-for-10800s",
+        "flush chain ip clusterd pick-1",
         "flush chain ip clusterd record-affinity",
         "flush map ip clusterd endpoints",
         "flush map ip clusterd services",

@@ -1,0 +1,8 @@
+# The integration tests of Services and network policies pass in IPVS mode, as do those of IPVS itself.
+# shellcheck shell=bash
+
+scenario() {
+  CI=true CLUSTERD_TEST_PROXY_MODE=ipvs /opt/vm-test/it --include-ignored --test-threads=1 \
+    ipvs:: net::proxy:: net::services:: net::ruleset:: net::full_stack:: network_policy:: | tee tests.out
+  grep -q '^test ipvs::.* ok$' tests.out
+}
