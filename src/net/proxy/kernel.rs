@@ -14,7 +14,7 @@ use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use crate::net::ipvs;
 use crate::net::netlink::{Result, Socket};
-use crate::net::nft::ruleset::{self, Chains, Element, TableId};
+use crate::net::nft::ruleset::{self, Element, TableId};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
 use crate::reconcile::ObjectKey;
 
@@ -189,7 +189,7 @@ impl Kernel {
         let sets = id.set_names(&mut self.socket)?;
         let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS]);
         Ok(expected_sets.all(|spec| sets.iter().any(|name| name == spec.name))
-            && have_same_structure(&found, &expected.into_chains()))
+            && ruleset::have_same_structure(&found, &expected.into_chains()))
     }
 
     fn has_affinity_timeouts_of(&mut self, elements: &Elements) -> Result<bool> {
@@ -225,18 +225,6 @@ impl Kernel {
         self.picks = table.picks();
         Ok(everything.len())
     }
-}
-
-/// Compares the chains' names, hooks and policies, and the kinds of expressions in each rule. The kernel
-/// normalizes the expressions' parameters, so those cannot be compared.
-fn have_same_structure(found: &Chains, expected: &Chains) -> bool {
-    let outline = |chain: &ruleset::Chain| {
-        let rules =
-            chain.rules.iter().map(|rule| rule.iter().map(|part| part.name.clone()).collect());
-        (chain.hook, chain.drops_by_default, rules.collect::<Vec<Vec<String>>>())
-    };
-    found.keys().eq(expected.keys())
-        && found.values().map(outline).eq(expected.values().map(outline))
 }
 
 /// Deletes the table. Returns whether it existed.

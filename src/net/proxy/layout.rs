@@ -357,6 +357,10 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_
             rule.in_range(register(0), loopback_range(), true).verdict(Verdict::Drop);
         });
     }
+    // A pod may send only from its own address. NetworkPolicy identifies pods by it.
+    transaction.add_rule(chain, |rule| {
+        rule.from_link(POD_LINK_PREFIX).fails_reverse_path_check().verdict(Verdict::Drop);
+    });
     for (chain, number) in [("guard-forward", FORWARD), ("guard-output", OUTPUT)] {
         transaction.add_chain(chain, netfilter_hook("filter", number, PRIORITY_FILTER));
         transaction.add_rule(chain, |rule| {
