@@ -141,14 +141,8 @@ async fn respond(
     let preferred = preferred_endpoint(record.route_exchange.as_ref(), backend);
     let destination = Destination::Service { backend, preferred };
     let mut request = BackendRequest { head: request, forwarded, upgrade, body };
-    Ok(backend::forward(
-        &client.state.pool,
-        &mut request,
-        destination,
-        settings,
-        &mut record.endpoint,
-    )
-    .await?)
+    let (pool, endpoint) = (&client.state.pool, &mut record.endpoint);
+    Ok(backend::forward(pool, &mut request, destination, settings, endpoint).await?)
 }
 
 /// Refuses a malformed request and normalizes its URI.
