@@ -73,7 +73,7 @@ class NameServer:
     def dnsperf(self, queries: Path, *options: str) -> str:
         """Runs dnsperf on the second core and returns its report."""
         command = ["taskset", "-c", "1", "dnsperf", "-s", self.address, "-p", str(self.port)]
-        command += ["-d", str(queries), "-c", "8", "-q", "100", "-t", "1", *options]
+        command += ["-a", NODE, "-d", str(queries), "-c", "8", "-q", "100", "-t", "1", *options]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
     def expect_codes(self, queries: Path, expected: dict[str, int]) -> None:
