@@ -247,7 +247,7 @@ impl Response {
         }
         self.bytes[3] |= code;
         let counts = [self.answers, self.authorities, self.additionals].map(u16::to_be_bytes);
-        self.bytes[6..HEADER].copy_from_slice(&counts.concat());
+        self.bytes[6..HEADER].copy_from_slice(counts.as_flattened());
         self.bytes
     }
 }

@@ -4,18 +4,24 @@
 //! lock. Forwarded queries run concurrently with the receive loop and do not block it.
 
 use std::future::Future;
-use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
-use std::pin::Pin;
+use std::io::{self, IoSlice};
+use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use rustix::net::addr::SocketAddrArg as _;
+use rustix::net::{
+    AddressFamily, MMsgHdr, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, bind,
+    sendmmsg, socket_with, sockopt,
+};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +32,10 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Maximum number of pending forwarded queries per UDP socket. Further ones are dropped; clients retry.
 const PENDING_MAX: usize = 1_000;
+/// Maximum number of UDP requests that are read before their responses are sent.
+const BATCH_REQUESTS: usize = 32;
+/// The number of full batches, about 2 ms of work, after which other tasks get the thread.
+const BATCHES_PER_TURN: usize = 8;
 /// Maximum number of open TCP connections. Further ones wait in the listen backlog.
 const TCP_CONNECTIONS_MAX: usize = 256;
 /// Idle timeout of a TCP connection.
@@ -106,8 +116,11 @@ fn bind_socket(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::f
     Ok(socket)
 }
 
-fn udp_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
-    UdpSocket::from_std(bind_socket(address, SocketType::DGRAM)?.into())
+/// Opens a socket that is polled only for reading. Otherwise each response would wake a thread, to report
+/// that the socket is writable again.
+#[allow(deprecated)] // `with_interest` is sound for a socket that owns its descriptor.
+fn udp_socket(address: SocketAddrV4) -> io::Result<AsyncFd<UdpSocket>> {
+    AsyncFd::with_interest(bind_socket(address, SocketType::DGRAM)?.into(), Interest::READABLE)
 }
 
 fn tcp_listener(address: SocketAddrV4) -> io::Result<TcpListener> {
@@ -120,48 +133,97 @@ type PendingFutures = FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>
 
 async fn serve_udp(
     server: Arc<Server>,
-    socket: Arc<UdpSocket>,
+    socket: Arc<AsyncFd<UdpSocket>>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut pending: PendingFutures = FuturesUnordered::new();
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
+    let mut stopped = pin!(stop.cancelled());
     loop {
-        let (length, client) = tokio::select! {
+        let mut readiness = tokio::select! {
+            readiness = socket.readable() => readiness?,
+            Some(()) = pending.next(), if !pending.is_empty() => continue,
+            () = &mut stopped => return Ok(()),
+        };
+        let mut has_more = true;
+        for _ in 0..BATCHES_PER_TURN {
+            has_more = serve_batch(&server, &socket, &mut buffer, &pending);
+            if !has_more || !pending.is_empty() {
+                break;
+            }
+        }
+        // Forwarded queries must keep pace even if the socket is always readable.
+        while let Poll::Ready(Some(())) = futures::poll!(pending.next()) {}
+        match has_more {
+            true => tokio::task::yield_now().await,
+            false => readiness.clear_ready(),
+        }
+    }
+}
+
+/// Answers a batch of queued requests, and adds those that must be forwarded to `pending`. Returns whether
+/// more requests may be queued.
+fn serve_batch(
+    server: &Arc<Server>,
+    socket: &Arc<AsyncFd<UdpSocket>>,
+    buffer: &mut [u8],
+    pending: &PendingFutures,
+) -> bool {
+    let (snapshot, mut responses) = (server.snapshot.load(), Vec::with_capacity(BATCH_REQUESTS));
+    let mut has_more = true;
+    for _ in 0..BATCH_REQUESTS {
+        let (request, client) = match socket.get_ref().recv_from(buffer) {
+            Ok((length, client)) => (&buffer[..length], client),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                has_more = false;
+                break;
+            }
             // A UDP receive error refers to an earlier response that could not be delivered. The socket
             // still works.
-            received = socket.recv_from(&mut buffer) => match received {
-                Ok(received) => received,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to receive DNS request");
-                    continue;
-                }
-            },
-            Some(()) = pending.next(), if !pending.is_empty() => continue,
-            () = stop.cancelled() => return Ok(()),
+            Err(error) => {
+                tracing::debug!(%error, "failed to receive DNS request");
+                continue;
+            }
         };
-        let request = &buffer[..length];
-        let outcome = answer(request, &server.snapshot.load(), Transport::Udp);
-        match outcome {
+        match answer(request, &snapshot, Transport::Udp) {
             Outcome::Drop => {}
-            Outcome::Send(response) => send_udp_response(&socket, &response, client).await,
+            Outcome::Send(response) => responses.push((response, client)),
             outcome if pending.len() < PENDING_MAX => {
                 let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
                 pending.push(Box::pin(async move {
                     let result =
                         server.response_for_outcome(&request, Transport::Udp, outcome).await;
                     if let Some(response) = result {
-                        send_udp_response(&socket, &response, client).await;
+                        send_udp_responses(socket.get_ref(), &[(response, client)]);
                     }
                 }));
             }
             _ => tracing::debug!(limit = PENDING_MAX, "too many pending DNS queries; dropping one"),
         }
     }
+    send_udp_responses(socket.get_ref(), &responses);
+    has_more
 }
 
-async fn send_udp_response(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
-    if let Err(error) = socket.send_to(response, client).await {
-        tracing::debug!(%client, %error, "failed to send DNS response");
+/// Sends responses in one system call. One that cannot be sent at once is dropped, and its client retries.
+fn send_udp_responses(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) {
+    let mut parts: Vec<_> = responses
+        .iter()
+        .map(|(bytes, to)| (to.as_any(), [IoSlice::new(bytes)], SendAncillaryBuffer::default()))
+        .collect();
+    let mut messages: Vec<_> = parts
+        .iter_mut()
+        .map(|(to, payload, control)| MMsgHdr::new_with_addr(to, payload, control))
+        .collect();
+    let mut next = 0;
+    while let Some((_, client)) = responses.get(next) {
+        next += match sendmmsg(socket, &mut messages[next..], SendFlags::empty()) {
+            Ok(sent) => sent.max(1),
+            Err(error) => {
+                tracing::debug!(%client, %error, "failed to send DNS response");
+                1
+            }
+        };
     }
 }
 

@@ -339,3 +339,24 @@ async fn queries_wait_for_the_first_overrides() {
     set_overrides(&server, &[]);
     assert_eq!(query.await, "192.168.7.1");
 }
+
+#[tokio::test]
+async fn a_burst_of_local_and_forwarded_queries_is_answered_completely() {
+    let (tasks, server) = (Tasks::new(), test_server(PathBuf::from("/nowhere")));
+    set_overrides(&server, &[]);
+    let bound = start(server, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0), &tasks).unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    for id in 0..100_u8 {
+        let name = if id % 3 == 0 { "node-1." } else { "web.default.svc.cluster.local." };
+        let mut query = encode_query(name, RecordType::A, None);
+        query[0] = id;
+        socket.send_to(&query, bound).await.unwrap();
+    }
+    let (mut buffer, mut answered) = ([0; 512], std::collections::BTreeSet::new());
+    while answered.len() < 100 {
+        let length = socket.recv(&mut buffer).await.unwrap();
+        assert_eq!(Message::from_vec(&buffer[..length]).unwrap().answers.len(), 1);
+        assert!(answered.insert(buffer[0]), "a query was answered twice");
+    }
+    tasks.shutdown().await;
+}

@@ -309,7 +309,8 @@ fn encode_records(records: &BTreeSet<&Record>) -> Node {
 /// Encodes a resource record of class IN.
 pub fn record_bytes(owner: &[u8], kind: u16, ttl: u32, data: &[u8]) -> Box<[u8]> {
     const CLASS_IN: u16 = 1;
-    let mut bytes = owner.to_vec();
+    let mut bytes = Vec::with_capacity(owner.len() + 10 + data.len());
+    bytes.extend(owner);
     bytes.extend(kind.to_be_bytes());
     bytes.extend(CLASS_IN.to_be_bytes());
     bytes.extend(ttl.to_be_bytes());
