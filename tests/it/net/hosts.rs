@@ -195,3 +195,27 @@ fn routes_follow_node_changes_and_deletions() {
     host.space.run(|| uninstall().unwrap());
     assert_eq!(host.space.run(|| inventory().unwrap()), Vec::<String>::new());
 }
+
+/// Traffic over WireGuard is tested by `scripts/vm-test wireguard`. This holds with and without the module.
+#[test]
+fn wireguard_leaves_no_unencrypted_route() {
+    for previous_mode in [PodNetworkMode::Vxlan, PodNetworkMode::HostGw] {
+        let Some(mut lan) = Lan::new(previous_mode) else { return };
+        let (mut first, second) = (lan.host(1), lan.host(2));
+        let ((client, _), (server, address)) = (first.pod("one", &[]), second.pod("two", &[]));
+        serve(&server, "0.0.0.0:80", "two");
+        until(true, || fetch(&client, format!("{address}:80")).is_ok());
+        first.stop();
+        lan.settings.wireguard = true;
+        first.start(&lan);
+        until(Vec::new(), || peer_routes(&first));
+        let error = fetch(&client, format!("{address}:80")).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
+        // Local pods still start.
+        let _local = first.pod("three", &[]);
+        lan.settings.wireguard = false;
+        first.stop();
+        first.start(&lan);
+        until(true, || fetch(&client, format!("{address}:80")).is_ok());
+    }
+}
