@@ -72,7 +72,9 @@ fn set_target(request: &mut Parts, target: &str) -> Result<(), StatusCode> {
     let target = utf8_percent_encode(target, INVALID_IN_TARGET).to_string();
     let target = PathAndQuery::try_from(target).map_err(|_| StatusCode::BAD_REQUEST)?;
     let decoded = percent::decode(target.path());
-    if decoded.split('/').any(|element| matches!(element, "." | "..")) {
+    // Some servers also take `..;` and `..\` for a dot segment.
+    let is_dot_segment = |segment: &str| matches!(segment.split(';').next(), Some("." | ".."));
+    if decoded.split(['/', '\\']).any(is_dot_segment) {
         return Err(StatusCode::BAD_REQUEST);
     }
     request.uri = Uri::from(target);

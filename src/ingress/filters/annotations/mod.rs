@@ -196,8 +196,10 @@ impl ParsedAnnotations {
             self.warn(format!("A path is ignored because {problem}"));
             return None;
         }
-        let literal = path.split(REGEX_OPERATORS).next().unwrap_or("/");
-        let literal = literal.strip_suffix('.').unwrap_or(literal);
+        let (literal, rest) = path.split_at(path.find(REGEX_OPERATORS).unwrap_or(path.len()));
+        // A quantifier may omit the character before it.
+        let is_optional = |_: char| rest.starts_with(['*', '?', '{']);
+        let literal = literal.strip_suffix(is_optional).unwrap_or(literal).trim_end_matches('.');
         self.warn(format!("Requests for {literal:?} are refused with 503 because {problem}"));
         let matcher = PathMatch::nginx_regex(&regex::escape(literal));
         Some((matcher.unwrap_or_else(|_| PathMatch::string_prefix(literal)), denying_filters()))

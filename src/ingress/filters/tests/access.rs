@@ -62,7 +62,7 @@ async fn access_control_that_cannot_be_applied_refuses_all_requests() {
 
 #[tokio::test]
 async fn a_protected_path_that_cannot_be_served_stays_closed() {
-    let (references, path) = (References::default(), "/admin/(?!public).*");
+    let (references, path) = (References::default(), "/admins?/(?!public).*");
     let mut open = parse_annotations(&ingress(&[("use-regex", "true")]), &references);
     assert!(open.for_path("example.com", path, PathMatch::prefix(path)).is_none());
     assert_eq!(open.warnings.len(), 1);

@@ -25,7 +25,7 @@ async fn rewrite_target_replaces_the_path() {
 #[tokio::test]
 async fn a_rewrite_cannot_leave_its_target_directory() {
     let site = Site::new("/app(.*)", &[("rewrite-target", "/public/$1")]);
-    for request in ["GET /app../secret", "GET /app..%2Fsecret"] {
+    for request in ["GET /app../secret", "GET /app..%2Fsecret", "GET /app..;/secret"] {
         assert_eq!(site.answer(request, &[]).await.status(), 400);
     }
 }
