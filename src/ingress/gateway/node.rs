@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::Namespace;
+use tokio::sync::watch;
 
 use super::attachment::{attach_route, served_hostnames};
 use super::caches::{Caches, ChangeQueue, Changes};
@@ -23,23 +24,26 @@ use crate::stdx::tasks::Tasks;
 
 const GATEWAY_KIND: &str = "Gateway";
 
-/// Starts serving Gateway API on this node, until `tasks` shut down.
-pub(crate) fn start_node(router: Arc<Router>, context: &NodeContext, tasks: &Tasks) {
-    let node_ip = context.node_ip;
-    spawn_per_installation(
-        tasks,
-        "gateway routes",
-        context.informers.client(),
-        move |installation| {
-            let table = TableWriter::new(router.clone(), node_ip);
-            run(installation, table).boxed()
-        },
-    );
+/// Starts serving Gateway API on this node, until `tasks` shut down. The receiver becomes true once the
+/// table has the existing Gateways and routes.
+pub(crate) fn start_node(
+    router: Arc<Router>,
+    context: &NodeContext,
+    tasks: &Tasks,
+) -> watch::Receiver<bool> {
+    let (node_ip, client) = (context.node_ip, context.informers.client());
+    let (loaded, is_loaded) = watch::channel(false);
+    spawn_per_installation(tasks, "gateway routes", client, move |installation| {
+        run(installation, TableWriter::new(router.clone(), node_ip), loaded.clone()).boxed()
+    });
+    is_loaded
 }
 
-async fn run(installation: Installation, mut table: TableWriter) {
+async fn run(installation: Installation, mut table: TableWriter, loaded: watch::Sender<bool>) {
     if !installation.has_gateways() {
-        return table.remove_all();
+        table.remove_all();
+        loaded.send_replace(true);
+        return;
     }
     let caches = Caches::new(Informer::detached());
     let queue = Arc::<ChangeQueue>::default();
@@ -48,12 +52,14 @@ async fn run(installation: Installation, mut table: TableWriter) {
     // Where only other controllers have Gateways, their routes are not worth caching.
     while resolve_gateways(&caches).is_empty() {
         table.remove_all();
+        loaded.send_replace(true);
         queue.wait().await;
     }
     installation.watch_resource(&Namespace::gvr(), Arc::new(caches.namespaces.clone()));
     caches.load_routes(&installation).await;
     loop {
         table.apply(&caches, queue.take()).await;
+        loaded.send_replace(true);
         queue.wait().await;
     }
 }
