@@ -22,9 +22,9 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How long a node that starts to serve waits for its Secrets before it opens the ports. It is longer than
-/// the time after which an agent without a master uses its watch cache.
-const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that starts to serve waits for Gateways and Secrets before it opens the ports. If its
+/// masters do not respond, an agent takes 3 s for each of three successive watches to use its cache.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What has changed since the controller last looked.
 #[derive(Default)]
@@ -99,12 +99,17 @@ impl Controller {
         let mut secrets = SecretWatches::new(self.context.informers.client(), &tasks);
         let references = self.router.references();
         self.router.set_listeners_paused(true);
-        gateway::start_node(self.router.clone(), &self.context, &tasks);
+        let mut gateways = gateway::start_node(self.router.clone(), &self.context, &tasks);
         let _subscription = self.subscribe_to_ingresses();
         self.mark_all_ingresses();
         self.apply_ingress_changes(&classes).await?;
         secrets.sync(references);
-        tokio::time::timeout(SECRETS_TIMEOUT, secrets.loaded()).await.ok();
+        let loaded = async {
+            gateways.wait_for(|is_loaded| *is_loaded).await.ok();
+            secrets.sync(references);
+            secrets.loaded().await;
+        };
+        tokio::time::timeout(LOAD_TIMEOUT, loaded).await.ok();
         self.router.set_listeners_paused(false);
         loop {
             tokio::select! {
