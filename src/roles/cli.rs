@@ -9,6 +9,7 @@ use clap::{Arg, Args, Parser, Subcommand};
 use super::commands::{certificate, encryption, install, member, snapshot, support_bundle, token};
 use super::ctl;
 use crate::config::{self, Agent, ProxyMode, Server};
+use crate::ingress::options::IngressOptions;
 use crate::net::options::{IpvsScheduler, NetworkOptions, PodNetworkBackend};
 use crate::stdx::cidr::Cidr;
 
@@ -70,6 +71,8 @@ pub struct AgentOptions {
     pub kubelet: crate::runtime::options::KubeletOptions,
     #[command(flatten)]
     pub network: NetworkOptions,
+    #[command(flatten)]
+    pub ingress: IngressOptions,
 }
 
 /// The flags shared by `check` and `uninstall`.

@@ -1,4 +1,4 @@
-//! Starts the local node: first the network, then the kubelet.
+//! Starts the local node: first the network, then the ingress and the kubelet.
 //!
 //! Servers and agents share this code. They differ only in the API client that they pass in.
 
@@ -14,13 +14,15 @@ use crate::api::context::RequestContext;
 use crate::api::kind::Write;
 use crate::client::node::SharedNodeStreams;
 use crate::client::{SharedClient, User};
+use crate::ingress::options::IngressOptions;
 use crate::net::options::{IpvsScheduler, PodNetworkBackend};
 use crate::object::Value;
+use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
 use crate::reconcile::Informers;
 use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
-use crate::{api, net, runtime};
+use crate::{api, ingress, net, runtime};
 
 /// The configuration and dependencies of a node.
 pub struct Options {
@@ -44,6 +46,7 @@ pub struct Options {
     pub ipvs: Option<IpvsScheduler>,
     /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
+    pub ingress: IngressOptions,
     pub cluster: ClusterSettings,
     /// A client with the node's identity.
     pub client: SharedClient,
@@ -67,8 +70,12 @@ impl Started {
 
 /// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
 /// the kubelet.
-pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
+pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let network = start_network(&options, tasks).await?;
+    let proxy = start_ingress(&options, tasks);
+    let (http, https) = (options.ingress.ingress_http_port, options.ingress.ingress_https_port);
+    let ports = NodePorts { http, https }.to_annotation();
+    options.annotations.insert(NODE_PORTS_ANNOTATION.to_owned(), ports);
     let (cluster, flags) = (options.cluster, options.kubelet_options);
     let config = runtime::NodeConfig {
         name: options.name,
@@ -94,6 +101,7 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
     node.set_options(flags);
     node.enable_graceful_shutdown();
+    node.add_metrics(move |out| proxy.write_metrics(out));
     let streams = node.streams();
     if let Some(listener) = options.kubelet {
         node.listen(listener);
@@ -102,6 +110,17 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
     Ok(Started { streams, network })
+}
+
+fn start_ingress(options: &Options, tasks: &Tasks) -> ingress::proxy::Proxy {
+    let context = ingress::node::NodeContext {
+        node_name: options.name.clone(),
+        node_ip: options.ip,
+        cluster_domain: options.cluster.cluster_domain.clone(),
+        informers: options.informers.clone(),
+        clock: options.clock.clone(),
+    };
+    ingress::node::start(context, options.ingress.clone(), tasks)
 }
 
 async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::Network> {

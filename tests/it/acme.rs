@@ -1,1 +1,197 @@
-//! Automatic certificates.
+//! Automatic certificates from pebble, with a real server in a network namespace.
+
+use std::fs::{self, File};
+use std::process::{Child, Command};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::support::ingress::{
+    Cluster, NODE_IP, curl, eventually, in_namespace, ingress, tls_secret, wait_for_reply,
+};
+use crate::support::installed;
+use crate::support::wait::print_log_on_failure;
+
+const DIRECTORY: &str = "https://localhost:14000/dir";
+/// The key for external account binding, in base64url.
+const BINDING_KEY: &str = "Y2x1c3RlcmQtdGVzdC1iaW5kaW5nLWtleS0wMTIzNDU2Nzg5";
+
+/// A process that is killed on drop.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// An ACME server, and a DNS server that resolves every name to the node.
+struct Pebble {
+    dir: tempfile::TempDir,
+    server: Option<Process>,
+    _dns: Process,
+}
+
+/// Runs curl against a server on loopback, and returns the body if it succeeds.
+fn fetch(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("curl").args(["-fsk", "--noproxy", "*"]).args(arguments).output();
+    let output = output.unwrap();
+    output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+}
+
+impl Pebble {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut dns = Command::new("pebble-challtestsrv");
+        dns.args([
+            "-defaultIPv4",
+            NODE_IP,
+            "-defaultIPv6=",
+            "-http01=",
+            "-https01=",
+            "-tlsalpn01=",
+        ]);
+        dns.args(["-dns01=127.0.0.1:8053", "-management=127.0.0.1:8055"]);
+        let dns = dns.stdout(File::create(dir.path().join("dns.log")).unwrap()).spawn().unwrap();
+        let mut pebble = Self { dir, server: None, _dns: Process(dns) };
+        let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let config = json!({"pebble": {
+            "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
+            "certificate": pebble.path("tls.crt"), "privateKey": pebble.path("tls.key"),
+            "httpPort": 80, "tlsPort": 443, "externalAccountBindingRequired": true,
+            "externalAccountMACKeys": {"test": BINDING_KEY},
+        }});
+        fs::write(pebble.path("tls.crt"), identity.cert.pem()).unwrap();
+        fs::write(pebble.path("tls.key"), identity.signing_key.serialize_pem()).unwrap();
+        fs::write(pebble.path("binding.key"), format!("{BINDING_KEY}\r\n")).unwrap();
+        fs::write(pebble.path("config.json"), config.to_string()).unwrap();
+        pebble.restart();
+        pebble
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).display().to_string()
+    }
+
+    /// Starts the ACME server with a new root CA and without accounts.
+    fn restart(&mut self) {
+        self.server = None;
+        let log = File::create(self.path("log")).unwrap();
+        let mut command = Command::new("pebble");
+        command.args(["-config", &self.path("config.json"), "-dnsserver", "127.0.0.1:8053"]);
+        command.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
+        command.stdout(log.try_clone().unwrap()).stderr(log);
+        self.server = Some(Process(command.spawn().unwrap()));
+        eventually("pebble responds", || fetch(&[DIRECTORY]));
+        let root = eventually("pebble has a root", || fetch(&["https://localhost:15000/roots/0"]));
+        fs::write(self.path("root.crt"), root).unwrap();
+    }
+
+    fn flags(&self) -> Vec<String> {
+        vec![
+            format!("--acme-server={DIRECTORY}"),
+            "--acme-email=admin@example.test".to_owned(),
+            format!("--acme-ca-file={}", self.path("tls.crt")),
+            "--acme-eab-key-id=test".to_owned(),
+            format!("--acme-eab-key-file={}", self.path("binding.key")),
+        ]
+    }
+
+    fn order_count(&self) -> usize {
+        fs::read_to_string(self.path("log")).unwrap().matches("Added order").count()
+    }
+
+    /// Waits until a host is served with a certificate from this server's current root CA.
+    fn wait_for_trusted_site(&self, host: &str) {
+        let arguments = ["--cacert", &self.path("root.crt")];
+        wait_for_reply(&format!("https://{host}/"), &arguments, |reply| reply.backend() == "web");
+    }
+}
+
+impl Drop for Pebble {
+    fn drop(&mut self) {
+        print_log_on_failure("pebble", &self.dir.path().join("log"));
+    }
+}
+
+fn acme_ingress(name: &str, host: &str, secret: &str) -> Value {
+    let mut object = ingress(name, host, "/", "web");
+    object["metadata"]["annotations"] = json!({"kubernetes.io/tls-acme": "true"});
+    object["spec"]["tls"] = json!([{"hosts": [host], "secretName": secret}]);
+    object
+}
+
+/// Replaces the certificate in the Secret `site` with an expired one that is marked as ours.
+fn expire_certificate(cluster: &Cluster, hosts: [&str; 2]) -> Value {
+    let mut parameters = rcgen::CertificateParams::new(hosts.map(str::to_owned)).unwrap();
+    parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let chain = parameters.self_signed(&key).unwrap().pem();
+    let digest: String = Sha256::digest(&chain).iter().map(|byte| format!("{byte:02x}")).collect();
+    let patch = json!({
+        "metadata": {"annotations": {"clusterd.io/acme-certificate-sha256": digest}},
+        "data": {"tls.crt": STANDARD.encode(chain), "tls.key": STANDARD.encode(key.serialize_pem())},
+    });
+    cluster.ctl(&format!("patch secret site --type merge -p {patch}"));
+    patch["data"]["tls.crt"].clone()
+}
+
+#[test]
+fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
+    if !installed("pebble") {
+        return;
+    }
+    in_namespace(|| {
+        let mut pebble = Pebble::start();
+        let flags = pebble.flags();
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        let mut cluster = Cluster::start("acme", &flags);
+        let _backend = cluster.backend("web");
+
+        let (own_secret, _) = tls_secret("own", &["own.test"]);
+        let mut for_cert_manager = acme_ingress("managed", "managed.test", "managed");
+        for_cert_manager["metadata"]["annotations"]["cert-manager.io/issuer"] = "other".into();
+        let mut site = acme_ingress("site", "site.test", "site");
+        let ranges = "nginx.ingress.kubernetes.io/whitelist-source-range";
+        let mut restricted = acme_ingress("www", "www.site.test", "site");
+        restricted["metadata"]["annotations"][ranges] = "192.0.2.0/24".into();
+        site["metadata"]["annotations"]["nginx.ingress.kubernetes.io/ssl-redirect"] =
+            "false".into();
+        cluster.apply(&[own_secret.clone(), acme_ingress("own", "own.test", "own")]);
+        cluster.apply(&[for_cert_manager, site]);
+        pebble.wait_for_trusted_site("site.test");
+        cluster.wait_for_event("site", "CertificateIssued");
+        cluster.wait_for("ingress site", "the order's annotation is removed", |ingress| {
+            ingress["metadata"]["annotations"]["acme.clusterd.io/site"].is_null()
+        });
+        assert_eq!(curl("http://site.test/.well-known/acme-challenge/other", &[]).backend(), "web");
+        assert_eq!(pebble.order_count(), 1);
+
+        // A second host is validated although its Ingress denies all clients.
+        cluster.apply(&[restricted]);
+        let trusted = ["--cacert", &pebble.path("root.crt")].map(str::to_owned);
+        let trusted = [trusted[0].as_str(), trusted[1].as_str()];
+        wait_for_reply("https://www.site.test/", &trusted, |reply| reply.status == 403);
+        assert_eq!(pebble.order_count(), 2);
+
+        // This address has no route.
+        let record = json!({"host": "lost.test", "addresses": ["10.98.200.1"]}).to_string();
+        fetch(&["-d", &record, "http://127.0.0.1:8055/add-a"]).unwrap();
+        cluster.apply(&[acme_ingress("lost", "lost.test", "lost")]);
+        cluster.wait_for_event("lost", "could not validate lost.test");
+        cluster.wait_for_event("own", "SecretNotManaged");
+        assert_eq!(cluster.get("secret own")["data"], own_secret["data"]);
+        assert_eq!((cluster.get("secret managed"), pebble.order_count()), (Value::Null, 3));
+
+        // After a restart, only the renewal is ordered: with a new account, because pebble lost the old.
+        pebble.restart();
+        cluster.restart(&flags);
+        let expired = expire_certificate(&cluster, ["site.test", "www.site.test"]);
+        pebble.wait_for_trusted_site("site.test");
+        assert_ne!(cluster.get("secret site")["data"]["tls.crt"], expired);
+        assert_eq!(pebble.order_count(), 1);
+    });
+}

@@ -16,6 +16,7 @@ mod host;
 mod hosts;
 mod images;
 mod ingress;
+mod ingress_control;
 mod ingress_features;
 mod input;
 mod install;

@@ -1,1 +1,28 @@
-//! Automatic certificates by ACME.
+//! Automatic certificates from an ACME server (RFC 8555), with HTTP-01 challenges.
+//!
+//! The leader places one order per TLS Secret. It writes the order's challenges into an annotation of
+//! the Ingress, from which every serving node makes routes. The same annotation holds the time of the
+//! next attempt, so that a restart or a new leader does not reset the backoff.
+
+mod account;
+mod annotations;
+mod certificate;
+mod controller;
+mod failure;
+mod options;
+mod order;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+pub(crate) use self::annotations::warnings;
+pub(super) use self::annotations::{challenge_routes, is_requested, uses_cert_manager};
+pub(super) use self::certificate::{Certificate, is_managed};
+pub(super) use self::controller::AcmeController;
+pub(crate) use self::options::{AcmeConfig, AcmeOptions};
+
+use sha2::{Digest, Sha256};
+
+fn sha256_hex(bytes: impl AsRef<[u8]>) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -7,6 +7,7 @@ use http::StatusCode;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 
 use super::classes::{NGINX_CLASS_NAME, class_name};
+use crate::ingress::acme;
 use crate::ingress::filters::{Filters, ParsedAnnotations, parse_annotations};
 use crate::ingress::table::{
     Action, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
@@ -57,8 +58,9 @@ pub(crate) fn translate_ingress(ingress: &Ingress, references: &References) -> T
         }
     }
     let certificates = translator.certificates(spec, &hosts);
-    let Translator { routes, mut warnings, annotations, .. } = translator;
+    let Translator { mut routes, mut warnings, annotations, .. } = translator;
     warnings.extend(annotations.warnings);
+    routes.extend(acme::challenge_routes(ingress));
     Translation {
         routes: RouteSet { listeners: LISTENERS.to_vec(), certificates, routes },
         warnings,

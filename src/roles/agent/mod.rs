@@ -103,6 +103,7 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         kubelet_options: flags.kubelet.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&flags.network),
         disable_network_policy: false,
+        ingress: flags.ingress.clone(),
         api_port: None,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),

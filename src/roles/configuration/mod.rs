@@ -273,6 +273,7 @@ fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<
     server.validate()?;
     server.proxy_mode.validate(&flags.additional.network)?;
     flags.additional.kubelet.validate().map_err(config::Error::Value)?;
+    flags.additional.acme.load().map_err(config::Error::Value)?;
     flags.additional.machine.validate(!server.disable_agent)?;
     let invalid =
         |flag: &str, error: anyhow::Error| config::Error::Value(format!("{flag}: {error:#}"));

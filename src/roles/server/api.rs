@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use async_trait::async_trait;
 
 use super::disable::{self, DisableOptions};
+use super::warnings::NetworkingWarnings;
 use super::{Master, advertised_url, backup_source, components};
 use crate::api::authn::oidc::{FetchJson, OidcAuthenticator, OidcConfig};
 use crate::api::authn::{Authentication, MASTERS};
@@ -44,7 +45,11 @@ pub(super) fn build_api(
     }
     let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
     let authorizer: Arc<dyn Authorizer> = authorization.clone();
-    let plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
+    let mut plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
+    plugins.push(Arc::new(NetworkingWarnings {
+        objects: objects.clone(),
+        disabled: disabled.clone(),
+    }));
     let masters = Arc::new(endpoints::EndpointState {
         store: store.clone(),
         pki: pki.clone(),

@@ -18,6 +18,8 @@ use crate::api::objects::SharedObjects;
 use crate::client::SharedClient;
 use crate::config::Server;
 use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers, manifests};
+use crate::ingress::acme::AcmeConfig;
+use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, token, tunnel};
@@ -38,6 +40,8 @@ pub struct Dependencies {
     pub options: Server,
     pub settings: settings::ClusterSettings,
     pub additional: super::options::AdditionalOptions,
+    /// The ACME settings, if automatic certificates are on.
+    pub acme: Option<Arc<AcmeConfig>>,
     pub clients: Clients,
     /// The Raft term that fences the writes of leader components.
     pub term: Option<u64>,
@@ -85,13 +89,14 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 10] = [
+const ALL: [(&str, Placement, Start); 11] = [
     ("default objects", Placement::Leader, |deps, _| Box::pin(create_default_objects(deps))),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
         Box::pin(start_role_aggregation(deps, tasks))
     }),
     ("controllers", Placement::Leader, |deps, tasks| Box::pin(start_controllers(deps, tasks))),
+    ("ingress", Placement::Leader, |deps, tasks| Box::pin(start_ingress_control(deps, tasks))),
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
     ("join token file", Placement::ControlPlane, |deps, tasks| {
@@ -134,6 +139,11 @@ impl Dependencies {
 async fn create_default_objects(deps: &Dependencies) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     bootstrap::run(&*client, &deps.defaults).await?;
+    if !deps.additional.disable.contains(disable::INGRESS)
+        && let Err(error) = control::create_class_if_missing(&client).await
+    {
+        tracing::debug!(%error, "failed to create the IngressClass; its controller will retry");
+    }
     deps.bootstrapped.send_replace(true);
     Ok(())
 }
@@ -167,10 +177,22 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     let optional = OptionalControllers {
         local_storage: !deps.additional.disable.contains(disable::LOCAL_STORAGE),
         load_balancer: !deps.additional.disable.contains(disable::SERVICE_LB),
-        network_policy: !deps.additional.disable.contains("network-policy"),
+        network_policy: !deps.additional.disable.contains(disable::NETWORK_POLICY),
     };
     controllers::run_enabled(&context, optional, tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
+    Ok(())
+}
+
+async fn start_ingress_control(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let context = control::ControlContext {
+        informers: deps.informers.clone(),
+        client: deps.client(control::USER),
+        clock: deps.clock.clone(),
+        is_enabled: !deps.additional.disable.contains(disable::INGRESS),
+        acme: deps.acme.clone().map(|config| (config, deps.client(control::ACME_USER))),
+    };
+    control::start(&context, tasks);
     Ok(())
 }
 
@@ -263,10 +285,11 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         labels: deps.additional.machine.labels()?,
         annotations: BTreeMap::new(),
         taints: deps.additional.machine.taints()?,
+        ingress: deps.additional.ingress.clone(),
         kubelet: deps.kubelet.clone(),
         kubelet_options: deps.additional.kubelet.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&deps.additional.network),
-        disable_network_policy: deps.additional.disable.contains("network-policy"),
+        disable_network_policy: deps.additional.disable.contains(disable::NETWORK_POLICY),
         cluster: deps.settings.clone(),
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),

@@ -12,24 +12,20 @@ pub(super) const LOCAL_STORAGE: &str = "local-storage";
 pub(super) const SERVICE_LB: &str = "servicelb";
 /// The built-in `metrics.k8s.io` API. The name is that of the component that k3s ships for it.
 pub(super) const METRICS_SERVER: &str = "metrics-server";
-const FEATURES: [&str; 3] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER];
+/// The enforcement of NetworkPolicies.
+pub(super) const NETWORK_POLICY: &str = "network-policy";
+/// The built-in ingress, with the Gateway API and automatic certificates.
+pub(super) const INGRESS: &str = "ingress";
+const FEATURES: [&str; 5] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER, INGRESS, NETWORK_POLICY];
 /// Components that clusterd does not include, but that configurations from k3s and others turn off.
-const ABSENT_FEATURES: [&str; 8] = [
-    "traefik",
-    "runtimes",
-    "helm-controller",
-    "ingress",
-    "network-policy",
-    "monitoring",
-    "logging",
-    "dashboard",
-];
+const ABSENT_FEATURES: [&str; 6] =
+    ["traefik", "runtimes", "helm-controller", "monitoring", "logging", "dashboard"];
 
 /// The built-in components and manifests that `--disable` turns off.
 #[derive(Args, Clone, Debug)]
 pub struct DisableOptions {
-    /// Components or manifests to disable: local-storage, servicelb, metrics-server, or a file or
-    /// directory in manifests/. Use the same list on every master
+    /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
+    /// network-policy, or a file or directory in manifests/. Use the same list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
 }

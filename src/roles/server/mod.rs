@@ -12,6 +12,7 @@ mod listeners;
 mod oidc;
 mod open;
 pub mod options;
+mod warnings;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -231,6 +232,7 @@ fn component_dependencies(
         settings: master.settings.clone(),
         clients,
         term: None,
+        acme: additional.acme.load().map_err(config::Error::Value)?.map(Arc::new),
         additional,
         informers: Informers::new(admin, tasks),
         objects: master.objects.clone(),

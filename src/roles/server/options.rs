@@ -5,6 +5,8 @@ use clap::Args;
 use super::audit::AuditOptions;
 use super::disable::DisableOptions;
 use super::oidc::OidcOptions;
+use crate::ingress::acme::AcmeOptions;
+use crate::ingress::options::IngressOptions;
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::runtime::options::KubeletOptions;
 
@@ -23,7 +25,11 @@ pub struct AdditionalOptions {
     #[arg(skip)]
     pub pod_network: PodNetworkBackend,
     #[command(flatten)]
+    pub ingress: IngressOptions,
+    #[command(flatten)]
     pub audit: AuditOptions,
     #[command(flatten)]
     pub oidc: OidcOptions,
+    #[command(flatten)]
+    pub acme: AcmeOptions,
 }

@@ -1,0 +1,341 @@
+//! Gets and renews the certificate of each TLS Secret that an Ingress asks for.
+//!
+//! The queue's keys are Secrets. Ingresses that name the same Secret share a certificate for all their
+//! hosts. A Secret outlives its Ingress, so that recreating the Ingress needs no new order.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::networking::v1::Ingress;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::annotations::{OrderState, order_states, requested_hosts, state_key};
+use super::certificate::{IssuedCertificate, is_managed, renewal_time, updated_secret};
+use super::failure::Failure;
+use super::order::PendingOrder;
+use super::transport::Transport;
+use super::{AcmeConfig, account, sha256_hex};
+use crate::client::{Target, WriteOptions};
+use crate::ingress::control::{Caches, get_secret};
+use crate::object::status::Result;
+use crate::object::time;
+use crate::reconcile::change::Pass;
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
+use crate::reconcile::{Action, Change, Controller, EventType, Object, ObjectKey, Queue};
+use crate::stdx::backoff::Backoff;
+use crate::stdx::clock::SharedClock;
+
+/// The backoff between orders. Let's Encrypt allows five failed validations of a host per hour, and one
+/// per day indefinitely.
+const ORDER_RETRY: Backoff = Backoff::new(Duration::from_secs(120), Duration::from_secs(86_400));
+const TRANSIENT_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(1_800));
+/// Maximum number of orders per Secret and hour, even if the Secret or the annotation keeps being deleted.
+const HOURLY_ORDERS_MAX: usize = 5;
+const HOUR: SignedDuration = SignedDuration::from_hours(1);
+const PENDING_ORDERS_MAX: usize = 10;
+/// The delay before an order that has to wait for others, or for a node, is tried again.
+const WAITING_RETRY: Duration = Duration::from_secs(5);
+
+static BY_SECRET: IndexBy<Ingress> =
+    IndexBy(|ingress| secret_keys(ingress).iter().map(ObjectKey::to_string).collect());
+
+/// Returns the Secrets that an Ingress asks for, or has an order state for.
+fn secret_keys(ingress: &Ingress) -> Vec<ObjectKey> {
+    let requested = requested_hosts(ingress).into_keys().map(str::to_owned);
+    let names = requested.chain(order_states(ingress).map(|state| state.secret));
+    names.map(|name| ObjectKey::new(ingress.namespace(), name)).collect()
+}
+
+/// What the Ingresses of our classes ask for one Secret.
+struct CertificateRequest {
+    key: ObjectKey,
+    ingresses: Vec<Arc<Ingress>>,
+    hosts: BTreeSet<String>,
+    /// The value of [`OrderState::request`].
+    digest: String,
+}
+
+impl CertificateRequest {
+    fn stored_state(&self) -> OrderState {
+        let states = self.ingresses.iter().flat_map(|ingress| order_states(ingress));
+        let own = states.filter(|it| it.secret == self.key.name && it.request == self.digest);
+        let mut state = own.max_by_key(|state| state.retry_at.clone()).unwrap_or_default();
+        (state.secret, state.request) = (self.key.name.clone(), self.digest.clone());
+        state.challenges.clear();
+        state
+    }
+
+    fn event(&self, pass: &Pass, kind: EventType, reason: &str, message: &str) {
+        for ingress in &self.ingresses {
+            pass.event(&**ingress, kind, reason, message.to_owned());
+        }
+    }
+
+    fn host_list(&self) -> String {
+        self.hosts.iter().cloned().collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The state to store in the Ingresses, and when to reconcile again.
+type Outcome = (Option<OrderState>, Action);
+
+pub(crate) struct AcmeController {
+    caches: Caches,
+    config: Arc<AcmeConfig>,
+    clock: SharedClock,
+    pending: Mutex<HashMap<ObjectKey, (PendingOrder, OrderState)>>,
+    /// The orders of the last hour, oldest first.
+    recent_orders: Mutex<Vec<(ObjectKey, Timestamp)>>,
+    /// Keeps two workers from registering an account each.
+    account_lock: tokio::sync::Mutex<()>,
+}
+
+/// Checks that the Secret can be written, so that no certificate is issued in vain.
+async fn check_writable(secret: &Secret, pass: &Pass) -> Result<()> {
+    let (client, body) = (pass.client(), secret.to_value());
+    let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
+    let collection = Target::all(&Secret::gvr(), secret.namespace());
+    match secret.metadata.resource_version {
+        Some(_) => client.update(&secret.target(), body, &options).await.map(drop),
+        None => client.create(&collection, body, &options).await.map(drop),
+    }
+}
+
+impl AcmeController {
+    pub(crate) fn new(caches: &Caches, config: Arc<AcmeConfig>, clock: SharedClock) -> Self {
+        caches.ingresses.add_index(&BY_SECRET);
+        Self {
+            caches: caches.clone(),
+            config,
+            clock,
+            pending: Mutex::default(),
+            recent_orders: Mutex::default(),
+            account_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
+    fn collect_request(&self, key: &ObjectKey, all: &[Arc<Ingress>]) -> CertificateRequest {
+        let classes = self.caches.served_classes();
+        let (mut ingresses, mut hosts) = (Vec::new(), BTreeSet::new());
+        for ingress in all.iter().filter(|ingress| classes.serves(ingress)) {
+            if let Some(own) = requested_hosts(ingress).remove(key.name.as_str()) {
+                hosts.extend(own.into_iter().map(str::to_owned));
+                ingresses.push(ingress.clone());
+            }
+        }
+        let digest = sha256_hex(json!([self.config.server, hosts]).to_string())[..16].to_owned();
+        CertificateRequest { key: key.clone(), ingresses, hosts, digest }
+    }
+
+    /// Returns the time until `at`, or `None` if it has passed.
+    fn time_until(&self, at: Timestamp) -> Option<Duration> {
+        Duration::try_from(at.duration_since(self.clock.now())).ok().filter(|left| !left.is_zero())
+    }
+
+    /// Returns how long a new order must wait.
+    fn required_pause(&self, key: &ObjectKey, state: &OrderState) -> Option<Duration> {
+        let (now, mut recent) = (self.clock.now(), self.recent_orders.lock());
+        recent.retain(|(_, at)| now.duration_since(*at) < HOUR);
+        let own = recent.iter().rev().filter(|(other, _)| other == key);
+        let hourly_limit = own.map(|(_, at)| *at + HOUR).nth(HOURLY_ORDERS_MAX - 1);
+        let earliest = time::parse(&state.retry_at).max(hourly_limit);
+        earliest.and_then(|at| self.time_until(at)).or_else(|| {
+            let has_node = self.caches.serving_nodes().iter().any(|node| node.is_ready);
+            (!has_node || self.pending.lock().len() >= PENDING_ORDERS_MAX).then_some(WAITING_RETRY)
+        })
+    }
+
+    async fn next_step(&self, request: &CertificateRequest, pass: &Pass) -> Result<Outcome> {
+        let key = &request.key;
+        let secret = match request.hosts.is_empty() {
+            true => None,
+            false => get_secret(&self.caches.secrets, pass.client(), key).await?,
+        };
+        let pending = self.pending.lock().remove(key);
+        if request.hosts.is_empty() || secret.as_ref().is_some_and(|secret| !is_managed(secret)) {
+            return Ok((None, Action::Await));
+        }
+        let (secret, server) = (secret.as_ref(), self.config.server.as_str());
+        let renewal = secret.and_then(|secret| renewal_time(secret, server, &request.hosts));
+        if let Some(delay) = renewal.and_then(|at| self.time_until(at)) {
+            return Ok((None, Action::After(delay)));
+        }
+        match pending.filter(|(_, state)| state.request == request.digest) {
+            Some((order, state)) => self.continue_order(request, secret, order, state, pass).await,
+            None => self.begin_order(request, secret, pass).await,
+        }
+    }
+
+    async fn begin_order(
+        &self,
+        request: &CertificateRequest,
+        secret: Option<&Secret>,
+        pass: &Pass,
+    ) -> Result<Outcome> {
+        let mut state = request.stored_state();
+        if let Some(delay) = self.required_pause(&request.key, &state) {
+            return Ok(((!state.retry_at.is_empty()).then_some(state), Action::After(delay)));
+        }
+        let placed = self.place_order(request, secret, pass).await;
+        if !matches!(placed, Err(Failure::Transient(_) | Failure::UnknownAccount)) {
+            (state.attempts, state.transient_failures) = (state.attempts.saturating_add(1), 0);
+            self.recent_orders.lock().push((request.key.clone(), self.clock.now()));
+        }
+        let order = match placed {
+            Ok(order) => order,
+            Err(failure) => return self.record_failure(request, state, failure, pass).await,
+        };
+        // The backoff is stored before the outcome is known, in case this process keeps being restarted.
+        state.retry_at = time::seconds(self.clock.now() + ORDER_RETRY.exact(state.attempts));
+        state.error.clear();
+        state.challenges = order.challenges.clone();
+        let message = format!("Ordered a certificate for {}", request.host_list());
+        request.event(pass, EventType::Normal, "CertificateOrdered", &message);
+        Ok(self.keep_pending(&request.key, order, state))
+    }
+
+    async fn place_order(
+        &self,
+        request: &CertificateRequest,
+        secret: Option<&Secret>,
+        pass: &Pass,
+    ) -> std::result::Result<PendingOrder, Failure> {
+        let empty = IssuedCertificate::default();
+        let probe = updated_secret(&request.key, secret, &self.config.server, empty);
+        check_writable(&probe, pass).await?;
+        let transport = Transport::new(&self.config).await?;
+        let guard = self.account_lock.lock().await;
+        let account = account::load_or_register(&self.config, &transport, pass).await?;
+        drop(guard);
+        PendingOrder::place(&account, transport, &request.hosts).await
+    }
+
+    fn keep_pending(&self, key: &ObjectKey, order: PendingOrder, state: OrderState) -> Outcome {
+        let action = Action::After(order.poll_interval());
+        self.pending.lock().insert(key.clone(), (order, state.clone()));
+        (Some(state), action)
+    }
+
+    async fn continue_order(
+        &self,
+        request: &CertificateRequest,
+        secret: Option<&Secret>,
+        mut order: PendingOrder,
+        state: OrderState,
+        pass: &Pass,
+    ) -> Result<Outcome> {
+        let issued = match order.advance(&self.caches.serving_nodes()).await {
+            Ok(Some(issued)) => issued,
+            Ok(None) => return Ok(self.keep_pending(&request.key, order, state)),
+            Err(failure) => return self.record_failure(request, state, failure, pass).await,
+        };
+        let new = updated_secret(&request.key, secret, &self.config.server, issued);
+        let change = if secret.is_some() { Change::update(&new) } else { Change::create(&new) };
+        if let Err(status) = pass.apply(change).await {
+            self.keep_pending(&request.key, order, state);
+            return Err(status);
+        }
+        let hosts = request.host_list();
+        tracing::info!(secret = %request.key, hosts, "stored a new ACME certificate");
+        let message = format!("Stored a certificate for {hosts} in Secret {}", request.key.name);
+        request.event(pass, EventType::Normal, "CertificateIssued", &message);
+        // The Secret's change enqueues it again, which schedules the renewal.
+        Ok((None, Action::Await))
+    }
+
+    async fn record_failure(
+        &self,
+        request: &CertificateRequest,
+        mut state: OrderState,
+        failure: Failure,
+        pass: &Pass,
+    ) -> Result<Outcome> {
+        if matches!(failure, Failure::UnknownAccount) {
+            pass.apply(account::deletion(&self.config)).await?;
+        }
+        let delay = match &failure {
+            Failure::Transient(_) | Failure::UnknownAccount => {
+                state.transient_failures = state.transient_failures.saturating_add(1);
+                TRANSIENT_RETRY.delay(state.transient_failures)
+            }
+            Failure::Rejected(_) => ORDER_RETRY.delay(state.attempts),
+            Failure::RateLimited { retry_after, .. } => {
+                ORDER_RETRY.delay(state.attempts).max(retry_after.unsigned_abs())
+            }
+        };
+        state.retry_at = time::seconds(self.clock.now() + delay);
+        state.error = failure.to_string();
+        state.challenges.clear();
+        let (name, retry_at) = (&request.key.name, &state.retry_at);
+        let message =
+            format!("no certificate for Secret {name}: {failure}; next attempt at {retry_at}");
+        tracing::warn!("{message}");
+        request.event(pass, EventType::Warning, "CertificateFailed", &message);
+        Ok((Some(state), Action::After(delay)))
+    }
+}
+
+#[async_trait]
+impl Controller for AcmeController {
+    fn name(&self) -> &'static str {
+        "acme"
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        self.caches.all()
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        self.caches.ingresses.list("").iter().flat_map(|ingress| secret_keys(ingress)).collect()
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let [for_class, for_relist] = [(); 2].map(|()| {
+            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            move || {
+                ingresses
+                    .list("")
+                    .iter()
+                    .flat_map(|it| secret_keys(it))
+                    .for_each(|it| queue.add(it));
+            }
+        });
+        let (for_ingress, for_secret) = (queue.clone(), queue.clone());
+        let ingresses = self.caches.ingresses.clone();
+        vec![
+            self.caches.ingresses.subscribe(move |event| {
+                event
+                    .old_and_new()
+                    .flat_map(|it| secret_keys(it))
+                    .for_each(|it| for_ingress.add(it));
+            }),
+            self.caches.classes.subscribe(move |_| for_class()),
+            self.caches.secrets.subscribe(move |key| match key {
+                Some(key) if ingresses.by_index(&BY_SECRET, &key.to_string()).is_empty() => {}
+                Some(key) => for_secret.add(key.clone()),
+                None => for_relist(),
+            }),
+        ]
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let ingresses = self.caches.ingresses.by_index(&BY_SECRET, &key.to_string());
+        let request = self.collect_request(key, &ingresses);
+        let (state, action) = self.next_step(&request, pass).await?;
+        let (annotation, text) = (state_key(&key.name), state.map(|it| json!(it).to_string()));
+        for ingress in &ingresses {
+            let is_requester = request.ingresses.iter().any(|it| Arc::ptr_eq(it, ingress));
+            let wanted = text.as_deref().filter(|_| is_requester);
+            if ingress.annotation(&annotation) != wanted {
+                let patch = json!({"metadata": {"annotations": {&annotation: wanted}}});
+                pass.apply(Change::merge(&**ingress, patch)).await?;
+            }
+        }
+        Ok(action)
+    }
+}

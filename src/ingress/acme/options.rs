@@ -1,0 +1,130 @@
+//! The flags of automatic certificates.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use instant_acme::{ExternalAccountKey, LetsEncrypt};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::stdx::text;
+
+const HEADING: &str = "Automatic certificates";
+const SERVER: &str = "acme_server";
+
+/// The flags of automatic certificates.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct AcmeOptions {
+    /// ACME server for Ingresses with the annotation kubernetes.io/tls-acme=true: letsencrypt,
+    /// letsencrypt-staging, or the URL of a directory. Setting it accepts the server's terms of service
+    #[arg(long, value_name = "URL", value_parser = parse_server, help_heading = HEADING)]
+    acme_server: Option<String>,
+    /// Contact address of the ACME account
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_email)]
+    #[arg(requires = SERVER, help_heading = HEADING)]
+    acme_email: Option<String>,
+    /// PEM file with the CAs that verify the ACME server's TLS certificate [default: the host's root CAs]
+    #[arg(long, value_name = "FILE", requires = SERVER, help_heading = HEADING)]
+    acme_ca_file: Option<PathBuf>,
+    /// Key ID for external account binding, which some ACME servers require
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(requires = "acme_eab_key_file", help_heading = HEADING)]
+    acme_eab_key_id: Option<String>,
+    /// File with the base64url HMAC key for external account binding
+    #[arg(long, value_name = "FILE", requires_all = [SERVER, "acme_eab_key_id"])]
+    #[arg(help_heading = HEADING)]
+    acme_eab_key_file: Option<PathBuf>,
+}
+
+/// The ACME settings, with the content of their files.
+pub(crate) struct AcmeConfig {
+    /// The URL of the server's directory.
+    pub(super) server: String,
+    pub(super) email: Option<String>,
+    /// `None` selects the host's root CAs.
+    pub(super) roots: Option<RootCertStore>,
+    pub(super) external_account: Option<ExternalAccountKey>,
+}
+
+fn parse_server(text: &str) -> Result<String, &'static str> {
+    let is_valid = |url: &url::Url| {
+        url.scheme() == "https"
+            && url.username().is_empty()
+            && url.password().is_none()
+            && url.as_str().parse::<http::Uri>().is_ok()
+    };
+    match text.trim().to_lowercase().as_str() {
+        "letsencrypt" => Ok(LetsEncrypt::Production.url().to_owned()),
+        "letsencrypt-staging" => Ok(LetsEncrypt::Staging.url().to_owned()),
+        _ => (text.parse().ok().filter(is_valid).map(String::from))
+            .ok_or("must be letsencrypt, letsencrypt-staging or https://HOST/DIRECTORY"),
+    }
+}
+
+fn parse_email(text: &str) -> Result<String, &'static str> {
+    let address = text.trim().trim_start_matches("mailto:");
+    let has_parts = address.split_once('@').is_some_and(|(user, domain)| {
+        !user.is_empty() && !domain.is_empty() && !domain.contains('@')
+    });
+    match has_parts && !address.contains([' ', ',', '<', '?']) {
+        true => Ok(address.to_owned()),
+        false => Err("must be one address, such as admin@example.com"),
+    }
+}
+
+fn read_roots(path: &Path) -> Result<RootCertStore, String> {
+    let invalid = |what: &str| format!("--acme-ca-file {}: {what}", path.display());
+    let pem = text::read(path).map_err(|error| invalid(&error.to_string()))?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(
+        CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok),
+    );
+    if roots.is_empty() { Err(invalid("holds no PEM certificate")) } else { Ok(roots) }
+}
+
+fn read_external_account(id: &str, path: &Path) -> Result<ExternalAccountKey, String> {
+    let invalid = |what: &str| format!("--acme-eab-key-file {}: {what}", path.display());
+    let text = text::read(path).map_err(|error| invalid(&error.to_string()))?;
+    let text = text.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
+    let key = URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty());
+    let key = key.ok_or_else(|| invalid("must hold only the key, in base64url"))?;
+    Ok(ExternalAccountKey::new(id.to_owned(), &key))
+}
+
+impl AcmeOptions {
+    /// Reads the files that the flags name. Returns `None` if automatic certificates are off.
+    pub(crate) fn load(&self) -> Result<Option<AcmeConfig>, String> {
+        let Some(server) = self.acme_server.clone() else { return Ok(None) };
+        let binding = self.acme_eab_key_id.as_ref().zip(self.acme_eab_key_file.as_ref());
+        Ok(Some(AcmeConfig {
+            server,
+            email: self.acme_email.clone(),
+            roots: self.acme_ca_file.as_deref().map(read_roots).transpose()?,
+            external_account: binding
+                .map(|(id, path)| read_external_account(id, path))
+                .transpose()?,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_need_https_and_emails_are_single_addresses() {
+        assert_eq!(parse_server(" https://ca.test/dir ").unwrap(), "https://ca.test/dir");
+        assert_eq!(parse_server("LetsEncrypt").unwrap(), LetsEncrypt::Production.url());
+        for invalid in ["", "true", "ca.test/dir", "http://ca.test/dir", "https://a:b@ca.test/"] {
+            assert!(parse_server(invalid).is_err(), "{invalid}");
+        }
+        assert_eq!(parse_email("mailto:a@b.test").unwrap(), "a@b.test");
+        for invalid in ["", "a", "@b.test", "a@b.test,c@d.test", "A <a@b.test>"] {
+            assert!(parse_email(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Lets the serving nodes read the Secrets that routes name, with a Role and a RoleBinding per namespace.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::caches::secret_names;
+use super::{Caches, GatewayDemand};
+use crate::ingress::node::class_name;
+use crate::object::ingress::{ServingNodes, serving_label};
+use crate::object::status::Result;
+use crate::reconcile::change::Pass;
+use crate::reconcile::errors::is_namespace_terminating;
+use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::{Action, Change, Controller, Informer, Informers, Object, ObjectKey, Queue};
+
+/// The name of the Role and of the RoleBinding.
+const NAME: &str = "clusterd:ingress-secrets";
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
+
+#[derive(Clone)]
+pub(super) struct GrantController {
+    caches: Caches,
+    roles: Informer<Role>,
+    bindings: Informer<RoleBinding>,
+    demand: GatewayDemand,
+}
+
+fn grant_key(namespace: &str) -> ObjectKey {
+    ObjectKey::new(namespace, NAME)
+}
+
+fn new_metadata(key: &ObjectKey) -> ObjectMeta {
+    let (name, namespace) = (Some(key.name.clone()), Some(key.namespace.clone()));
+    ObjectMeta { name, namespace, ..ObjectMeta::default() }
+}
+
+fn plan_role(key: &ObjectKey, old: Option<&Role>, secrets: BTreeSet<String>) -> Option<Change> {
+    // A rule without names would grant every Secret.
+    if secrets.is_empty() {
+        return old.map(Change::delete);
+    }
+    let rules = Some(vec![PolicyRule {
+        api_groups: Some(vec![String::new()]),
+        resources: Some(vec!["secrets".to_owned()]),
+        resource_names: Some(secrets.into_iter().collect()),
+        verbs: ["get", "list", "watch"].map(str::to_owned).into(),
+        non_resource_urls: None,
+    }]);
+    match old {
+        None => Some(Change::create(&Role { metadata: new_metadata(key), rules })),
+        Some(old) if old.rules == rules => None,
+        Some(old) => Some(Change::update(&Role { metadata: old.metadata.clone(), rules })),
+    }
+}
+
+fn plan_binding(
+    key: &ObjectKey,
+    old: Option<&RoleBinding>,
+    subjects: Vec<Subject>,
+) -> Option<Change> {
+    if subjects.is_empty() {
+        return old.map(Change::delete);
+    }
+    let role_ref = RoleRef {
+        api_group: Some(RBAC_GROUP.to_owned()),
+        kind: "Role".to_owned(),
+        name: NAME.to_owned(),
+    };
+    let new = RoleBinding { metadata: new_metadata(key), role_ref, subjects: Some(subjects) };
+    match old {
+        None => Some(Change::create(&new)),
+        Some(old) if old.role_ref != new.role_ref => Some(Change::delete(old)),
+        Some(old) if old.subjects == new.subjects => None,
+        Some(old) => Some(Change::update(&RoleBinding { metadata: old.metadata.clone(), ..new })),
+    }
+}
+
+impl GrantController {
+    pub(super) fn new(caches: &Caches, informers: &Informers, demand: GatewayDemand) -> Self {
+        let by_name = format!("metadata.name={NAME}");
+        Self {
+            caches: caches.clone(),
+            roles: informers.selected("", &by_name),
+            bindings: informers.selected("", &by_name),
+            demand,
+        }
+    }
+
+    fn needed_secrets(&self, namespace: &str, role: Option<&Role>) -> BTreeSet<String> {
+        let ingresses = self.caches.served_ingresses(namespace);
+        let mut names: BTreeSet<String> =
+            ingresses.iter().flat_map(|ingress| secret_names(ingress)).collect();
+        match self.demand.current() {
+            Some(demand) => {
+                let here = demand.secrets.iter().filter(|secret| &*secret.namespace == namespace);
+                names.extend(here.map(|secret| secret.name.to_string()));
+            }
+            // Revoke nothing until it is known what Gateways need.
+            None => {
+                let rules = role.iter().flat_map(|role| role.rules.iter().flatten());
+                names.extend(rules.flat_map(|rule| rule.resource_names.iter().flatten().cloned()));
+            }
+        }
+        names
+    }
+
+    fn serving_subjects(&self) -> Vec<Subject> {
+        let subject = |kind: &str, name: String| Subject {
+            api_group: Some(RBAC_GROUP.to_owned()),
+            kind: kind.to_owned(),
+            name,
+            namespace: None,
+        };
+        let nodes = self.caches.nodes.list("");
+        if nodes.iter().all(|node| serving_label(node).is_none()) {
+            return vec![subject("Group", "system:nodes".to_owned())];
+        }
+        let serving = ServingNodes::new(&nodes);
+        let nodes = nodes.iter().filter(|node| serving.contains(node));
+        nodes.map(|node| subject("User", format!("system:node:{}", node.name()))).collect()
+    }
+}
+
+#[async_trait]
+impl Controller for GrantController {
+    fn name(&self) -> &'static str {
+        "ingress-secret-grants"
+    }
+
+    fn workers(&self) -> usize {
+        2
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        let mut caches = self.caches.all();
+        caches.push(Arc::new(self.roles.clone()));
+        caches.push(Arc::new(self.bindings.clone()));
+        caches
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let mut keys: BTreeSet<ObjectKey> =
+            self.caches.ingresses.keys().iter().map(|key| grant_key(&key.namespace)).collect();
+        keys.extend(self.roles.keys().into_iter().chain(self.bindings.keys()));
+        let secrets = self.demand.current().unwrap_or_default().secrets;
+        keys.extend(secrets.iter().map(|secret| grant_key(&secret.namespace)));
+        keys.into_iter().collect()
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let [for_class, for_gateway] = [(); 2].map(|()| {
+            let (controller, queue) = (self.clone(), queue.clone());
+            move || controller.keys().into_iter().for_each(|key| queue.add(key))
+        });
+        let [for_ingress, for_role, for_binding, for_node] = [(); 4].map(|()| queue.clone());
+        let roles = self.roles.clone();
+        vec![
+            self.caches.classes.subscribe(move |_| for_class()),
+            self.demand.subscribe(move |_| for_gateway()),
+            self.caches.ingresses.subscribe(move |event| {
+                let names = |ingress: Option<&Arc<Ingress>>| {
+                    ingress.map(|ingress| secret_names(ingress)).unwrap_or_default()
+                };
+                let (old, new) = (names(event.old), names(event.new));
+                let is_same_class =
+                    event.old.map(|it| class_name(it)) == event.new.map(|it| class_name(it));
+                if let Some(ingress) = event.newest()
+                    && (old != new || !(is_same_class || new.is_empty()))
+                {
+                    for_ingress.add(grant_key(ingress.namespace()));
+                }
+            }),
+            self.roles.subscribe(move |event| {
+                event.newest().into_iter().for_each(|role| for_role.add(role.key()));
+            }),
+            self.bindings.subscribe(move |event| {
+                event.newest().into_iter().for_each(|binding| for_binding.add(binding.key()));
+            }),
+            self.caches.nodes.subscribe(move |event| {
+                if event.old.map(|it| serving_label(it)) != event.new.map(|it| serving_label(it)) {
+                    roles.keys().into_iter().for_each(|key| for_node.add(key));
+                }
+            }),
+        ]
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let (role, binding) = (self.roles.get_by_key(key), self.bindings.get_by_key(key));
+        let secrets = self.needed_secrets(&key.namespace, role.as_deref());
+        let subjects = if secrets.is_empty() { Vec::new() } else { self.serving_subjects() };
+        let changes = [
+            plan_role(key, role.as_deref(), secrets),
+            plan_binding(key, binding.as_deref(), subjects),
+        ];
+        match pass.apply_all(changes.into_iter().flatten().collect::<Vec<_>>()).await {
+            // A Gateway may name a Secret in a namespace that does not exist.
+            Err(status) if is_namespace_terminating(&status) || status.is_not_found() => {
+                Ok(Action::Await)
+            }
+            result => result.map(|()| Action::Await),
+        }
+    }
+}

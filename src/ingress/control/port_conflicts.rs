@@ -1,0 +1,81 @@
+//! Finds the Services and pods that take a port of the ingress on a node.
+//!
+//! Their traffic is translated before it reaches a socket, so the node binds the port without an error.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{Pod, Service};
+
+use super::Caches;
+use super::nodes::ServingNode;
+use crate::reconcile::Object;
+use crate::reconcile::informer::IndexBy;
+use crate::reconcile::predicates::{self, HostPort};
+
+pub(super) static SERVICES_BY_EXTERNAL_PORT: IndexBy<Service> =
+    IndexBy(|service| external_ports(service).iter().map(i32::to_string).collect());
+pub(super) static PODS_BY_HOST_PORT: IndexBy<Pod> =
+    IndexBy(|pod| host_ports(pod).iter().map(|host| host.port.to_string()).collect());
+
+/// Returns the TCP ports of a Service that has, or may get, an address outside the cluster.
+pub(super) fn external_ports(service: &Service) -> BTreeSet<i32> {
+    let spec = service.spec.iter().filter(|spec| {
+        spec.type_.as_deref() == Some("LoadBalancer")
+            || spec.external_ips.as_ref().is_some_and(|all| !all.is_empty())
+    });
+    let ports = spec.flat_map(|spec| spec.ports.iter().flatten());
+    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
+    tcp.map(|port| port.port).collect()
+}
+
+/// Returns the TCP host ports that are forwarded to a pod. A pod on the host's network binds its ports
+/// instead, and the node reports that conflict.
+pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
+    let is_on_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+    let mut ports = predicates::host_ports(pod);
+    ports.retain(|port| port.protocol == "TCP" && !is_on_host && !predicates::is_terminal(pod));
+    ports
+}
+
+pub(super) fn node_name(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
+}
+
+fn has_external_address(service: &Service, address: &str) -> bool {
+    let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
+    let published = status.flat_map(|status| status.ingress.iter().flatten());
+    let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
+    published.filter_map(|it| it.ip.as_ref()).chain(external).any(|it| it == address)
+}
+
+/// Describes what receives the traffic for a listener's port on a node, if the ingress does not.
+pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<String> {
+    let (port, address) = (node.ports.host_port(listener), node.address.to_string());
+    let services = caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
+    if let Some(service) = services.iter().find(|it| has_external_address(it, &address)) {
+        return Some(format!("port {port} is taken by the Service {}", service.key()));
+    }
+    let wanted = HostPort { ip: address, protocol: "TCP".to_owned(), port: port.into() };
+    let pods = caches.pods.by_index(&PODS_BY_HOST_PORT, &port.to_string());
+    let pod = pods.iter().find(|pod| {
+        node_name(pod) == Some(node.name.as_str())
+            && host_ports(pod).iter().any(|host| host.conflicts(&wanted))
+    })?;
+    Some(format!("port {port} is taken by a hostPort of the Pod {}", pod.key()))
+}
+
+/// Whether a Service asks the built-in load balancer for a listener's port on any of `nodes`.
+pub(super) fn is_requested_by_load_balancer(
+    caches: &Caches,
+    nodes: &[ServingNode],
+    listener: u16,
+) -> bool {
+    let ports: BTreeSet<u16> = nodes.iter().map(|node| node.ports.host_port(listener)).collect();
+    let services =
+        |port: u16| caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
+    ports.into_iter().flat_map(services).any(|service| {
+        service.spec.as_ref().is_some_and(|spec| {
+            spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
+        })
+    })
+}

@@ -1,0 +1,158 @@
+//! Finds what keeps an Ingress from working, for its warning events.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::networking::v1::{Ingress, IngressServiceBackend};
+
+use super::caches::tls_secret_names;
+use super::nodes::ServingNode;
+use super::port_conflicts::port_owner;
+use super::{Caches, get_secret};
+use crate::client::SharedClient;
+use crate::ingress::acme;
+use crate::ingress::filters::parse_annotations;
+use crate::ingress::table::{References, SecretData, parse_certificate};
+use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, SERVING_LABEL};
+use crate::object::status::Result;
+use crate::object::time;
+use crate::reconcile::{Object, ObjectKey};
+
+/// The reason and message of a warning event.
+pub(super) type Problem = (&'static str, String);
+
+/// Returns the nodes on which the ingress receives an Ingress's traffic, and why the others are missing.
+pub(super) fn reachable_nodes(
+    caches: &Caches,
+    ingress: &Ingress,
+) -> (Vec<ServingNode>, Option<Problem>) {
+    let mut nodes = caches.serving_nodes();
+    if nodes.is_empty() {
+        let message = format!("no node serves Ingresses: check the node label {SERVING_LABEL}");
+        return (nodes, Some(("NoServingNode", message)));
+    }
+    let has_tls = ingress.spec.iter().any(|spec| spec.tls.iter().flatten().next().is_some());
+    let ports: &[u16] = if has_tls { &[HTTP_PORT, HTTPS_PORT] } else { &[HTTP_PORT] };
+    let mut conflicts = Vec::new();
+    nodes.retain(|node| {
+        let owner = ports.iter().find_map(|port| port_owner(caches, node, *port));
+        conflicts.extend(owner.iter().map(|owner| format!("on node {}, {owner}", node.name)));
+        owner.is_none()
+    });
+    let problem = conflicts.first().map(|first| {
+        let message = format!(
+            "not reachable on {} of {} nodes: {first}; free the port, or use the IngressClass of \
+             the controller that has it",
+            conflicts.len(),
+            conflicts.len() + nodes.len()
+        );
+        ("PortConflict", message)
+    });
+    (nodes, problem)
+}
+
+pub(super) fn service_backends(ingress: &Ingress) -> impl Iterator<Item = &IngressServiceBackend> {
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    let paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths);
+    let default = ingress.spec.iter().filter_map(|spec| spec.default_backend.as_ref());
+    paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref())
+}
+
+fn check_backend(
+    caches: &Caches,
+    namespace: &str,
+    backend: &IngressServiceBackend,
+) -> Option<Problem> {
+    let name = &backend.name;
+    let Some(service) = caches.services.get(namespace, name) else {
+        return Some(("ServiceNotFound", format!("the Service {name} does not exist")));
+    };
+    let (spec, wanted) = (service.spec.as_ref()?, backend.port.as_ref()?);
+    let mut ports = spec.ports.iter().flatten();
+    let missing = match (wanted.number.filter(|number| *number != 0), &wanted.name) {
+        (Some(_), _) if spec.type_.as_deref() == Some("ExternalName") => None,
+        (Some(number), _) => (!ports.any(|port| port.port == number)).then(|| number.to_string()),
+        (None, name) => name.clone().filter(|_| !ports.any(|port| port.name == *name)),
+    }?;
+    Some(("ServicePortNotFound", format!("the Service {name} has no port {missing}")))
+}
+
+fn secret_data(secret: Secret) -> SecretData {
+    secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect()
+}
+
+fn check_certificate(name: &str, secret: Secret, now: Timestamp) -> Option<Problem> {
+    let data = secret_data(secret);
+    if let Err(reason) = parse_certificate(&data) {
+        return Some(("InvalidCertificate", format!("the Secret {name} is not used: {reason}")));
+    }
+    let expiry = acme::Certificate::parse(data.get("tls.crt")?)?.not_after;
+    let message = format!("the certificate in Secret {name} expired at {}", time::seconds(expiry));
+    (expiry < now).then_some(("CertificateExpired", message))
+}
+
+/// Checks the Services and Secrets that an Ingress names.
+pub(super) struct ReferenceCheck<'a> {
+    pub(super) caches: &'a Caches,
+    pub(super) client: &'a SharedClient,
+    pub(super) has_acme_server: bool,
+    pub(super) now: Timestamp,
+}
+
+impl ReferenceCheck<'_> {
+    pub(super) async fn find_problems(&self, ingress: &Ingress) -> Result<BTreeSet<Problem>> {
+        let namespace = ingress.namespace();
+        let mut problems: BTreeSet<Problem> = service_backends(ingress)
+            .filter_map(|backend| check_backend(self.caches, namespace, backend))
+            .collect();
+        for name in tls_secret_names(ingress) {
+            let secret = self.read_secret(namespace, name).await?;
+            problems.extend(self.check_tls_secret(ingress, name, secret));
+        }
+        let annotations = parse_annotations(ingress, &References::default());
+        if let Some(name) = annotations.auth_secret() {
+            let data = self.read_secret(namespace, &name.name).await?.map(secret_data);
+            let message = annotations.check_auth_secret(data.as_ref());
+            problems.extend(message.map(|message| ("InvalidAuthSecret", message)));
+        }
+        Ok(problems)
+    }
+
+    async fn read_secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>> {
+        get_secret(&self.caches.secrets, self.client, &ObjectKey::new(namespace, name)).await
+    }
+
+    fn check_tls_secret(
+        &self,
+        ingress: &Ingress,
+        name: &str,
+        secret: Option<Secret>,
+    ) -> Option<Problem> {
+        let is_requested = acme::is_requested(ingress);
+        match secret {
+            Some(secret) if is_requested && self.has_acme_server && !acme::is_managed(&secret) => {
+                let message = format!(
+                    "the Secret {name} did not come from ACME, so it is neither replaced nor \
+                     renewed; delete it to get a certificate"
+                );
+                Some(("SecretNotManaged", message))
+            }
+            Some(secret) => check_certificate(name, secret, self.now),
+            None if is_requested && !self.has_acme_server => {
+                let message = format!(
+                    "the Secret {name} does not exist, and automatic certificates are off: set \
+                     acme-server on the masters"
+                );
+                Some(("SecretNotFound", message))
+            }
+            None if is_requested || acme::uses_cert_manager(ingress) => None,
+            None => {
+                let message = format!(
+                    "the Secret {name} does not exist: HTTPS has a self-signed certificate"
+                );
+                Some(("SecretNotFound", message))
+            }
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Publishes the serving nodes' addresses in the status of each Ingress, and its problems as events.
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use jiff::SignedDuration;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::networking::v1::Ingress;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::caches::secret_names;
+use super::nodes::published_addresses;
+use super::port_conflicts::{external_ports, host_ports, node_name};
+use super::problems::{Problem, ReferenceCheck, reachable_nodes, service_backends};
+use super::{COMPONENT, Caches, ControlContext};
+use crate::client::PatchKind;
+use crate::ingress::acme;
+use crate::ingress::node::translate_ingress;
+use crate::ingress::table::References;
+use crate::object::status::Result;
+use crate::reconcile::change::Pass;
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
+use crate::reconcile::{Action, Change, Controller, EventType, Object, ObjectKey, Queue};
+use crate::stdx::clock::SharedClock;
+
+/// How long the Services and Secrets of a new Ingress may be missing: a manifest can list them later.
+const CREATION_GRACE: SignedDuration = SignedDuration::from_secs(3);
+/// The interval at which a lasting problem is reported again. Events expire after an hour.
+const REPEAT_AFTER: Duration = Duration::from_secs(40 * 60);
+/// Maximum number of warning events that one check of an Ingress records.
+const EVENTS_MAX: usize = 20;
+
+static BY_SERVICE: IndexBy<Ingress> = IndexBy(|ingress| {
+    let key = |name: &str| ObjectKey::new(ingress.namespace(), name).to_string();
+    service_backends(ingress).map(|backend| key(&backend.name)).collect()
+});
+static BY_SECRET: IndexBy<Ingress> = IndexBy(|ingress| {
+    let key = |name: String| ObjectKey::new(ingress.namespace(), name).to_string();
+    secret_names(ingress).into_iter().map(key).collect()
+});
+
+pub(super) struct StatusController {
+    caches: Caches,
+    clock: SharedClock,
+    has_acme_server: bool,
+    hasher: RandomState,
+    /// For each Ingress with problems: their hashes, and when each was last reported.
+    reported: Mutex<HashMap<ObjectKey, HashMap<u64, Duration>>>,
+}
+
+fn current_addresses(ingress: &Ingress) -> Vec<&str> {
+    let status = ingress.status.iter().filter_map(|status| status.load_balancer.as_ref());
+    let entries = status.flat_map(|status| status.ingress.iter().flatten());
+    entries.filter_map(|entry| entry.ip.as_deref().or(entry.hostname.as_deref())).collect()
+}
+
+fn set_addresses(ingress: &Ingress, addresses: &[String]) -> Change {
+    let entries: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+    let entries = (!entries.is_empty()).then_some(entries);
+    let body = json!({"metadata": {"resourceVersion": ingress.metadata.resource_version},
+        "status": {"loadBalancer": {"ingress": entries}}});
+    Change::Patch { target: ingress.target().sub("status"), kind: PatchKind::Merge, body }
+}
+
+/// Removes the addresses of an Ingress that has left our classes, unless another controller wrote them.
+async fn withdraw_addresses(ingress: &Ingress, pass: &Pass) -> Result<()> {
+    if current_addresses(ingress).is_empty() {
+        return Ok(());
+    }
+    // Informers drop `managedFields`.
+    let stored = pass.client().get(&ingress.target()).await?;
+    let mut managers = stored["metadata"]["managedFields"].as_array().into_iter().flatten();
+    let is_ours = managers.any(|entry| {
+        entry["manager"] == COMPONENT
+            && entry["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object()
+    });
+    if is_ours {
+        pass.apply(set_addresses(ingress, &[])).await?;
+    }
+    Ok(())
+}
+
+impl StatusController {
+    pub(super) fn new(caches: &Caches, context: &ControlContext) -> Self {
+        caches.ingresses.add_index(&BY_SERVICE);
+        caches.ingresses.add_index(&BY_SECRET);
+        Self {
+            caches: caches.clone(),
+            clock: context.clock.clone(),
+            has_acme_server: context.acme.is_some(),
+            hasher: RandomState::new(),
+            reported: Mutex::default(),
+        }
+    }
+
+    /// Returns how much is left of the [`CREATION_GRACE`] of an Ingress.
+    fn remaining_grace(&self, ingress: &Ingress) -> Option<Duration> {
+        let age = self.clock.now().duration_since(ingress.metadata.creation_timestamp.as_ref()?.0);
+        Duration::try_from(CREATION_GRACE - age).ok().filter(|left| !left.is_zero())
+    }
+
+    /// Records an event for each problem that was not reported recently.
+    fn report(&self, ingress: &Ingress, problems: BTreeSet<Problem>, pass: &Pass) {
+        let (now, mut reported) = (self.clock.monotonic(), self.reported.lock());
+        let old = reported.remove(&ingress.key()).unwrap_or_default();
+        let mut new = HashMap::new();
+        for (reason, message) in problems.into_iter().take(EVENTS_MAX) {
+            let hash = self.hasher.hash_one((ingress.uid(), &message));
+            let recent = old.get(&hash).filter(|at| now.saturating_sub(**at) < REPEAT_AFTER);
+            if recent.is_none() {
+                pass.event(ingress, EventType::Warning, reason, message);
+            }
+            new.insert(hash, recent.copied().unwrap_or(now));
+        }
+        if !new.is_empty() {
+            reported.insert(ingress.key(), new);
+        }
+    }
+}
+
+#[async_trait]
+impl Controller for StatusController {
+    fn name(&self) -> &'static str {
+        "ingress-status"
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        self.caches.all()
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        self.caches.ingresses.keys()
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let [for_class, for_node, for_port, for_pod, for_relist] = [(); 5].map(|()| {
+            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            move || ingresses.keys().into_iter().for_each(|key| queue.add(key))
+        });
+        let [for_service, for_secret] = [&BY_SERVICE, &BY_SECRET].map(|index| {
+            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            move |key: &ObjectKey| {
+                ingresses
+                    .by_index(index, &key.to_string())
+                    .iter()
+                    .for_each(|it| queue.add(it.key()));
+            }
+        });
+        let queue = queue.clone();
+        vec![
+            self.caches.ingresses.subscribe(move |event| {
+                event.newest().into_iter().for_each(|ingress| queue.add(ingress.key()));
+            }),
+            self.caches.classes.subscribe(move |_| for_class()),
+            self.caches.on_serving_node_change(for_node),
+            self.caches.services.subscribe(move |event| {
+                event.newest().into_iter().for_each(|service| for_service(&service.key()));
+                if event.old_and_new().any(|service| !external_ports(service).is_empty()) {
+                    for_port();
+                }
+            }),
+            self.caches.pods.subscribe(move |event| {
+                let taken = |pod: &Arc<Pod>| {
+                    let ports = Some(host_ports(pod)).filter(|ports| !ports.is_empty())?;
+                    Some((ports, node_name(pod)?.to_owned()))
+                };
+                if event.old.and_then(taken) != event.new.and_then(taken) {
+                    for_pod();
+                }
+            }),
+            self.caches.secrets.subscribe(move |key| match key {
+                Some(key) => for_secret(key),
+                None => for_relist(),
+            }),
+        ]
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let ingress = match self.caches.ingresses.get_by_key(key) {
+            Some(ingress) if self.caches.served_classes().serves(&ingress) => ingress,
+            other => {
+                self.reported.lock().remove(key);
+                if let Some(ingress) = other {
+                    withdraw_addresses(&ingress, pass).await?;
+                }
+                return Ok(Action::Await);
+            }
+        };
+        let (nodes, unreachable) = reachable_nodes(&self.caches, &ingress);
+        let addresses = published_addresses(&nodes);
+        if addresses != current_addresses(&ingress) {
+            // The write enqueues the Ingress again.
+            pass.apply(set_addresses(&ingress, &addresses)).await?;
+            return Ok(Action::Await);
+        }
+        let mut warnings = translate_ingress(&ingress, &References::default()).warnings;
+        warnings.extend(acme::warnings(&ingress));
+        let mut problems: BTreeSet<Problem> =
+            warnings.into_iter().map(|message| ("InvalidConfiguration", message)).collect();
+        let grace = self.remaining_grace(&ingress);
+        if grace.is_none() {
+            let check = ReferenceCheck {
+                caches: &self.caches,
+                client: pass.client(),
+                has_acme_server: self.has_acme_server,
+                now: self.clock.now(),
+            };
+            problems.extend(check.find_problems(&ingress).await?);
+            problems.extend(unreachable);
+        }
+        self.report(&ingress, problems, pass);
+        Ok(grace.map_or(Action::Await, Action::After))
+    }
+}
