@@ -24,7 +24,7 @@
 //! | L5 | [`controllers`] | the controller manager: one file or folder per controller |
 //! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
 //! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |
-//! | L5 | [`net`] | pod network, routes between nodes, Service proxy in nftables, DNS |
+//! | L5 | [`net`] | pod network, routes between nodes, Service proxy, network policy, DNS |
 //! | L5 | `ingress` | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
 //! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
 //! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
@@ -70,7 +70,7 @@
 //!   `membership::discovery` reads the list from an EndpointSlice.
 //! - **Restore** (`backup`): a snapshot becomes a new first master, with the same keys and a new cluster ID.
 //! - **Routing**: `controllers::node_ipam` assigns pod CIDRs, and [`net::peers`] turns Node objects into
-//!   VXLAN or direct routes.
+//!   VXLAN, WireGuard or direct routes.
 //! - **No master reachable**: [`client::watch_cache`] serves informers the last known objects, also after
 //!   a restart.
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
@@ -88,6 +88,15 @@
 //!   task-local variable. Events are redacted and written on a blocking thread.
 //! - **Manifests**: every master applies and prunes its own `manifests/` (`controllers::manifests`).
 //! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
+//!
+//! # Ingress and network policy
+//!
+//! - **On each serving node**, `ingress::node` and `ingress::gateway` translate objects into
+//!   `ingress::table`, which `ingress::proxy` reads for each request. `ingress::filters` applies annotations.
+//! - **On the leader**, `ingress::control` maintains the IngressClass, status addresses, events and the
+//!   nodes' access to Secrets. `ingress::acme` orders certificates.
+//! - **NetworkPolicy**: `controllers::network_policy` resolves peer selectors into EndpointSlices.
+//!   `net::policy` enforces the policies of the node's own pods.
 //!
 //! # Where to add things
 //!
