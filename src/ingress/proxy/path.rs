@@ -16,7 +16,7 @@ pub(super) fn normalize(path: &str) -> Result<Option<String>, Failure> {
         return Ok(None);
     }
     let mut escapes = path.match_indices('%').map(|(index, _)| escaped_byte(&bytes[index..]));
-    if escapes.any(|byte| matches!(byte, None | Some(0))) {
+    if bytes.contains(&0) || escapes.any(|byte| matches!(byte, None | Some(0))) {
         return Err(Failure::BadRequest("the path has an invalid percent-encoding"));
     }
     let normalized = remove_dot_segments(&normalize_escapes(path))?;
