@@ -67,18 +67,18 @@ fn a_deleted_range_stays_while_a_service_uses_it() {
             (readiness(name) == expected).then_some(())
         });
     };
-    let apply = |object: serde_json::Value| {
+    let create = |object: serde_json::Value| {
         std::fs::write(master.path("object.json"), object.to_string()).unwrap();
-        text(&master.run(&format!("ctl apply -f {}", master.path("object.json").display())))
+        text(&master.run(&format!("ctl create -f {}", master.path("object.json").display())))
     };
     let add_range = |name: &str, range: &str| {
-        let output = apply(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
+        let output = create(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
             "metadata": {"name": name}, "spec": {"cidrs": [range]}}));
         assert!(output.contains("created") && !output.contains("Warning"), "{output}");
         wait_for(name, "True");
     };
     let add_service = |name: &str, address: &str| {
-        apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+        create(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
             "spec": {"clusterIP": address, "ports": [{"port": 80}]}}))
     };
     wait_for("kubernetes", "True");
