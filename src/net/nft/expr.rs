@@ -168,11 +168,10 @@ impl<'a> Expr<'a> {
         const OUTPUT_INTERFACE: u32 = 1;
         const SOURCE: u32 = 1;
         const INPUT_INTERFACE: u32 = 1 << 3;
-        const PRESENT: u32 = 1 << 5;
         self.push_expression("fib", |data| {
-            data.be32(1, 1).be32(2, OUTPUT_INTERFACE).be32(3, SOURCE | INPUT_INTERFACE | PRESENT);
+            data.be32(1, 1).be32(2, OUTPUT_INTERFACE).be32(3, SOURCE | INPUT_INTERFACE);
         })
-        .equals(1, &[0])
+        .equals(1, &[0; 4])
     }
 
     /// Loads a field of the connection's original or reply tuple. `key` is an `NFT_CT_` value.
