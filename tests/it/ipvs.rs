@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::net::lan::{Lan, until};
 use crate::net::namespace::{Namespace, command};
 use crate::net::podnet::{Host, fetch, serve};
-use crate::net::proxy::{Node, assert_open, assert_refused, connect};
+use crate::net::proxy::{Node, assert_open, assert_refused, connect, state};
 
 const SERVICE: &str = "10.43.1.1:80";
 
@@ -65,7 +65,13 @@ impl Cluster {
 
 /// Lists the TCP virtual services as "address:port scheduler endpoint=weight...".
 fn tcp_services(space: &Namespace) -> Vec<String> {
-    let text = space.run(|| std::fs::read_to_string("/proc/thread-self/net/ip_vs").unwrap());
+    let text = space.run(|| {
+        // Between two reads, the kernel skips entries if other namespaces have virtual services.
+        let mut file = std::fs::File::open("/proc/thread-self/net/ip_vs").unwrap();
+        let mut page = [0; 4096];
+        let length = file.read(&mut page).unwrap();
+        String::from_utf8_lossy(&page[..length]).into_owned()
+    });
     let decode = |hex: &str| {
         let (address, port) = hex.split_once(':').unwrap();
         let number = |hex| u32::from_str_radix(hex, 16).unwrap();
@@ -267,4 +273,23 @@ fn resync_restores_virtual_services_and_follows_the_node_addresses() {
     cluster.resync();
     assert_eq!(cluster.tcp_services(), services);
     assert!(!cluster.node.rules().contains("192.168.7.1"));
+}
+
+#[test]
+#[ignore = "needs IPVS"]
+fn restart_removes_the_services_that_were_deleted_meanwhile() {
+    let mut cluster = Cluster::new(Some(IpvsScheduler::Rr));
+    // Enough for a listing of several netlink datagrams.
+    let services = (1..=150).map(|last: u8| {
+        let service = state(json!({"clusterIP": format!("10.43.1.{last}")}), &cluster.endpoints);
+        (ObjectKey::new("default", last.to_string()), Some(service))
+    });
+    cluster.node.sync(services.collect()).unwrap();
+    let listed = cluster.node.host.space.run(|| inventory().unwrap());
+    assert!(listed.contains(&"300 IPVS virtual services".to_owned()), "{listed:?}");
+    cluster.restart(Some(IpvsScheduler::Rr));
+    assert_eq!(cluster.responders(3), "abc", "before the first sync");
+    cluster.sync();
+    assert_eq!((cluster.tcp_services().len(), cluster.responders(3)), (1, "abc".to_owned()));
+    assert_refused(fetch(&cluster.client, "10.43.1.2:80"));
 }

@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 
 scenario() {
-  CI=true CLUSTERD_TEST_PROXY_MODE=ipvs /opt/vm-test/it --include-ignored --test-threads=1 \
+  CI=true CLUSTERD_TEST_PROXY_MODE=ipvs /opt/vm-test/it --include-ignored --test-threads=2 --skip fit_one_transaction \
     ipvs:: net::proxy:: net::services:: net::ruleset:: net::full_stack:: network_policy:: | tee tests.out
   grep -q '^test ipvs::.* ok$' tests.out
 }

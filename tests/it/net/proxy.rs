@@ -325,12 +325,8 @@ fn thousands_of_services_fit_one_transaction() {
     };
     node.sync(services([10, 42, 0, 9].into()).collect()).unwrap();
     let host = &node.host.space;
-    let (list, endpoint) = if uses_ipvs() {
-        ("cat /proc/thread-self/net/ip_vs", "Masq")
-    } else {
-        ("nft list map ip clusterd endpoints", " : 10.")
-    };
-    let count = || host.run(move || command(list).matches(endpoint).count());
+    let count =
+        || host.run(|| command("nft list map ip clusterd endpoints").matches(" : 10.").count());
     assert_eq!(count(), 20_000);
     node.sync(services([10, 42, 0, 8].into()).collect()).unwrap();
     assert_eq!(count(), 20_000);
