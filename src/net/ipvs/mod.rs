@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
+use super::netlink;
 use super::options::IpvsScheduler;
 use super::podnet::links::Links;
 use super::proxy::conntrack;
@@ -257,19 +258,19 @@ fn frontend_elements(table: &Table, frontend: Frontend) -> Elements {
 
 /// Opens a socket, and creates and deletes a virtual service to load the scheduler.
 fn open_with_scheduler(scheduler: IpvsScheduler) -> anyhow::Result<IpvsSocket> {
-    let unavailable = |module: &str| {
-        format!(
+    let unavailable = |module: &str, error: netlink::Error| {
+        anyhow::anyhow!(
             "--proxy-mode ipvs needs root and the kernel module {module}: install the running \
-             kernel's modules, or use --proxy-mode nftables"
+             kernel's modules, or use --proxy-mode nftables ({error})"
         )
     };
-    let mut socket = IpvsSocket::open().with_context(|| unavailable("ip_vs"))?;
+    let mut socket = IpvsSocket::open().map_err(|error| unavailable("ip_vs", error))?;
     // No packet has this destination.
     let probe = Frontend { address: Ipv4Addr::BROADCAST, protocol: Protocol::Tcp, port: 1 };
     match socket.add_service(probe, &ServiceOptions::new(scheduler.name(), None)) {
         Err(error) if error.errno() == Some(libc::EEXIST) => {}
         result => {
-            result.with_context(|| unavailable(&format!("ip_vs_{}", scheduler.name())))?;
+            result.map_err(|error| unavailable(&format!("ip_vs_{}", scheduler.name()), error))?;
             socket.delete_service(probe)?;
         }
     }
