@@ -139,6 +139,20 @@ fn expire_certificate(cluster: &Cluster, hosts: [&str; 2]) -> Value {
     patch["data"]["tls.crt"].clone()
 }
 
+/// Moves the retry after a first failed order beyond the end of the test, however slow the machine is.
+fn postpone_retry(cluster: &Cluster, name: &str) {
+    let key = format!("acme.clusterd.io/{name}");
+    let state = |ingress: &Value| -> Value {
+        let text = ingress["metadata"]["annotations"][&key].as_str().unwrap_or_default();
+        serde_json::from_str(text).unwrap_or_default()
+    };
+    let has_error = |ingress: &Value| state(ingress)["error"].is_string();
+    let mut state = state(&cluster.wait_for(&format!("ingress {name}"), "has an error", has_error));
+    assert_eq!((&state["attempts"], &state["challenges"]), (&json!(1), &Value::Null));
+    (state["retryAt"], state["error"]) = ("2999-01-01T00:00:00Z".into(), "none".into());
+    cluster.ctl(&format!("annotate --overwrite ingress {name} {key}={state}"));
+}
+
 #[test]
 fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
     if !installed("pebble") {
@@ -151,7 +165,7 @@ fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
         let mut cluster = Cluster::start("acme", &flags);
         let _backend = cluster.backend("web");
 
-        let (own_secret, _) = tls_secret("own", &["own.test"]);
+        let (own_secret, own_chain) = tls_secret("own", &["own.test"]);
         let mut for_cert_manager = acme_ingress("managed", "managed.test", "managed");
         for_cert_manager["metadata"]["annotations"]["cert-manager.io/issuer"] = "other".into();
         let mut site = acme_ingress("site", "site.test", "site");
@@ -160,7 +174,7 @@ fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
         restricted["metadata"]["annotations"][ranges] = "192.0.2.0/24".into();
         site["metadata"]["annotations"]["nginx.ingress.kubernetes.io/ssl-redirect"] =
             "false".into();
-        cluster.apply(&[own_secret.clone(), acme_ingress("own", "own.test", "own")]);
+        cluster.apply(&[own_secret, acme_ingress("own", "own.test", "own")]);
         cluster.apply(&[for_cert_manager, site]);
         pebble.wait_for_trusted_site("site.test");
         cluster.wait_for_event("site", "CertificateIssued");
@@ -183,8 +197,9 @@ fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
         cluster.apply(&[acme_ingress("lost", "lost.test", "lost")]);
         cluster.wait_for_event("lost", "could not validate lost.test");
         cluster.wait_for_event("own", "SecretNotManaged");
-        assert_eq!(cluster.get("secret own")["data"], own_secret["data"]);
+        assert_eq!(cluster.get("secret own")["data"]["tls.crt"], STANDARD.encode(own_chain));
         assert_eq!((cluster.get("secret managed"), pebble.order_count()), (Value::Null, 3));
+        postpone_retry(&cluster, "lost");
 
         // After a restart, only the renewal is ordered: with a new account, because pebble lost the old.
         pebble.restart();

@@ -50,6 +50,22 @@ impl ClassSettings {
         }
     }
 
+    /// Says why some Ingresses will not be served.
+    fn log_restrictions(self) {
+        if !self.is_default {
+            tracing::info!(
+                "the new IngressClass {CLASS_NAME} is not the default, because another controller \
+                 may be in use; annotate it with {IS_DEFAULT}=true to change that"
+            );
+        }
+        if !self.serves_nginx {
+            tracing::info!(
+                "the built-in ingress leaves the class nginx to another controller; annotate the \
+                 IngressClass {CLASS_NAME} with {NGINX_CLASS_ANNOTATION}=true to change that"
+            );
+        }
+    }
+
     fn to_class(self) -> Value {
         json!({
             "apiVersion": "networking.k8s.io/v1",
@@ -75,9 +91,10 @@ pub(crate) async fn create_class_if_missing(client: &SharedClient) -> Result<()>
     if classes.iter().any(|class| class.name() == CLASS_NAME) {
         return Ok(());
     }
-    let class = ClassSettings::for_cluster(&classes, &list_all(client).await?).to_class();
+    let settings = ClassSettings::for_cluster(&classes, &list_all(client).await?);
+    settings.log_restrictions();
     let target = Target::all(&IngressClass::gvr(), "");
-    client.create(&target, class, &WriteOptions::default()).await.map(drop)
+    client.create(&target, settings.to_class(), &WriteOptions::default()).await.map(drop)
 }
 
 fn class_key() -> ObjectKey {
@@ -104,6 +121,7 @@ impl ClassController {
             Some(last) => ClassSettings { is_default: last.is_default && !has_default, ..last },
             None => ClassSettings::for_cluster(&classes, &self.caches.ingresses.list("")),
         };
+        settings.log_restrictions();
         Change::Create {
             target: Target::all(&IngressClass::gvr(), ""),
             object: settings.to_class(),

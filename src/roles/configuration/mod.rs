@@ -19,7 +19,9 @@ use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
 use crate::config::merge::{Merged, Origin, RoleFlags, Setting, Settings, VERBOSITY};
 use crate::config::{self, Flags};
+use crate::ingress::options::IngressOptions;
 use crate::net::options::PodNetworkBackend;
+use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 
 /// The commands that read the configuration file.
 const CONFIGURED_COMMANDS: [&str; 4] = ["server", "agent", "check", "uninstall"];
@@ -262,10 +264,26 @@ fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config:
         Command::Agent(agent) => {
             agent.options.validate()?;
             agent.options.proxy_mode.validate(&agent.network)?;
+            check_ingress_ports(&agent.ingress, agent.kubelet_port)?;
             agent.kubelet.validate().map_err(config::Error::Value)
         }
         _ => Ok(()),
     }
+}
+
+/// The API's port is not checked: a server may have it on 443, and then reports the conflict as an event.
+fn check_ingress_ports(ingress: &IngressOptions, kubelet_port: u16) -> Result<(), config::Error> {
+    let (http, https) = (ingress.ingress_http_port, ingress.ingress_https_port);
+    let is_moved_to_kubelet = [(http, HTTP_PORT), (https, HTTPS_PORT)]
+        .iter()
+        .any(|(port, default)| *port == kubelet_port && port != default);
+    if http == https || is_moved_to_kubelet {
+        return Err(config::Error::Value(format!(
+            "--ingress-http-port {http}, --ingress-https-port {https} and --kubelet-port \
+             {kubelet_port} must differ"
+        )));
+    }
+    Ok(())
 }
 
 fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<(), config::Error> {
@@ -273,6 +291,7 @@ fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<
     server.validate()?;
     server.proxy_mode.validate(&flags.additional.network)?;
     flags.additional.kubelet.validate().map_err(config::Error::Value)?;
+    check_ingress_ports(&flags.additional.ingress, server.kubelet_port)?;
     flags.additional.acme.load().map_err(config::Error::Value)?;
     flags.additional.machine.validate(!server.disable_agent)?;
     let invalid =

@@ -241,3 +241,18 @@ async fn a_node_ip_behind_nat_is_accepted() {
     config::address::resolve_server_addresses(&mut options).await.unwrap();
     assert_eq!(options.node_ip, Some([203, 0, 113, 77].into()));
 }
+
+#[test]
+fn ingress_and_acme_settings_are_checked_before_startup() {
+    for (file, message) in [
+        ("ingress-http-port: 443", "must differ"),
+        ("ingress-https-port: 10250", "must differ"),
+        ("acme-email: a@example.test", "--acme-server"),
+        ("acme-server: http://ca.test/dir", "https://HOST/DIRECTORY"),
+        ("acme-server: https://ca.test/dir\nacme-ca-file: /dev/null", "no PEM certificate"),
+        ("acme-server: https://ca.test/dir\nacme-eab-key-id: a", "--acme-eab-key-file"),
+    ] {
+        let error = refusal("server", file);
+        assert!(error.contains(message), "{file}: {error}");
+    }
+}
