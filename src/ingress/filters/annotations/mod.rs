@@ -173,7 +173,12 @@ impl ParsedAnnotations {
         let rewrites =
             !is_fallback && self.rewrite_target.as_ref().is_some_and(|(to, _)| to != path);
         let is_literal = is_fallback || (matches!(declared, PathMatch::Exact(_)) && !has_operators);
-        let matcher = if (self.uses_regex || rewrites) && !is_literal {
+        // In ingress-nginx, another Ingress of the host can make this path a regular expression. Matched
+        // literally, a protected path would lose its requests to a shorter, unprotected one.
+        let is_protected_pattern = (self.is_denied || self.access.is_some())
+            && matches!(declared, PathMatch::StringPrefix(_))
+            && path.contains(['*', '(', '[', '|']);
+        let matcher = if (self.uses_regex || rewrites || is_protected_pattern) && !is_literal {
             match PathMatch::nginx_regex(path) {
                 Ok(regex) => regex,
                 Err(error) => return self.for_invalid_regex(path, &error),

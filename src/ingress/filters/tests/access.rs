@@ -81,6 +81,16 @@ async fn a_protected_path_that_cannot_be_served_stays_closed() {
     assert!(by_host.warnings[0].contains("every rule needs a host"));
 }
 
+#[test]
+fn a_protected_pattern_is_a_regular_expression_without_use_regex() {
+    let path = "/admin/.*";
+    for (annotations, is_regex) in [(&BASIC[..], true), (&[][..], false)] {
+        let mut parsed = parse_annotations(&ingress(annotations), &References::default());
+        let (matcher, _) = parsed.for_path("a.org", path, PathMatch::string_prefix(path)).unwrap();
+        assert_eq!(matcher.regex().is_some(), is_regex);
+    }
+}
+
 #[tokio::test]
 async fn the_deny_list_takes_precedence_over_the_allow_list() {
     let allowed = ("whitelist-source-range", "192.0.2.0/24,\n 2001:db8::/32,");
