@@ -28,6 +28,7 @@ from apiserver import Server, retry, spawn, spread
 INGRESSES = "/apis/networking.k8s.io/v1/namespaces/default/ingresses"
 CONNECTIONS = 64
 CHANGES = 100
+WARM_UP_REQUESTS = 2000
 PROTOCOLS = ("HTTP/1.1", "HTTP/1.1 with TLS", "HTTP/2 with TLS")
 
 
@@ -122,14 +123,14 @@ def create_ingresses(server: Server, numbers: range) -> None:
 
 
 def load_command(setup: peers.Setup, proxy: Proxy, protocol: str, seconds: int) -> list[str]:
-    """The command of the load generator."""
+    """The load generator. wrk runs until SIGINT; h2load prints no summary then, so it gets a time."""
     secure = f"https://{setup.address}:{proxy.https_port}/"
     if protocol == "HTTP/2 with TLS":
-        authority = f":authority: {peers.host(setup.routes - 1)}"
-        return ["h2load", "-c8", f"-m{CONNECTIONS // 8}", f"-D{seconds}", "-H", authority, secure]
+        command = ["h2load", "-c8", f"-m{CONNECTIONS // 8}", f"-D{seconds + 1}"]
+        return [*command, "-H", f":authority: {peers.host(setup.routes - 1)}", secure]
     url = f"http://{setup.address}:{proxy.http_port}/" if protocol == "HTTP/1.1" else secure
-    script = str(Path(__file__).with_name("ingress.lua"))
-    return ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}", "-s", script, url, str(setup.routes)]
+    command = ["wrk", "-t1", f"-c{CONNECTIONS}", "-d10m", "--timeout=10s"]
+    return [*command, "-s", str(Path(__file__).with_name("ingress.lua")), url, str(setup.routes)]
 
 
 def count_requests(output: str) -> tuple[int, int]:
@@ -139,22 +140,42 @@ def count_requests(output: str) -> tuple[int, int]:
     raise OSError(f"the load generator printed:\n{output}")
 
 
-def measure(command: list[str], proxy: Proxy) -> float:
-    """Requests per CPU second of the proxy, in thousands."""
-    before = proxy.cpu_seconds()
-    output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    used = proxy.cpu_seconds() - before
-    done, failed = count_requests(output)
-    if failed or not done:
-        raise OSError(f"{proxy.name}: {failed} of {done} requests failed")
-    return done / used / 1000
+def backend_requests(setup: peers.Setup) -> int:
+    """How many requests the backend has served."""
+    with closing(http.client.HTTPConnection(setup.address, peers.STATUS_PORT)) as client:
+        client.request("GET", "/")
+        return int(client.getresponse().read().splitlines()[2].split()[2])
+
+
+def measure(setup: peers.Setup, proxy: Proxy, protocol: str, seconds: int) -> float:
+    """Thousands of requests per CPU second of the proxy, once the connections are open."""
+    command = load_command(setup, proxy, protocol, seconds)
+    warm, deadline = backend_requests(setup) + WARM_UP_REQUESTS, time.monotonic() + 30
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
+        try:
+            while backend_requests(setup) < warm and load.poll() is None:
+                if time.monotonic() > deadline:
+                    raise OSError(f"{proxy.name} does not forward {protocol}")
+                time.sleep(0.1)
+            requests, used = backend_requests(setup), proxy.cpu_seconds()
+            time.sleep(seconds)
+            requests, used = backend_requests(setup) - requests, proxy.cpu_seconds() - used
+        finally:
+            if command[0] == "wrk":
+                load.send_signal(signal.SIGINT)
+        done, failed = count_requests(load.communicate()[0])
+    if failed or not used:
+        raise OSError(f"{proxy.name}: {failed} of {done} requests failed in {used} s of CPU time")
+    return requests / used / 1000
 
 
 def throughput(setup: peers.Setup, proxies: list[Proxy], options: argparse.Namespace) -> None:
     """Prints requests per CPU second. The proxies alternate, and the first round is a warm-up."""
     for protocol in PROTOCOLS:
-        commands = [load_command(setup, proxy, protocol, options.seconds) for proxy in proxies]
-        rounds = [list(map(measure, commands, proxies)) for _ in range(options.rounds + 1)][1:]
+        rounds = [
+            [measure(setup, proxy, protocol, options.seconds) for proxy in proxies]
+            for _ in range(options.rounds + 1)
+        ][1:]
         label = f"RESULT {protocol}, {setup.routes} routes"
         for index, proxy in enumerate(proxies):
             rates = spread([row[index] for row in rounds])
@@ -192,7 +213,7 @@ def route_changes(setup: peers.Setup, server: Server, ours: Proxy) -> None:
     """Prints how soon a change is live, and how many requests fail during changes under load."""
     label = f"RESULT route change, {setup.routes} routes"
     print(f"{label}: {spread(change_routes(setup, server))} ms")
-    command = load_command(setup, ours, "HTTP/1.1", 3600)
+    command = load_command(setup, ours, "HTTP/1.1", 0)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
         try:
             median = statistics.median(change_routes(setup, server))

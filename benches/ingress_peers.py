@@ -10,6 +10,7 @@ from pathlib import Path
 
 BODY = "x" * 1024
 BACKENDS = {"blue": 9000, "green": 9001}
+STATUS_PORT = 9002
 
 
 def host(number: int) -> str:
@@ -68,6 +69,7 @@ def backend(setup: Setup) -> list[str]:
         f"server {{ listen {setup.address}:{port}; add_header X-Backend {name}; return 200 {BODY}; }}"
         for name, port in BACKENDS.items()
     ]
+    servers.append(f"server {{ listen {setup.address}:{STATUS_PORT}; stub_status; }}")
     return nginx_command(setup, "backend", "\n".join(servers))
 
 
