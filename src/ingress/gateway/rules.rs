@@ -1,7 +1,8 @@
 //! Translates the rules of an HTTPRoute or GRPCRoute: matches, filters and backends.
 //!
 //! An invalid rule answers its requests with 500. If it were left out, a broader rule could serve them
-//! without the filter that it lacks, such as authentication.
+//! without the filter that it lacks, such as authentication. A match that is itself invalid matches nothing,
+//! because it is unknown which requests it means.
 
 use std::sync::Arc;
 use std::time::Duration;
