@@ -23,7 +23,7 @@ use crate::reconcile::{Informer, ObjectKey};
 const ADDRESSES_MAX: usize = 16;
 
 /// The conformance features that clusterd implements, in ascending order as the API requires.
-const SUPPORTED_FEATURES: [&str; 27] = [
+const SUPPORTED_FEATURES: [&str; 30] = [
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -35,8 +35,11 @@ const SUPPORTED_FEATURES: [&str; 27] = [
     "HTTPRoute303RedirectStatusCode",
     "HTTPRoute307RedirectStatusCode",
     "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendProtocolH2C",
     "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendRequestRedirect",
     "HTTPRouteBackendTimeout",
+    "HTTPRouteBackendURLRewrite",
     "HTTPRouteCORS",
     "HTTPRouteDestinationPortMatching",
     "HTTPRouteHostRewrite",
