@@ -8,7 +8,7 @@ use base64::Engine as _;
 use serde_json::{Value, json};
 
 use crate::support::ingress::{
-    Backend, Cluster, NODE_IP, OTHER_IP, curl, eventually, in_namespace, ingress, service,
+    Backend, Cluster, NODE_IP, OTHER_IP, Reply, curl, eventually, in_namespace, ingress, service,
     tls_secret, wait_for_backend, wait_for_reply,
 };
 
@@ -100,7 +100,8 @@ fn certificates_are_selected_by_name_and_replaced() {
         broken["stringData"]["tls.key"] = "not a key".into();
         cluster.apply(&[broken]);
         cluster.wait_for_event("second", "tls.key");
-        wait_for_reply("https://second.test/", &["--cacert", &second], |reply| reply.status == 0);
+        let is_unverified = |reply: &Reply| reply.error.contains("certificate");
+        wait_for_reply("https://second.test/", &["--cacert", &second], is_unverified);
         assert_eq!(curl("https://second.test/", &["-k"]).backend(), "web");
         assert_eq!(curl("https://first.test/", &["--cacert", &first]).backend(), "web");
         let (_, renewed) = apply_tls_ingress(&cluster, "second");

@@ -44,6 +44,19 @@ fn compare_precedence(a: &Route, b: &Route) -> Ordering {
     a.cmp(&(specificity(b), b.created, &b.source, b.index))
 }
 
+fn trimmed_path(route: &Route) -> &str {
+    route.path.as_str().trim_end_matches('/')
+}
+
+/// Whether a regular expression is used instead of an exact path or prefix, if both match.
+fn regex_precedes(regex: &Route, literal: &Route) -> bool {
+    // `rewrite-target` makes an ordinary path an expression, which must not change its precedence.
+    if trimmed_path(regex) == trimmed_path(literal) {
+        return compare_precedence(regex, literal).is_lt();
+    }
+    !is_exact(literal) && path_bytes(regex).len() > path_bytes(literal).len()
+}
+
 /// Returns the routes with the longest text that `path` starts with.
 fn longest_prefix_routes<'a>(routes: &'a [Arc<Route>], mut path: &[u8]) -> &'a [Arc<Route>] {
     loop {
@@ -95,11 +108,10 @@ impl HostRoutes {
                 && route.path.matches(path)
         };
         let literal = self.find_literal(path, accepts);
-        let precedes_literal = |regex: &Route| {
-            literal.is_none_or(|it| !is_exact(it) && path_bytes(regex).len() > path_bytes(it).len())
-        };
-        let mut regexes = self.regexes.iter().take_while(|regex| precedes_literal(regex));
-        let route = regexes.find(|route| accepts(route)).or(literal);
+        let shortest = literal.map_or(0, |literal| path_bytes(literal).len());
+        let mut regexes = self.regexes.iter().take_while(|it| path_bytes(it).len() >= shortest);
+        let precedes_literal = |regex: &Route| literal.is_none_or(|it| regex_precedes(regex, it));
+        let route = regexes.find(|regex| precedes_literal(regex) && accepts(regex)).or(literal);
         let route = route.or_else(|| self.fallbacks.iter().find(|route| accepts(route)))?;
         Some(RouteMatch { route, canary: self.find_canary(route) })
     }
@@ -119,8 +131,7 @@ impl HostRoutes {
     /// because a canary does not repeat the annotations that make a path a regular expression.
     fn find_canary(&self, route: &Route) -> Option<&Arc<Route>> {
         fn identity(route: &Route) -> (&str, &str, &str, bool) {
-            let path = route.path.as_str().trim_end_matches('/');
-            (route.source.kind, &route.source.namespace, path, is_fallback(route))
+            (route.source.kind, &route.source.namespace, trimmed_path(route), is_fallback(route))
         }
         self.canaries.iter().find(|canary| identity(canary) == identity(route))
     }

@@ -3,7 +3,7 @@
 //! Routes hold shared handles, whose contents the node replaces. A changed endpoint or certificate
 //! therefore needs no translation and no new table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -136,10 +136,6 @@ impl References {
     /// Returns the Secret handles that are in use.
     pub(crate) fn secrets(&self) -> Vec<Arc<SecretHandle>> {
         self.secrets.lock().values().filter_map(Weak::upgrade).collect()
-    }
-
-    pub(crate) fn secret_names(&self) -> BTreeSet<ObjectName> {
-        self.secrets().iter().map(|secret| secret.name.clone()).collect()
     }
 
     /// Waits until a Secret handle is created or dropped. Only one task may wait.

@@ -62,11 +62,6 @@ impl Router {
         self.publish_listeners(&state);
     }
 
-    /// Replaces the routes of one object.
-    pub(crate) fn set_routes(&self, source: Source, routes: RouteSet) {
-        self.update(vec![(source, Some(routes))]);
-    }
-
     /// Pauses or resumes changes to [`Self::listeners`], so that no port opens on an incomplete table.
     pub(crate) fn set_listeners_paused(&self, is_paused: bool) {
         let mut state = self.state.lock();

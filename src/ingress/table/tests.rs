@@ -18,7 +18,7 @@ fn router_with(routes: impl IntoIterator<Item = Route>) -> Router {
     for route in routes {
         let (source, listeners) = (route.source.clone(), route.listeners.clone());
         let routes = vec![Arc::new(route)];
-        router.set_routes(source, RouteSet { listeners, routes, ..RouteSet::default() });
+        router.update(vec![(source, Some(RouteSet { listeners, routes, ..RouteSet::default() }))]);
     }
     router
 }
@@ -96,6 +96,18 @@ fn an_exact_path_precedes_the_longest_prefix_or_expression() {
     }
     let error = PathMatch::nginx_regex("/(?!api)").unwrap_err();
     assert!(error.starts_with("look-around") && !error.contains('\n'), "{error}");
+}
+
+#[test]
+fn of_a_prefix_and_an_expression_with_the_same_text_the_older_is_used() {
+    for path in ["/", "/admin", "/admin/"] {
+        for (created, expected) in [(-1, "regex"), (1, "prefix")] {
+            let regex = route("regex", HostMatch::Any, PathMatch::nginx_regex(path).unwrap());
+            let prefix = route("prefix", HostMatch::Any, PathMatch::prefix(path));
+            let router = router_with([Route { created, ..regex }, prefix]);
+            assert_eq!(find(&router, "GET host/admin/x"), expected, "{path}");
+        }
+    }
 }
 
 #[test]
@@ -199,7 +211,7 @@ fn a_bad_certificate_does_not_replace_a_valid_one() {
         let (listener, host) = (Listener::HTTPS, HostMatch::ingress(host));
         let certificates =
             vec![HostCertificate { listener, host, secret: secret.clone(), created }];
-        router.set_routes(source(name), RouteSet { certificates, ..RouteSet::default() });
+        router.update(vec![(source(name), Some(RouteSet { certificates, ..RouteSet::default() }))]);
         secret.certificate().map(|certificate| certificate.key.cert.clone())
     };
     let served = |host| router.table().certificate(Listener::HTTPS, host).map(|it| it.cert.clone());
