@@ -6,7 +6,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -23,6 +23,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(25);
 /// After this many checks in which nothing was written and no request waited for a backend, the connection
 /// is closed. That is at least nginx's 75 s, and above the 60 s that cloud load balancers keep connections.
 const IDLE_CHECKS_MAX: u8 = 4;
+/// How much HTTP/2 output is collected before it must be written.
+const BATCH_BYTES_MAX: usize = 32 * 1024;
 
 pub(super) struct ClientStream {
     pub transport: Transport,
@@ -35,6 +37,9 @@ pub(super) struct ClientStream {
     head_timer: Option<Pin<Box<Sleep>>>,
     idle_timer: Pin<Box<Sleep>>,
     idle_checks: u8,
+    /// HTTP/2 frames that are written before the next read. h2 flushes after each DATA frame, which would
+    /// cost a TLS record and a system call per response.
+    batch: Vec<u8>,
 }
 
 impl ClientStream {
@@ -46,7 +51,16 @@ impl ClientStream {
     ) -> Self {
         let scanner = (!is_http2).then(RequestScanner::default);
         let idle_timer = Box::pin(sleep(IDLE_CHECK_INTERVAL));
-        Self { transport, client, stop, scanner, head_timer: None, idle_timer, idle_checks: 0 }
+        Self {
+            transport,
+            client,
+            stop,
+            scanner,
+            head_timer: None,
+            idle_timer,
+            idle_checks: 0,
+            batch: Vec::new(),
+        }
     }
 
     pub(super) fn has_head_timed_out(&self) -> bool {
@@ -62,6 +76,20 @@ impl ClientStream {
                 self.stop.cancel();
             }
         }
+    }
+
+    fn poll_write_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.batch.is_empty() {
+            let result = self.transport.poll_write_some(context, &self.batch);
+            self.after_write(result.is_ready(), context);
+            let written = ready!(result)?;
+            self.batch = self.batch.split_off(written);
+        }
+        let result = Pin::new(&mut self.transport).poll_flush(context);
+        if result.is_pending() {
+            self.poll_idle_timer(context);
+        }
+        result
     }
 
     fn after_write(&mut self, is_ready: bool, context: &mut Context<'_>) {
@@ -80,6 +108,11 @@ impl AsyncRead for ClientStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if this.scanner.is_none()
+            && let Poll::Ready(Err(error)) = this.poll_write_batch(context)
+        {
+            return Poll::Ready(Err(error));
+        }
         let start = buffer.filled().len();
         let result = Pin::new(&mut this.transport).poll_read(context, buffer);
         match (&mut this.scanner, result.is_ready()) {
@@ -104,13 +137,11 @@ impl AsyncRead for ClientStream {
 
 impl AsyncWrite for ClientStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.transport).poll_write(context, bytes);
-        self.after_write(result.is_ready(), context);
-        result
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -118,6 +149,18 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.scanner.is_none() {
+            if self.batch.len() >= BATCH_BYTES_MAX {
+                ready!(self.poll_write_batch(context))?;
+            }
+            let start = self.batch.len();
+            if start == 0 {
+                // The next poll of the connection reads, and so writes the batch.
+                context.waker().wake_by_ref();
+            }
+            slices.iter().for_each(|slice| self.batch.extend_from_slice(slice));
+            return Poll::Ready(Ok(self.batch.len() - start));
+        }
         let result = Pin::new(&mut self.transport).poll_write_vectored(context, slices);
         self.after_write(result.is_ready(), context);
         result
@@ -128,14 +171,11 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = Pin::new(&mut self.transport).poll_flush(context);
-        if result.is_pending() {
-            self.poll_idle_timer(context);
-        }
-        result
+        if self.batch.is_empty() { self.poll_write_batch(context) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_write_batch(context))?;
         let result = Pin::new(&mut self.transport).poll_shutdown(context);
         if result.is_pending() {
             self.poll_idle_timer(context);

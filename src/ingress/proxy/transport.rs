@@ -11,10 +11,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 const READ_BYTES_MAX: usize = 64 * 1024;
+/// Up to this size, copying slices together for `send` is cheaper than `writev`.
+const JOINED_BYTES_MAX: usize = 4096;
 
 thread_local! {
     /// Shared by the thread's connections, so that an idle one holds no buffer.
-    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
 }
 
 pub(super) enum Transport {
@@ -32,7 +34,7 @@ impl Transport {
 
     /// Returns the next bytes, or none at the end of the stream.
     pub(super) fn poll_read_bytes(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
-        READ_BUFFER.with_borrow_mut(|buffer| {
+        BUFFER.with_borrow_mut(|buffer| {
             let mut buffer = ReadBuf::new(buffer);
             Poll::Ready(match ready!(Pin::new(self).poll_read(context, &mut buffer)) {
                 Ok(()) => Ok(Bytes::copy_from_slice(buffer.filled())),
@@ -87,6 +89,15 @@ impl AsyncWrite for Transport {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
+            Self::Plain(socket)
+                if slices.iter().map(|slice| slice.len()).sum::<usize>() <= JOINED_BYTES_MAX =>
+            {
+                BUFFER.with_borrow_mut(|buffer| {
+                    let mut joined = ReadBuf::new(buffer);
+                    slices.iter().for_each(|slice| joined.put_slice(slice));
+                    Pin::new(socket).poll_write(context, joined.filled())
+                })
+            }
             Self::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_write_vectored(context, slices),
         }

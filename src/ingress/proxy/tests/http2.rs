@@ -152,3 +152,26 @@ async fn a_refused_grpc_call_is_repeated_and_a_failed_one_gets_a_grpc_status() {
     let response = bounded(response).await.unwrap();
     assert!(response.status() == 200 && response.headers()["grpc-status"] == "12");
 }
+
+#[tokio::test]
+async fn a_large_response_reaches_an_http2_client_unchanged() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = start_client(&fixture, connect_tls(&fixture, "h2").await).await;
+    let request = Request::get("https://web/").body(()).unwrap();
+    let (response, _) = client.send_request(request, true).unwrap();
+    let body: String = (0..2_000).map(|number| format!("{number:01000}")).collect();
+    let message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let download = async {
+        let (mut stream, mut received) = (bounded(response).await.unwrap().into_body(), Vec::new());
+        while let Some(data) = bounded(stream.data()).await {
+            let data = data.unwrap();
+            stream.flow_control().release_capacity(data.len()).unwrap();
+            received.extend_from_slice(&data);
+        }
+        received
+    };
+    let (received, _) =
+        tokio::join!(download, async { server.accept().await.answer(&message).await });
+    assert!(received == body.as_bytes());
+}
