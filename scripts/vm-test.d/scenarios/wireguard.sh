@@ -9,13 +9,15 @@ pod_downloads() { download ctl exec client -- timeout 30 wget -qO- "$1"; }
 
 start_nodes() {
   start_outside_host
+  ufw --force enable >/dev/null
   dpkg -i "$PACKAGE" >/dev/null
   clusterd install server --pod-network wireguard --node-name first --node-ip 198.51.100.1 >install.out
   grep -q '8472/udp (WireGuard)' install.out || fail "install did not report the closed port"
   printed_commands '^ufw ' install.out | bash -e >/dev/null
   clusterd token create >join.txt
+  touch agent.yaml
   systemd-run --quiet --unit agent nsenter --net=/run/netns/outside clusterd agent --node-name second \
-    --join https://198.51.100.1:6443 --token-file /root/join.txt --data-dir /var/lib/second
+    --join https://198.51.100.1:6443 --token-file /root/join.txt --data-dir /var/lib/second --config /root/agent.yaml
   eventually "the agent is ready" ctl wait node/second --for=condition=Ready
 }
 
