@@ -144,7 +144,7 @@ pub(in crate::net) fn start(
     server.forwarder.wait_for_overrides();
     let by_name = format!("metadata.name={}", dns_config::NAME);
     let config_maps =
-        Informer::start(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name);
+        Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name);
     let nodes = informers.of();
     let sync = Arc::new(OverrideSync { config: config.clone(), server, nodes, config_maps });
     tasks.spawn_loop("dns overrides", RESTART, move || sync.clone().run());
