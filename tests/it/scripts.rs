@@ -26,8 +26,8 @@ stand_in id 'echo 1000'
 stand_in apt-get ''
 stand_in sudo 'case $* in
   env* | apt-get*) ;;
+  *BENCH_LOAD*) [ -n "$BENCH_LOAD" ] && [ -n "$CLUSTERD_BIN" ] ;;
   *CLUSTERD_BIN*) [ -n "$CLUSTERD_BIN" ] ;;
-  *BENCH_LOAD*) [ -n "$BENCH_LOAD" ] ;;
   *) false ;;
 esac'
 stand_in cargo 'out=$CARGO_TARGET_DIR/release/build/librocksdb-sys-0/out
