@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 
 use super::cli::AgentOptions;
-use super::process::{ShutdownSignals, notify_systemd};
+use super::process::{ShutdownSignals, finish_startup, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
@@ -119,6 +119,6 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
     started.ready().await;
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
-    notify_systemd("READY=1");
+    finish_startup();
     Ok(())
 }

@@ -41,7 +41,7 @@ use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::reconcile::{Informer, Informers};
-use crate::roles::process::{ShutdownSignals, notify_systemd};
+use crate::roles::process::{ShutdownSignals, finish_startup, notify_systemd};
 use crate::roles::settings;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -332,5 +332,5 @@ fn announce_ready(options: &Server, started_at: std::time::Instant) {
             token.display()
         );
     }
-    notify_systemd("READY=1");
+    finish_startup();
 }

@@ -1,5 +1,7 @@
 //! Signal handling, process limits and systemd notification, shared by servers and agents.
 
+mod executable_pages;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -76,6 +78,12 @@ impl ShutdownSignals {
             _ = self.interrupt.recv() => {}
         }
     }
+}
+
+/// Tells systemd that the service is ready, and releases the memory that only start-up needed.
+pub(crate) fn finish_startup() {
+    notify_systemd("READY=1");
+    tokio::task::spawn_blocking(executable_pages::unmap);
 }
 
 /// Sends `state` to systemd if `NOTIFY_SOCKET` is set, as `sd_notify` does.
