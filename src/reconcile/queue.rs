@@ -21,6 +21,8 @@ pub const QUEUE_KEYS_MAX: usize = 200_000;
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(60));
 /// The maximum requeue delay: 100 years. User-specified delays could otherwise overflow an `Instant`.
 pub const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// The number of keys for which an idle queue keeps memory.
+const IDLE_CAPACITY: usize = 32;
 
 struct State<K> {
     ready: VecDeque<K>,
@@ -176,6 +178,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             state.ready.push_back(key.clone());
             drop(state);
             self.inner.wake.notify_one();
+        } else if state.ready.is_empty() {
+            state.release_spare_capacity();
         }
     }
 
@@ -211,6 +215,17 @@ impl<K: Clone + Ord + Hash> State<K> {
         }
         self.ready.push_back(key);
         true
+    }
+
+    /// Frees the memory that a burst of keys, such as a resync, has left in empty collections.
+    fn release_spare_capacity(&mut self) {
+        self.ready.shrink_to(IDLE_CAPACITY);
+        if self.dirty.is_empty() {
+            self.dirty.shrink_to(IDLE_CAPACITY);
+        }
+        if self.due.is_empty() {
+            self.due.shrink_to(IDLE_CAPACITY);
+        }
     }
 
     fn enqueue_due_keys(&mut self, now: Instant) {
@@ -268,6 +283,18 @@ mod tests {
         assert_eq!(queue.retry("a"), Duration::from_millis(10));
         queue.forget(&"a");
         assert_eq!(queue.retry("a"), Duration::from_millis(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_queue_frees_the_memory_of_a_burst() {
+        let queue = Queue::new();
+        (0..5000).for_each(|key| queue.add_after(key, Duration::from_secs(1)));
+        for _ in 0..5000 {
+            queue.done(&queue.next().await);
+        }
+        let state = queue.inner.state.lock();
+        let capacities = [state.ready.capacity(), state.dirty.capacity(), state.due.capacity()];
+        assert!(capacities.iter().all(|it| *it <= 2 * IDLE_CAPACITY), "{capacities:?}");
     }
 
     #[tokio::test(start_paused = true)]

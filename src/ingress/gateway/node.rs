@@ -162,15 +162,16 @@ impl TableWriter {
                     source.clone(),
                     creation_seconds(&object.metadata),
                     index,
-                    listeners.iter().copied().collect(),
+                    listeners.iter().copied().collect::<Vec<_>>(),
                     HostMatch::gateway(host),
                     matched.path.clone(),
                     matched.action.clone(),
                 );
                 route.filters = matched.filters.clone();
-                route.conditions = matched.conditions.clone();
-                route.conditions.excluded_hosts =
+                let mut conditions = matched.conditions.clone();
+                conditions.excluded_hosts =
                     excluded.iter().map(|host| HostMatch::gateway(host)).collect();
+                route.conditions = Arc::new(conditions);
                 set.routes.push(Arc::new(route));
             }
         }

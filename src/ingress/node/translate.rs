@@ -1,5 +1,6 @@
 //! Translates an Ingress to routes. Nodes serve the result, and the leader reports its warnings.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use crate::reconcile::Object;
 
 /// The [`Source::kind`] of an Ingress's routes.
 pub(super) const INGRESS_KIND: &str = "Ingress";
-const LISTENERS: [Listener; 2] = [Listener::HTTP, Listener::HTTPS];
+const LISTENERS: &[Listener] = &[Listener::HTTP, Listener::HTTPS];
 
 /// The routes of an Ingress, and the parts of it that do not work as written.
 #[derive(Debug, Default)]
@@ -84,18 +85,10 @@ impl Translator<'_> {
         filters: Arc<Filters>,
         action: Action,
     ) -> Route {
-        Route {
-            source: self.source.clone(),
-            created: self.created,
-            index: u32::try_from(self.routes.len()).unwrap_or(u32::MAX),
-            listeners: LISTENERS.to_vec(),
-            host,
-            path,
-            conditions: Default::default(),
-            filters,
-            action,
-            metrics: Default::default(),
-        }
+        let index = u32::try_from(self.routes.len()).unwrap_or(u32::MAX);
+        let route =
+            Route::new(self.source.clone(), self.created, index, LISTENERS, host, path, action);
+        Route { filters: self.references.share_filters(filters), ..route }
     }
 
     /// Returns a host of a rule, followed by its aliases.
@@ -166,6 +159,8 @@ impl Translator<'_> {
 
     fn certificates(&self, spec: &IngressSpec, rule_hosts: &[&str]) -> Vec<HostCertificate> {
         let mut certificates = Vec::new();
+        // A certificate shares the text of its host with the routes.
+        let routed: HashSet<&HostMatch> = self.routes.iter().map(|route| &route.host).collect();
         for tls in spec.tls.iter().flatten() {
             // As in ingress-nginx, hosts without a Secret get the default certificate.
             let secret = match tls.secret_name.as_deref() {
@@ -177,7 +172,7 @@ impl Translator<'_> {
             let hosts = hosts.unwrap_or(&[""]).iter().flat_map(|host| self.with_aliases(host));
             certificates.extend(hosts.map(|host| HostCertificate {
                 listener: Listener::HTTPS,
-                host,
+                host: routed.get(&host).copied().cloned().unwrap_or(host),
                 secret: secret.clone(),
                 created: self.created,
             }));

@@ -40,6 +40,13 @@ pub(crate) struct RouteTable {
     listeners: BTreeMap<Listener, usize>,
 }
 
+/// What is needed to remove an object's [`RouteSet`] from the table.
+struct InsertedSet {
+    listeners: Arc<[Listener]>,
+    certificate_hosts: Box<[HostMatch]>,
+    routes: Box<[Arc<Route>]>,
+}
+
 /// The route of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RouteMatch<'a> {
@@ -104,6 +111,7 @@ impl RouteTable {
             self.certificates.update(&offer.host, |offers| {
                 let rank = (offer.created, source);
                 let position = offers.partition_point(|(source, it)| (it.created, source) <= rank);
+                offers.reserve_exact(1);
                 offers.insert(position, (source.clone(), offer.clone()));
                 true
             });
@@ -116,13 +124,13 @@ impl RouteTable {
         }
     }
 
-    fn remove(&mut self, source: &Source, set: &RouteSet) {
-        for listener in &set.listeners {
+    fn remove(&mut self, source: &Source, set: &InsertedSet) {
+        for listener in set.listeners.iter() {
             self.listeners.entry(*listener).and_modify(|count| *count -= 1);
         }
         self.listeners.retain(|_, count| *count > 0);
-        for offer in &set.certificates {
-            self.certificates.update(&offer.host, |offers| {
+        for host in &set.certificate_hosts {
+            self.certificates.update(host, |offers| {
                 offers.retain(|(other, _)| other != source);
                 !offers.is_empty()
             });

@@ -88,6 +88,7 @@ impl HostRoutes {
             let by_path = compare_paths(path_bytes(other), path_bytes(route));
             by_path.then_with(|| compare_precedence(other, route)).is_le()
         });
+        list.reserve_exact(1);
         list.insert(position, route.clone());
     }
 

@@ -15,6 +15,10 @@ use tokio::sync::Notify;
 
 use super::route::ObjectName;
 use super::secret::SecretHandle;
+use crate::ingress::filters::Filters;
+
+/// The maximum number of different filters that routes share.
+const SHARED_FILTERS_MAX: usize = 64;
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -80,6 +84,7 @@ pub(crate) type EndpointLookup = Box<dyn Fn(&ObjectName, &ServicePort) -> Endpoi
 pub(crate) struct References {
     backends: Mutex<BTreeMap<(ObjectName, ServicePort), Weak<Backend>>>,
     secrets: Mutex<BTreeMap<ObjectName, Weak<SecretHandle>>>,
+    filters: Mutex<Vec<Arc<Filters>>>,
     secrets_changed: Arc<Notify>,
     lookup: OnceLock<EndpointLookup>,
 }
@@ -133,6 +138,21 @@ impl References {
         })
     }
 
+    /// Returns filters that are equal to `filters`. Routes share those that consist only of settings.
+    pub(crate) fn share_filters(&self, filters: Arc<Filters>) -> Arc<Filters> {
+        if filters.has_rules() || filters.is_canary() {
+            return filters;
+        }
+        let mut shared = self.filters.lock();
+        if let Some(equal) = shared.iter().find(|it| it.settings == filters.settings) {
+            return equal.clone();
+        }
+        if shared.len() < SHARED_FILTERS_MAX {
+            shared.push(filters.clone());
+        }
+        filters
+    }
+
     /// Returns the Secret handles that are in use.
     pub(crate) fn secrets(&self) -> Vec<Arc<SecretHandle>> {
         self.secrets.lock().values().filter_map(Weak::upgrade).collect()
@@ -146,5 +166,6 @@ impl References {
     pub(super) fn remove_unused(&self) {
         self.backends.lock().retain(|_, backend| backend.strong_count() > 0);
         self.secrets.lock().retain(|_, secret| secret.strong_count() > 0);
+        self.filters.lock().retain(|filters| Arc::strong_count(filters) > 1);
     }
 }

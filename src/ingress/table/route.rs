@@ -1,8 +1,9 @@
 //! Routes, listeners and certificates: what an Ingress or a Gateway API object translates to.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -13,6 +14,9 @@ use super::references::Backend;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
 use crate::ingress::proxy::RouteMetrics;
+
+/// The conditions that all routes without any share.
+static NO_CONDITIONS: LazyLock<Arc<Conditions>> = LazyLock::new(Arc::default);
 
 /// The namespace and name of a Service or Secret.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -104,10 +108,10 @@ pub(crate) struct Route {
     pub(crate) created: i64,
     /// The position within the object.
     pub(crate) index: u32,
-    pub(crate) listeners: Vec<Listener>,
+    pub(crate) listeners: Cow<'static, [Listener]>,
     pub(crate) host: HostMatch,
     pub(crate) path: PathMatch,
-    pub(crate) conditions: Conditions,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) filters: Arc<Filters>,
     pub(crate) action: Action,
     /// Set by the proxy at the first request.
@@ -139,12 +143,13 @@ impl Route {
         source: Source,
         created: i64,
         index: u32,
-        listeners: Vec<Listener>,
+        listeners: impl Into<Cow<'static, [Listener]>>,
         host: HostMatch,
         path: PathMatch,
         action: Action,
     ) -> Self {
-        let (conditions, filters, metrics) = Default::default();
+        let (listeners, conditions) = (listeners.into(), NO_CONDITIONS.clone());
+        let (filters, metrics) = Default::default();
         Self { source, created, index, listeners, host, path, conditions, filters, action, metrics }
     }
 

@@ -7,9 +7,9 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::RouteTable;
 use super::references::References;
 use super::route::{Listener, RouteSet, Source};
+use super::{InsertedSet, RouteTable};
 
 /// The maximum number of objects that [`Router::listener_sources`] returns.
 const LISTENER_SOURCES_MAX: usize = 10;
@@ -25,8 +25,24 @@ pub(crate) struct Router {
 
 #[derive(Default)]
 struct WriterState {
-    route_sets: BTreeMap<Source, RouteSet>,
+    route_sets: BTreeMap<Source, InsertedSet>,
+    /// The listeners of the set that was inserted last. Most sets have the same, and share them.
+    last_listeners: Arc<[Listener]>,
     are_listeners_paused: bool,
+}
+
+impl WriterState {
+    fn record_insertion(&mut self, source: Source, set: RouteSet) {
+        if *self.last_listeners != *set.listeners {
+            self.last_listeners = set.listeners.into();
+        }
+        let inserted = InsertedSet {
+            listeners: self.last_listeners.clone(),
+            certificate_hosts: set.certificates.iter().map(|offer| offer.host.clone()).collect(),
+            routes: set.routes.into(),
+        };
+        self.route_sets.insert(source, inserted);
+    }
 }
 
 impl Router {
@@ -53,8 +69,11 @@ impl Router {
                 table.remove(&source, &old);
             }
             if let Some(routes) = routes {
+                // An equal source of a route replaces this one, so that the names are stored once.
+                let shared = routes.routes.first().map(|route| &route.source);
+                let source = shared.filter(|it| **it == source).cloned().unwrap_or(source);
                 table.insert(&source, &routes);
-                state.route_sets.insert(source, routes);
+                state.record_insertion(source, routes);
             }
         }
         self.table.store(Arc::new(table));
@@ -84,7 +103,7 @@ impl Router {
     /// Returns the first few objects that need a port.
     pub(crate) fn listener_sources(&self, port: u16) -> Vec<Source> {
         let state = self.state.lock();
-        let needs_port = |routes: &RouteSet| routes.listeners.iter().any(|it| it.port == port);
+        let needs_port = |set: &InsertedSet| set.listeners.iter().any(|it| it.port == port);
         let sources = state.route_sets.iter().filter(|(_, routes)| needs_port(routes));
         sources.map(|(source, _)| source.clone()).take(LISTENER_SOURCES_MAX).collect()
     }

@@ -16,7 +16,7 @@ fn route(name: &str, host: HostMatch, path: PathMatch) -> Route {
 fn router_with(routes: impl IntoIterator<Item = Route>) -> Router {
     let router = Router::default();
     for route in routes {
-        let (source, listeners) = (route.source.clone(), route.listeners.clone());
+        let (source, listeners) = (route.source.clone(), route.listeners.to_vec());
         let routes = vec![Arc::new(route)];
         router.update(vec![(source, Some(RouteSet { listeners, routes, ..RouteSet::default() }))]);
     }
@@ -127,7 +127,7 @@ fn prefix_search_agrees_with_a_linear_scan() {
 fn ties_go_to_method_headers_query_and_age() {
     let with = |name: &str, created: i64, conditions: Conditions| Route {
         created,
-        conditions,
+        conditions: Arc::new(conditions),
         ..route(name, HostMatch::Any, PathMatch::prefix("/"))
     };
     let headers = vec![(HeaderName::from_static("v"), ValueMatch::full_regex("[12]").unwrap())];
@@ -157,7 +157,7 @@ fn ties_go_to_method_headers_query_and_age() {
 fn listeners_follow_the_objects_and_keep_their_routes_apart() {
     let address: IpAddr = "192.0.2.1".parse().unwrap();
     let on = |name: &str, listener: Listener| Route {
-        listeners: vec![listener],
+        listeners: vec![listener].into(),
         ..route(name, HostMatch::Any, PathMatch::Fallback)
     };
     let own = Listener { address: Some(address), ..Listener::HTTP };

@@ -365,7 +365,9 @@ impl<T: Object> Informer<T> {
             }
         };
         object.metadata_mut().managed_fields = None;
-        Some((object.key(), Arc::new(object)))
+        // A decoded list has room for at least four items. A clone has no spare capacity, which makes
+        // a typical Ingress a third smaller.
+        Some((object.key(), Arc::new(T::clone(&object))))
     }
 
     fn notify(&self, old: Option<&Arc<T>>, new: Option<&Arc<T>>) {
