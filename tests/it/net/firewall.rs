@@ -39,7 +39,7 @@ fn iptables_rules(program: &str) -> Vec<String> {
         "-A before -p udp --dport 68 -j ACCEPT",
         "-A FORWARD -j REJECT",
     ]
-    .map(|line| format!("{program} {line}"))
+    .map(|line| format!("{program} -w {line}"))
     .into()
 }
 

@@ -348,7 +348,8 @@ fn pod_traffic_passes_a_drop_policy_without_docker_user() {
         let (_server, one) = node.host.pod("one");
         let (client, _) = node.host.pod("client");
         let host = &node.host.space;
-        let iptables = |line: &'static str| host.run(move || command(&format!("{program} {line}")));
+        let iptables =
+            |line: &'static str| host.run(move || command(&format!("{program} -w {line}")));
         iptables("-P FORWARD ACCEPT");
         assert!(!host.run(docker_user::ensure).unwrap(), "{program}: nothing drops");
         iptables("-P FORWARD DROP");
@@ -377,19 +378,19 @@ fn pod_traffic_passes_dockers_drop_policy() {
                 "-A DOCKER-USER -j RETURN",
                 "-A FORWARD -j DOCKER-USER",
             ] {
-                command(&format!("{program} {line}"));
+                command(&format!("{program} -w {line}"));
             }
         });
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
-        let listed = host.run(move || command(&format!("{program} -S DOCKER-USER")));
+        let listed = host.run(move || command(&format!("{program} -w -S DOCKER-USER")));
         assert!(listed.contains("-i cld+") && listed.contains("-o cld+"), "{listed}");
         assert!(listed.contains("--mark 0x200000/0x200000"), "{listed}");
         assert_eq!(host.run(docker_user::count).unwrap(), 3);
         host.run(docker_user::remove).unwrap();
         assert_eq!(host.run(docker_user::count).unwrap(), 0);
-        let listed = host.run(move || command(&format!("{program} -S DOCKER-USER")));
+        let listed = host.run(move || command(&format!("{program} -w -S DOCKER-USER")));
         assert!(!listed.contains("cld"), "{listed}");
     }
 }
