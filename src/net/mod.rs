@@ -40,6 +40,7 @@
 //! FORWARD chain.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
+mod conntrack;
 pub mod dns;
 pub(crate) mod firewall;
 pub(crate) mod ipvs;

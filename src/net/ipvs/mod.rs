@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
+use super::conntrack;
 use super::netlink;
 use super::options::IpvsScheduler;
 use super::podnet::links::Links;
-use super::proxy::conntrack;
 use super::proxy::layout::{SERVICE_MARK, Set};
 use super::proxy::plan::{Elements, Frontend, Protocol, frontend_key};
 use super::proxy::table::{Delta, Table};

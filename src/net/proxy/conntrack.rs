@@ -9,26 +9,17 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::layout::{LOCAL_SLOTS, Set};
 use super::plan::{Frontend, Protocol, Value, frontend_key};
 use super::table::{Delta, Table};
-use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
-use crate::net::nft::FAMILY_IP;
-
-const SUBSYSTEM: u16 = 1 << 8;
-const GET: u16 = SUBSYSTEM | 1;
-const DELETE: u16 = SUBSYSTEM | 2;
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-const TUPLE_ADDRESSES: u16 = 1;
-const TUPLE_PORTS: u16 = 2;
+use crate::net::conntrack::{Tuple, delete_matching};
+use crate::net::netlink::Result;
 
 /// A UDP conntrack entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Flow {
     /// The original destination.
     pub to: SocketAddrV4,
     /// The reply source, which is the endpoint after DNAT.
     pub from: SocketAddrV4,
-    /// The encoded original tuple, which identifies the entry for deletion.
-    tuple: Vec<u8>,
 }
 
 /// Returns the UDP Service frontends (address and port) that an nftables diff adds, changes or removes.
@@ -82,53 +73,16 @@ pub fn flush(
     table: &Table,
     local: &BTreeSet<Ipv4Addr>,
 ) -> Result<usize> {
-    let mut socket = Socket::open()?;
-    let request = Message::new(GET, 0, &[FAMILY_IP, 0, 0, 0]);
-    let flows = socket.dump("list conntrack entries", &request, |entries, received| {
-        entries.extend(parse_conntrack_flow(received.payload.get(4..).unwrap_or(&[])));
-    })?;
-    let mut flushed = 0;
-    for flow in flows.iter().filter(|flow| stale(flow, frontends, table, local)) {
-        let mut message = Message::new(DELETE, 0, &[FAMILY_IP, 0, 0, 0]);
-        message.nest(TUPLE_ORIGINAL, |tuple| {
-            tuple.raw(&flow.tuple);
-        });
-        match socket.request("delete conntrack entry", message) {
-            Err(error) if error.errno() != Some(libc::ENOENT) => return Err(error),
-            _ => flushed += 1,
-        }
-    }
-    Ok(flushed)
+    delete_matching(|original, reply| {
+        udp_flow(original, reply).is_some_and(|flow| stale(&flow, frontends, table, local))
+    })
 }
 
-/// Deletes the entries whose mark has all of these bits.
-pub(crate) fn delete_marked(bits: u32) -> Result<()> {
-    const MARK: u16 = 8;
-    const MARK_MASK: u16 = 21;
-    let mut message = Message::new(DELETE, 0, &[FAMILY_IP, 0, 0, 0]);
-    message.be32(MARK, bits).be32(MARK_MASK, bits);
-    Socket::open()?.request("delete conntrack entries", message)
-}
-
-fn parse_conntrack_flow(payload: &[u8]) -> Option<Flow> {
-    let tuple = |kind| attrs(payload).find(|attr| attr.kind == kind);
-    let (original, reply) = (tuple(TUPLE_ORIGINAL)?, tuple(TUPLE_REPLY)?);
-    let to = parse_tuple_address(&original, 2, 3)?;
-    let from = parse_tuple_address(&reply, 1, 2)?;
-    Some(Flow { to, from, tuple: original.value.to_vec() })
-}
-
-/// Parses one address and port of a UDP tuple, selected by their attribute types.
-fn parse_tuple_address(tuple: &Attr<'_>, address: u16, port: u16) -> Option<SocketAddrV4> {
-    let part = |kind| tuple.attrs().find(|attr| attr.kind == kind);
-    let ports = part(TUPLE_PORTS)?;
-    let field = |kind| ports.attrs().find(|attr| attr.kind == kind);
-    if field(1)?.value != [Protocol::Udp as u8] {
+fn udp_flow(original: &Tuple<'_>, reply: &Tuple<'_>) -> Option<Flow> {
+    if original.protocol()? != Protocol::Udp as u8 {
         return None;
     }
-    let address = part(TUPLE_ADDRESSES)?.attrs().find(|attr| attr.kind == address)?;
-    let port = u16::from_be_bytes(*field(port)?.value.first_chunk()?);
-    Some(SocketAddrV4::new(address.be32().into(), port))
+    Some(Flow { to: original.destination()?, from: reply.source()? })
 }
 
 // Former names, kept for compatibility.
@@ -143,7 +97,7 @@ mod tests {
     use crate::reconcile::ObjectKey;
 
     fn test_flow(to: &str, from: &str) -> Flow {
-        Flow { to: to.parse().unwrap(), from: from.parse().unwrap(), tuple: Vec::new() }
+        Flow { to: to.parse().unwrap(), from: from.parse().unwrap() }
     }
 
     #[test]
