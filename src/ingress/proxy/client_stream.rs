@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::connection::Client;
 use super::framing::RequestScanner;
 use super::transport::Transport;
+use super::wake_filter::WakeFilter;
 
 /// How long a client may take to send the head of a request.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,9 +26,13 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(25);
 const IDLE_CHECKS_MAX: u8 = 4;
 /// How much HTTP/2 output is collected before it must be written.
 const BATCH_BYTES_MAX: usize = 32 * 1024;
+/// Enough for several small responses.
+const BATCH_CAPACITY: usize = 12 * 1024;
 
 pub(super) struct ClientStream {
     pub transport: Transport,
+    /// A byte that arrived while a request was waiting, and that hyper has not read yet.
+    pub read_ahead: Option<u8>,
     client: Arc<Client>,
     /// Cancelling it closes the connection gracefully.
     stop: CancellationToken,
@@ -36,6 +41,7 @@ pub(super) struct ClientStream {
     /// Runs while a head is incomplete.
     head_timer: Option<Pin<Box<Sleep>>>,
     idle_timer: Pin<Box<Sleep>>,
+    idle_filter: WakeFilter,
     idle_checks: u8,
     /// HTTP/2 frames that are written before the next read. h2 flushes after each DATA frame, which would
     /// cost a TLS record and a system call per response.
@@ -53,11 +59,13 @@ impl ClientStream {
         let idle_timer = Box::pin(sleep(IDLE_CHECK_INTERVAL));
         Self {
             transport,
+            read_ahead: None,
             client,
             stop,
             scanner,
             head_timer: None,
             idle_timer,
+            idle_filter: WakeFilter::default(),
             idle_checks: 0,
             batch: Vec::new(),
         }
@@ -68,7 +76,11 @@ impl ClientStream {
     }
 
     fn poll_idle_timer(&mut self, context: &mut Context<'_>) {
-        while self.idle_timer.as_mut().poll(context).is_ready() {
+        while self
+            .idle_filter
+            .poll(context, |context| self.idle_timer.as_mut().poll(context))
+            .is_ready()
+        {
             self.idle_timer.as_mut().reset(Instant::now() + IDLE_CHECK_INTERVAL);
             let is_idle = self.client.waiting_requests.load(Ordering::Relaxed) == 0;
             self.idle_checks = if is_idle { self.idle_checks.saturating_add(1) } else { 0 };
@@ -76,6 +88,23 @@ impl ClientStream {
                 self.stop.cancel();
             }
         }
+    }
+
+    /// Fails if an HTTP/1 client has left while its complete request waits for a backend.
+    fn check_client_is_connected(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.scanner.as_ref().is_none_or(RequestScanner::is_inside_body)
+            || self.read_ahead.is_some()
+            || self.client.waiting_requests.load(Ordering::Relaxed) == 0
+        {
+            return Ok(());
+        }
+        let mut byte = [0];
+        let mut buffer = ReadBuf::new(&mut byte);
+        if Pin::new(&mut self.transport).poll_read(context, &mut buffer)?.is_ready() {
+            self.read_ahead = Some(*buffer.filled().first().ok_or(io::ErrorKind::UnexpectedEof)?);
+            context.waker().wake_by_ref();
+        }
+        Ok(())
     }
 
     fn poll_write_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -114,7 +143,13 @@ impl AsyncRead for ClientStream {
             return Poll::Ready(Err(error));
         }
         let start = buffer.filled().len();
-        let result = Pin::new(&mut this.transport).poll_read(context, buffer);
+        let result = match this.read_ahead.take_if(|_| buffer.remaining() > 0) {
+            Some(byte) => {
+                buffer.put_slice(&[byte]);
+                Poll::Ready(Ok(()))
+            }
+            None => Pin::new(&mut this.transport).poll_read(context, buffer),
+        };
         match (&mut this.scanner, result.is_ready()) {
             (Some(scanner), true) => {
                 if scanner.scan(&buffer.filled()[start..]) {
@@ -157,6 +192,7 @@ impl AsyncWrite for ClientStream {
             if start == 0 {
                 // The next poll of the connection reads, and so writes the batch.
                 context.waker().wake_by_ref();
+                self.batch.reserve(BATCH_CAPACITY);
             }
             slices.iter().for_each(|slice| self.batch.extend_from_slice(slice));
             return Poll::Ready(Ok(self.batch.len() - start));
@@ -171,7 +207,11 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.batch.is_empty() { self.poll_write_batch(context) } else { Poll::Ready(Ok(())) }
+        if self.batch.is_empty() {
+            ready!(self.poll_write_batch(context))?;
+        }
+        // hyper flushes in every poll of an HTTP/1 connection.
+        Poll::Ready(self.check_client_is_connected(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -28,6 +28,7 @@ use super::proxy_protocol::{self, ProxyHeader};
 use super::response::{ResponseBody, failure_text};
 use super::transport::Transport;
 use super::tunnel::Tunnel;
+use super::wake_filter::WakeFilter;
 use super::{ProxyState, request, tls};
 use crate::ingress::table::{Listener, Scheme};
 use crate::stdx::http2::InlineExecutor;
@@ -160,16 +161,24 @@ async fn open(
     Ok((Arc::new(client), transport, is_http2))
 }
 
+/// As `stop.cancelled()`, but cheap to poll.
+async fn cancelled(stop: &CancellationToken) {
+    let (mut cancelled, mut filter) = (pin!(stop.cancelled()), WakeFilter::default());
+    poll_fn(|context| filter.poll(context, |context| cancelled.as_mut().poll(context))).await;
+}
+
 async fn serve_http1(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
+        // `ClientStream` detects a client that leaves. hyper would allocate 8 KiB per request for that.
+        .half_close(true)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let result = tokio::select! {
         biased;
         result = &mut connection => result,
-        () = stop.cancelled() => {
+        () = cancelled(stop) => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
             let _ = timeout(DRAIN_TIMEOUT, &mut connection).await;
             return;
@@ -179,7 +188,8 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
     let (stream, tunnel) = (io.into_inner(), service.0.tunnel.lock().take());
     match (result, tunnel) {
         (Ok(()), Some(tunnel)) => {
-            stop.run_until_cancelled(tunnel.run(stream.transport, read_buf)).await;
+            let received = [&read_buf[..], stream.read_ahead.as_slice()].concat().into();
+            stop.run_until_cancelled(tunnel.run(stream.transport, received)).await;
         }
         _ if stream.has_head_timed_out() => {
             close(stream.transport, Some(Failure::ClientTimeout)).await
@@ -202,7 +212,7 @@ async fn serve_http2(stream: ClientStream, service: RequestService, stop: &Cance
         tokio::select! {
             biased;
             _ = connection.as_mut() => {}
-            () = stop.cancelled() => {
+            () = cancelled(stop) => {
                 connection.as_mut().graceful_shutdown();
                 let _ = timeout(DRAIN_TIMEOUT, connection).await;
             }

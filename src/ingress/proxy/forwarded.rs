@@ -89,33 +89,36 @@ impl<'a> Forwarded<'a> {
         }));
     }
 
-    /// Returns the names and values of the headers for a request with this Host header.
-    pub(super) fn headers<'b>(
-        &'b self,
-        host: Option<&'b HeaderValue>,
-    ) -> impl Iterator<Item = (&'static str, &'b [u8])> {
+    /// Visits the names and values of the headers for a request with this Host header. Once it is inlined,
+    /// the names are constants, which are copied without a call.
+    #[inline(always)]
+    pub(super) fn for_each_header(
+        &self,
+        host: Option<&HeaderValue>,
+        mut visit: impl FnMut(&'static str, &[u8]),
+    ) {
         let (peer, trusted) = (self.client.address_text.as_bytes(), self.trusted.as_deref());
         let scheme: &[u8] = if self.is_https { b"https" } else { b"http" };
         let host = trusted.and_then(|values| values.host.as_ref()).or(host);
         let port = trusted.and_then(|values| values.port.as_ref());
-        let headers = [
-            (FOR, trusted.map_or(peer, |values| values.chain.as_slice())),
-            (REAL_IP, trusted.map_or(peer, |values| values.address.as_bytes())),
-            (FORWARDED_HOST, host.map(HeaderValue::as_bytes).unwrap_or_default()),
-            (PORT, port.map_or(self.client.port_text.as_bytes(), HeaderValue::as_bytes)),
-            (PROTO, scheme),
-            (SCHEME, scheme),
-        ];
-        headers.into_iter().chain(self.request_id.as_ref().map(|id| (REQUEST_ID, id.as_slice())))
+        visit(FOR, trusted.map_or(peer, |values| values.chain.as_slice()));
+        visit(REAL_IP, trusted.map_or(peer, |values| values.address.as_bytes()));
+        visit(FORWARDED_HOST, host.map(HeaderValue::as_bytes).unwrap_or_default());
+        visit(PORT, port.map_or(self.client.port_text.as_bytes(), HeaderValue::as_bytes));
+        visit(PROTO, scheme);
+        visit(SCHEME, scheme);
+        if let Some(id) = &self.request_id {
+            visit(REQUEST_ID, id);
+        }
     }
 
     pub(super) fn insert_into(&self, headers: &mut HeaderMap) {
         let host = headers.get(HOST).cloned();
-        for (name, value) in self.headers(host.as_ref()) {
+        self.for_each_header(host.as_ref(), |name, value| {
             if let Ok(value) = HeaderValue::from_bytes(value) {
                 headers.insert(HeaderName::from_static(name), value);
             }
-        }
+        });
     }
 }
 

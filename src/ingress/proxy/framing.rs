@@ -193,6 +193,10 @@ impl RequestScanner {
         (self.is_ambiguous, self.body) = (true, Some(BodyFraming::UntilClose));
     }
 
+    pub(super) fn is_inside_body(&self) -> bool {
+        self.body.is_some()
+    }
+
     pub(super) fn is_inside_head(&self) -> bool {
         self.has_request_line || !self.partial_line.is_empty()
     }

@@ -67,6 +67,9 @@ pub(super) fn resolve_authority(
 /// Returns the host of an authority in lower case, without a port or trailing dot.
 pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure> {
     let authority = authority.to_str().map_err(|_| INVALID_HOST)?;
+    if is_normal_host_name(authority) {
+        return Ok(authority.into());
+    }
     let is_name_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let end = match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -84,6 +87,12 @@ pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure
     }
     let has_upper_case = host.bytes().any(|byte| byte.is_ascii_uppercase());
     Ok(if has_upper_case { host.to_ascii_lowercase().into() } else { host.into() })
+}
+
+/// Whether an authority is a name in lower case without a port or trailing dot, as most are.
+fn is_normal_host_name(authority: &str) -> bool {
+    let is_normal = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    authority.bytes().all(is_normal) && authority.bytes().last().is_some_and(|last| last != b'.')
 }
 
 /// Refuses every transfer coding but a single `chunked` without Content-Length.
@@ -106,6 +115,9 @@ pub(super) fn check_transfer_coding(
 /// Removes the hop-by-hop headers. Returns the protocol to which the client asks to switch.
 pub(super) fn remove_hop_by_hop(request: &mut Parts) -> Option<HeaderValue> {
     let headers = &mut request.headers;
+    if !headers.keys().any(|name| is_for_proxy(name) || name == COOKIE) {
+        return None;
+    }
     let (mut options, mut asks_for_upgrade) = (Vec::new(), false);
     for item in headers.get_all(CONNECTION).iter().flat_map(|value| list_items(value.as_bytes())) {
         asks_for_upgrade |= item.eq_ignore_ascii_case(b"upgrade");
@@ -119,14 +131,16 @@ pub(super) fn remove_hop_by_hop(request: &mut Parts) -> Option<HeaderValue> {
         .then(|| headers.get(UPGRADE).cloned())
         .flatten()
         .filter(|protocols| !list_items(protocols.as_bytes()).any(is_http));
-    // hyper answers Expect. CGI programs take Proxy for their HTTP_PROXY variable (CVE-2016-5385).
-    remove_where(headers, |name| {
-        is_hop_by_hop(name) || matches!(name.as_str(), "expect" | "proxy") || options.contains(name)
-    });
+    remove_where(headers, |name| is_for_proxy(name) || options.contains(name));
     if request.version == Version::HTTP_2 {
         join_cookies(headers);
     }
     upgrade
+}
+
+/// hyper answers Expect. CGI programs take Proxy for their HTTP_PROXY variable (CVE-2016-5385).
+fn is_for_proxy(name: &HeaderName) -> bool {
+    is_hop_by_hop(name) || matches!(name.as_str(), "expect" | "proxy")
 }
 
 fn starts_with_ignoring_case(text: &[u8], prefix: &[u8]) -> bool {

@@ -26,6 +26,7 @@ mod tests;
 mod tls;
 mod transport;
 mod tunnel;
+mod wake_filter;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -321,6 +321,7 @@ impl Upload {
 
 /// The length always comes from the body, so no header can make the backend misjudge the request's end.
 fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut Vec<u8>) {
+    #[inline(always)]
     fn encode_header(output: &mut Vec<u8>, name: &str, value: &[u8]) {
         output.extend_from_slice(name.as_bytes());
         output.extend_from_slice(b": ");
@@ -337,7 +338,9 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
     }
     output.extend_from_slice(b" HTTP/1.1\r\n");
     let mut expects_length = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
+    let mut host = None;
     for (name, value) in &head.headers {
+        host = host.or((name == HOST).then_some(value));
         if name == CONTENT_LENGTH {
             expects_length = true;
         } else {
@@ -345,9 +348,7 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
         }
     }
     if let Some(forwarded) = request.forwarded {
-        forwarded
-            .headers(head.headers.get(HOST))
-            .for_each(|(name, value)| encode_header(output, name, value));
+        forwarded.for_each_header(host, |name, value| encode_header(output, name, value));
     }
     if let Some(protocol) = &request.upgrade {
         encode_header(output, "connection", b"upgrade");

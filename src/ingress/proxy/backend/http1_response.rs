@@ -3,7 +3,9 @@
 use std::mem::MaybeUninit;
 
 use bytes::{Buf, Bytes};
-use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, DATE, SERVER, TRANSFER_ENCODING, UPGRADE,
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 
 use super::BackendRequest;
@@ -75,6 +77,18 @@ pub(super) fn parse_head(
     }
 }
 
+/// Recognizes the usual spelling of the names that most responses have, which is faster than parsing them.
+fn header_name(name: &str) -> Option<HeaderName> {
+    match name {
+        "Connection" => Some(CONNECTION),
+        "Content-Length" => Some(CONTENT_LENGTH),
+        "Content-Type" => Some(CONTENT_TYPE),
+        "Date" => Some(DATE),
+        "Server" => Some(SERVER),
+        _ => HeaderName::from_bytes(name.as_bytes()).ok(),
+    }
+}
+
 /// Replaces `headers` with the end-to-end `fields`, whose values stay in `input`. `None` if one is invalid.
 fn copy_headers(
     input: &Bytes,
@@ -85,7 +99,7 @@ fn copy_headers(
     let (mut found, mut options) = (ConnectionHeaders::default(), Vec::new());
     headers.clear();
     for field in fields {
-        let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+        let name = header_name(field.name)?;
         if name == CONTENT_LENGTH {
             let length = parse_length(field.value)?;
             match found.length.replace(length) {

@@ -303,3 +303,40 @@ async fn subrequests_reuse_their_connection() {
     };
     tokio::join!(send_two, answer_two);
 }
+
+#[tokio::test]
+async fn a_client_that_leaves_ends_its_request_to_the_backend() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    for request in [GET, POST] {
+        let client = fixture.send(request).await;
+        let mut backend = server.accept().await;
+        backend.read_message().await;
+        drop(client);
+        assert_eq!(backend.read_rest().await, "");
+    }
+    let mut client = fixture.send(GET).await;
+    let mut backend = server.accept().await;
+    backend.answer("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nstart").await;
+    client.read_until("start").await;
+    drop(client);
+    assert_eq!(backend.read_rest().await, "");
+}
+
+#[tokio::test]
+async fn bytes_that_arrive_while_a_request_waits_are_kept() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = fixture.send(GET).await;
+    let mut backend = server.accept().await;
+    backend.read_message().await;
+    client
+        .send("GET /ws HTTP/1.1\r\nHost: web\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
+        .await;
+    backend.send(OK).await;
+    assert_eq!(client.read_status().await, 200);
+    assert!(backend.read_message().await.starts_with("GET /ws HTTP/1.1\r\n"));
+    client.send("early.").await;
+    backend.send("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n").await;
+    assert_eq!(backend.read_until(".").await, "early.");
+}
