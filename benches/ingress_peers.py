@@ -1,6 +1,7 @@
 """Configures the backend and the proxies that ingress.py compares with, and returns their commands.
 
 Each proxy is one process, keeps its backend connections, sends forwarded headers and logs nothing.
+nginx and HAProxy also give each request an ID unless it has one, as clusterd and ingress-nginx do.
 """
 
 import json
@@ -84,6 +85,8 @@ def nginx(setup: Setup, http_port: int, https_port: int) -> list[str]:
 upstream blue {{
   server {setup.address}:{BACKENDS["blue"]}; keepalive 320; keepalive_requests 1000000000;
 }}
+map $http_x_request_id $req_id {{ default $http_x_request_id; "" $request_id; }}
+proxy_set_header X-Request-ID $req_id;
 proxy_http_version 1.1; proxy_buffering off;
 proxy_set_header Connection ""; proxy_set_header Host $http_host;
 proxy_set_header X-Real-IP $remote_addr; proxy_set_header X-Forwarded-For $remote_addr;
@@ -120,6 +123,7 @@ frontend sites
   http-request set-header X-Forwarded-Port %[dst_port]
   http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
   http-request set-header X-Forwarded-Scheme %[ssl_fc,iif(https,http)]
+  http-request set-header X-Request-ID %[uuid] unless {{ req.hdr(x-request-id) -m found }}
   use_backend %[req.hdr(host),lower,map_str({hosts})]
 backend blue
   server blue {setup.address}:{BACKENDS["blue"]}
