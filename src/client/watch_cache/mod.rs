@@ -17,6 +17,7 @@ mod journal;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
+use tokio::sync::Notify;
 
 use self::encryption::{Cipher, KEY_FILE};
 use self::journal::Journal;
@@ -67,8 +69,17 @@ struct CacheDir {
     files: Mutex<HashMap<String, FileUsage>>,
     /// The time at which any watch last received an event.
     last_event: Mutex<Option<Instant>>,
-    /// A lock that lets only one watcher at a time retry an unavailable API server.
-    retry_lock: tokio::sync::Mutex<()>,
+    retries: WatchRetries,
+}
+
+/// The retry state that all watchers of an unavailable API server share.
+#[derive(Default)]
+struct WatchRetries {
+    /// Held for one delay and one attempt. It is fair, so a resource that keeps failing blocks no other.
+    turn: tokio::sync::Mutex<()>,
+    /// The number of turns since a watch was last established.
+    failures: AtomicU32,
+    watch_established: Notify,
 }
 
 struct FileUsage {
@@ -87,7 +98,7 @@ impl CachingClient {
             opened: Instant::now(),
             files: Mutex::default(),
             last_event: Mutex::default(),
-            retry_lock: tokio::sync::Mutex::default(),
+            retries: WatchRetries::default(),
         });
         let cleanup_cache = cache.clone();
         tasks.spawn("watch cache cleanup", RESTART, move |stop| {
@@ -108,23 +119,37 @@ impl CachingClient {
         Ok(Self { inner, cache })
     }
 
-    /// Retries a watch until the server is available. Only one watcher retries while the others wait for
-    /// the lock, which avoids load and log noise, and all proceed as soon as it succeeds.
+    /// Requests a watch from the server. Success ends the backoff of all other watchers.
+    async fn request_watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
+        let watch = self.inner.watch(target, options).await?;
+        self.cache.retries.failures.store(0, Ordering::Relaxed);
+        self.cache.retries.watch_established.notify_waiters();
+        Ok(watch)
+    }
+
+    /// Retries a watch until the server is available. Watchers take turns, which avoids load and log
+    /// noise, and all proceed as soon as any watch is established.
     async fn wait_for_server(
         &self,
         target: &Target,
         options: &ListOptions,
         status: &Status,
     ) -> Result<Watch> {
-        let _guard = self.cache.retry_lock.lock().await;
         tracing::debug!(resource = %target.gvr, error = %status, "waiting for an API server");
-        let mut failures = 0;
+        let retries = &self.cache.retries;
         loop {
-            match self.inner.watch(target, options).await {
-                Err(status) if is_retryable(&status) => {
-                    failures += 1;
-                    tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
-                }
+            let next_turn = async {
+                let turn = retries.turn.lock().await;
+                let failures = retries.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+                tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
+                turn
+            };
+            let _turn = tokio::select! {
+                turn = next_turn => Some(turn),
+                () = retries.watch_established.notified() => None,
+            };
+            match self.request_watch(target, options).await {
+                Err(status) if is_retryable(&status) => {}
                 other => return other,
             }
         }
@@ -337,7 +362,7 @@ impl Client for CachingClient {
         }
         let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
-        let request = self.inner.watch(target, options);
+        let request = self.request_watch(target, options);
         let response = match is_new && path.exists() {
             true => match tokio::time::timeout(WATCH_START_TIMEOUT, request).await {
                 Ok(response) => response,

@@ -69,6 +69,27 @@ async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
     tasks.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_established_watch_ends_the_backoff_of_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = FakeServer::new(SystemClock::shared());
+    let (network, tasks) = (FlakyClient::new(server.client()), Tasks::new());
+    let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
+    create_config_map(&server.client(), "one").await;
+    let target = Target::all(&config_maps_gvr(), "default");
+    let options =
+        ListOptions { resource_version: server.revision().to_string(), ..ListOptions::default() };
+    network.set_offline(true);
+    let resume = || client.watch(&target, &options);
+    let mut resumed = std::pin::pin!(futures::future::try_join(resume(), resume()));
+    assert!(tokio::time::timeout(Duration::from_secs(15), &mut resumed).await.is_err());
+    network.set_offline(false);
+    let _established = start_watch(&client).await;
+    // In simulated time, the next retry is still at least 7 s away.
+    assert!(matches!(tokio::time::timeout(Duration::from_secs(1), resumed).await, Ok(Ok(_))));
+    tasks.shutdown().await;
+}
+
 #[tokio::test]
 async fn only_cached_tokens_are_served_offline() {
     let dir = tempfile::tempdir().unwrap();
@@ -187,7 +208,7 @@ fn cleanup_keeps_locked_files() {
         opened: Instant::now().checked_sub(2 * UNUSED_AGE_MAX).unwrap(),
         files: Mutex::default(),
         last_event: Mutex::default(),
-        retry_lock: tokio::sync::Mutex::default(),
+        retries: WatchRetries::default(),
     });
     let _lock = cache.try_lock("watch-a").unwrap();
     for name in ["watch-a", "watch-a.new", "watch-b", "watch-b.new", KEY_FILE] {
