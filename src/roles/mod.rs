@@ -138,8 +138,9 @@ fn start_logging(format: LogFormat, verbose: u8) {
         1 => "debug",
         _ => "trace",
     };
+    // rustls warns about handshakes that any client can send, such as one with an IP address as SNI.
     let filter = EnvFilter::try_from_env("CLUSTERD_LOG_FILTER")
-        .unwrap_or_else(|_| EnvFilter::new(format!("warn,clusterd={level}")));
+        .unwrap_or_else(|_| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
         LogFormat::Text if std::io::stderr().is_terminal() => logs.init(),
