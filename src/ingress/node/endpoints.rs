@@ -140,7 +140,7 @@ impl EndpointResolver {
                 () = tokio::time::sleep(RESOLVE_INTERVAL), if has_names => {}
             }
             let users = self.services_by_external_name(&router);
-            self.external_names.lock().retain(|name, _| users.contains_key(name));
+            self.keep_only_used_names(&users);
             let lookups = futures::stream::iter(users).map(|(name, services)| {
                 let resolver = self.clone();
                 async move { (resolver.resolve(&name).await, name, services) }
@@ -152,6 +152,19 @@ impl EndpointResolver {
                 self.external_names.lock().insert(name, addresses);
                 services.iter().for_each(|service| router.references().update_endpoints(service));
             }
+        }
+    }
+
+    fn keep_only_used_names(&self, users: &BTreeMap<String, Vec<ObjectName>>) {
+        let mut names = self.external_names.lock();
+        let count = names.len();
+        names.retain(|name, _| users.contains_key(name));
+        if names.len() < count {
+            // A backend may have started to use a removed name since `users` was collected.
+            self.name_added.notify_one();
+        }
+        for name in users.keys() {
+            names.entry(name.clone()).or_default();
         }
     }
 
