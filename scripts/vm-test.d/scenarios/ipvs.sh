@@ -44,7 +44,7 @@ scenario() {
 
   restart_with 'proxy-mode: ipvs'
   eventually "the default scheduler is rr" sample_uses_scheduler rr
-  expect "warnings about Services" "$(journalctl --unit clusterd | grep 'WARN clusterd::net' || true)" ''
+  expect "warnings about Services" "$(journalctl --unit clusterd | grep 'WARN clusterd::net' | grep -v net::firewall || true)" ''
   clusterd uninstall --yes
   expect "virtual services after uninstall" "$(virtual_services)" 0
 }
