@@ -26,6 +26,9 @@
 //! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |
 //! | L5 | [`net`] | pod network, routes between nodes, Service proxy, network policy, DNS |
 //! | L5 | `ingress` | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
+//! | L5 | `monitoring` | scraping, sample storage, PromQL, rules and alerts, remote write |
+//! | L5 | `logging` | log collection, index, search and export |
+//! | L5 | `dashboard` | the web dashboard: embedded files and sessions |
 //! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
 //! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
 //! | L5 | `ctl` | the command-line client |
@@ -133,9 +136,12 @@ pub mod client;
 pub mod config;
 pub mod controllers;
 mod ctl;
+mod dashboard;
 pub mod etcd;
 mod ingress;
+mod logging;
 mod membership;
+mod monitoring;
 pub mod net;
 pub mod object;
 pub mod reconcile;

@@ -1,15 +1,19 @@
 //! The one integration binary (each more would link RocksDB again).
 
 mod acme;
+mod alerts;
 mod api;
 mod api_layers;
+mod autoscaling;
 mod certificate;
 mod chaos;
 mod cluster;
 mod controllers;
 mod custom;
+mod dashboard;
 mod e2e;
 mod etcd;
+mod export;
 mod extensions;
 mod gateway;
 mod host;
@@ -22,7 +26,10 @@ mod input;
 mod install;
 mod ipvs;
 mod join;
+mod logging;
 mod masters;
+mod metrics;
+mod monitoring;
 mod net;
 mod network_policy;
 mod node;
@@ -35,6 +42,7 @@ mod runtime;
 mod scenario;
 mod schema_gen;
 mod schema_upstream;
+mod scrape;
 mod scripts;
 mod snapshot;
 mod store;

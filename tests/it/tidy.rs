@@ -13,7 +13,19 @@ const LAYERS: &[&[&str]] = &[
     &["store", "client"],
     &["api", "etcd"],
     &["reconcile"],
-    &["controllers", "scheduler", "runtime", "net", "ingress", "ctl", "membership", "backup"],
+    &[
+        "controllers",
+        "scheduler",
+        "runtime",
+        "net",
+        "ingress",
+        "monitoring",
+        "logging",
+        "dashboard",
+        "ctl",
+        "membership",
+        "backup",
+    ],
     &["config", "roles", "main", "lib"],
 ];
 
@@ -27,6 +39,7 @@ const API_USERS: &[&str] = &["api", "membership", "backup", "config", "roles"];
 const OWNED: &[(&str, &[&str], &str)] = &[
     ("bollard", &["runtime/engine/docker"], "the Engine trait"),
     ("rocksdb::", &["store/disk"], "store::disk"),
+    ("tantivy::", &["logging/index/"], "logging::index"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
     ("warp::", &["api/server/", "api/server_info.rs", "runtime/server/mod.rs"], "the route table"),

@@ -1,0 +1,1 @@
+//! The logging flags, which servers and agents share.

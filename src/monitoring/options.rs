@@ -1,0 +1,1 @@
+//! The monitoring flags, which servers and agents share.

@@ -1,0 +1,1 @@
+//! The series of kube-state-metrics.
