@@ -91,3 +91,14 @@ need_docker() {
   as_root tail -5 /tmp/dockerd.log >&2 || true
   fail "Docker does not answer"
 }
+
+# need_unpacked COMMAND PACKAGE: puts a server's programs on PATH. Installing the package would also start
+# its service on this machine.
+need_unpacked() {
+  local home=$CACHE/$2
+  PATH=$PATH:$home/usr/bin
+  command -v "$1" >/dev/null && return
+  step "Unpacking $2"
+  mkdir -p "$home"
+  as_root apt-get update -qq && (cd "$home" && apt-get download -qq "$2" && dpkg-deb -x ./*.deb .)
+}
