@@ -1,0 +1,59 @@
+// The types of API objects. Objects from the server always have a kind, a name and a UID.
+import type * as apps from "kubernetes-types/apps/v1";
+import type * as autoscaling from "kubernetes-types/autoscaling/v2";
+import type * as batch from "kubernetes-types/batch/v1";
+import type * as core from "kubernetes-types/core/v1";
+import type * as discovery from "kubernetes-types/discovery/v1";
+import type { ObjectMeta } from "kubernetes-types/meta/v1";
+import type * as networking from "kubernetes-types/networking/v1";
+
+export type { Container, ContainerStatus, PodSpec } from "kubernetes-types/core/v1";
+export type { PodTemplateSpec } from "kubernetes-types/core/v1";
+export type { LabelSelector, OwnerReference } from "kubernetes-types/meta/v1";
+
+export interface KubeObject {
+  apiVersion: string;
+  kind: string;
+  metadata: ObjectMeta & { name: string; uid: string };
+}
+
+type Stored<T> = Omit<T, keyof KubeObject> & KubeObject;
+
+export type Pod = Stored<core.Pod>;
+export type Node = Stored<core.Node>;
+export type Namespace = Stored<core.Namespace>;
+export type Event = Stored<core.Event>;
+export type Service = Stored<core.Service>;
+export type ConfigMap = Stored<core.ConfigMap>;
+export type PersistentVolumeClaim = Stored<core.PersistentVolumeClaim>;
+export type EndpointSlice = Stored<discovery.EndpointSlice>;
+export type Ingress = Stored<networking.Ingress>;
+export type Deployment = Stored<apps.Deployment>;
+export type ReplicaSet = Stored<apps.ReplicaSet>;
+export type StatefulSet = Stored<apps.StatefulSet>;
+export type DaemonSet = Stored<apps.DaemonSet>;
+export type Job = Stored<batch.Job>;
+export type CronJob = Stored<batch.CronJob>;
+export type HorizontalPodAutoscaler = Stored<autoscaling.HorizontalPodAutoscaler>;
+
+export interface ControllerRevision extends KubeObject {
+  revision: number;
+  data?: { spec?: { template?: core.PodTemplateSpec } };
+}
+
+export interface Condition {
+  type: string;
+  status: string;
+  reason?: string;
+  message?: string;
+  lastTransitionTime?: string;
+}
+
+export function isRecord(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/** Returns the value at `path` in an object of unknown shape. */
+export function fieldAt(object: unknown, ...path: string[]): unknown {
+  return path.reduce((value, key) => (isRecord(value) ? value[key] : undefined), object);
+}

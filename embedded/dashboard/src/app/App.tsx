@@ -1,0 +1,163 @@
+// Shows the login page or the signed-in application, and selects the page for the URL.
+import "./app.css";
+import { FileQuestion } from "lucide-react";
+import { Component, type ReactNode, useEffect } from "react";
+import { type ApiError, sessionToken, toApiError } from "@/api/client";
+import { can, useAsync } from "@/api/hooks";
+import { NAMESPACES, PODS, discover, findResource, servedResources } from "@/api/resources";
+import { fetchUserName, signInWithCode, takeLoginCode } from "@/api/session";
+import { closeCollections } from "@/api/watch";
+import { defineMessages, language, locale } from "@/i18n";
+import { CreatePage } from "@/objects/editor/CreatePage";
+import { KindsPage } from "@/objects/KindsPage";
+import { ListPage } from "@/objects/ListPage";
+import { ObjectPage } from "@/objects/ObjectPage";
+import { Link, setParams, usePath } from "@/router";
+import { Store, useStore } from "@/store";
+import { theme } from "@/theme";
+import { Async, Empty, Notice, Page, Spinner, Toasts, toast } from "@/ui";
+import { Login } from "./Login";
+import { lastNamespace } from "./NamespaceSelect";
+import { PAGES } from "./navigation";
+import { Shell } from "./Shell";
+
+const DISCOVERY_MS = 60_000;
+const m = defineMessages({
+  notFound: ["Page not found", "页面不存在"],
+  notFoundHint: ["This cluster has no such page or kind.", "此集群没有该页面或资源类型。"],
+  allKinds: ["Show all kinds", "查看所有类型"],
+  crashed: ["This page could not be displayed", "无法显示此页面"],
+});
+
+const loginLink = new Store<{ pending?: boolean; error?: ApiError }>({});
+
+function redeemLoginLink(): void {
+  const code = takeLoginCode();
+  if (!code) return;
+  loginLink.set({ pending: true });
+  signInWithCode(code).then(
+    () => loginLink.set({}),
+    (thrown) => {
+      const error = toApiError(thrown);
+      if (sessionToken.get()) toast(error.message, "warn");
+      loginLink.set(sessionToken.get() ? {} : { error });
+    },
+  );
+}
+
+redeemLoginLink();
+addEventListener("hashchange", redeemLoginLink);
+sessionToken.subscribe(() => {
+  closeCollections();
+  if (loginLink.get().error) loginLink.set({});
+});
+
+export function App() {
+  const token = useStore(sessionToken);
+  const link = useStore(loginLink);
+  useStore(language);
+  useEffect(() => {
+    document.documentElement.lang = locale();
+  });
+  return (
+    <>
+      {link.pending ? (
+        <Spinner />
+      ) : token ? (
+        <SignedIn key={token} />
+      ) : (
+        <Login linkError={link.error} />
+      )}
+      <Toasts />
+    </>
+  );
+}
+
+/** Returns the user's name. A user without cluster-wide access starts in a single namespace. */
+async function start(signal: AbortSignal): Promise<string> {
+  const [user, ...rights] = await Promise.all([
+    fetchUserName(signal),
+    can("list", PODS, {}, signal),
+    can("list", NAMESPACES, {}, signal),
+    discover(signal),
+  ]);
+  if (!rights.includes(true) && !new URLSearchParams(location.search).has("namespace")) {
+    const own = /^system:serviceaccount:([^:]+):/.exec(user)?.[1];
+    setParams({ namespace: own ?? (lastNamespace.get() || "default") });
+  }
+  return user;
+}
+
+function SignedIn() {
+  const user = useAsync(start, []);
+  const path = usePath();
+  const appearance = `${useStore(theme)} ${locale()}`;
+  const { error, reload } = user;
+  useEffect(() => {
+    const refresh = () => document.hidden || discover().catch(() => undefined);
+    const timer = error
+      ? setInterval(reload, 3000)
+      : setInterval(() => void refresh(), DISCOVERY_MS);
+    return () => clearInterval(timer);
+  }, [error, reload]);
+  if (user.data === undefined) {
+    return (
+      <div className="page">
+        <Async state={user}>{() => null}</Async>
+      </div>
+    );
+  }
+  return (
+    <Shell user={user.data}>
+      <ErrorBoundary key={`${path} ${appearance}`}>
+        <Route path={path} />
+      </ErrorBoundary>
+    </Shell>
+  );
+}
+
+function Route({ path }: { path: string }) {
+  useStore(servedResources);
+  const Fixed = PAGES.find((page) => page.path === path)?.component;
+  if (Fixed) return <Fixed />;
+  if (path === "/create") return <CreatePage />;
+  if (path === "/resources") return <KindsPage />;
+  const [root, id = "", ...rest] = path.slice(1).split("/").map(decodeURIComponent);
+  const resource = root === "resources" ? findResource(id) : undefined;
+  if (resource && rest.length === 0) return <ListPage resource={resource} />;
+  if (resource && rest.length === (resource.namespaced ? 2 : 1)) {
+    return <ObjectPage resource={resource} namespace={rest.at(-2)} name={rest.at(-1) ?? ""} />;
+  }
+  return <NotFound />;
+}
+
+function NotFound() {
+  // The kind may be newer than the last discovery.
+  const { loading } = useAsync(discover, []);
+  if (loading) return <Spinner />;
+  return (
+    <Page title={m.notFound}>
+      <Empty title={m.notFoundHint} icon={FileQuestion}>
+        <Link to="/resources">{m.allKinds}</Link>
+      </Empty>
+    </Page>
+  );
+}
+
+/** Keeps the navigation usable when a page throws, for example on an object of unexpected shape. */
+class ErrorBoundary extends Component<{ children: ReactNode }, { error?: string }> {
+  override state: { error?: string } = {};
+
+  static getDerivedStateFromError(error: unknown) {
+    return { error: String(error) };
+  }
+
+  override render() {
+    if (this.state.error === undefined) return this.props.children;
+    return (
+      <Page title={m.crashed}>
+        <Notice tone="error">{this.state.error}</Notice>
+      </Page>
+    );
+  }
+}

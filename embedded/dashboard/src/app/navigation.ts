@@ -1,0 +1,62 @@
+// The entries of the sidebar.
+import {
+  Bell,
+  ChartLine,
+  Crosshair,
+  Database,
+  LayoutDashboard,
+  type LucideIcon,
+  Network,
+  TextSearch,
+} from "lucide-react";
+import type { ComponentType } from "react";
+import { defineMessages } from "@/i18n";
+import * as pages from "@/pages";
+
+export const names = defineMessages({
+  overview: ["Overview", "概览"],
+  map: ["Map", "拓扑图"],
+  logs: ["Logs", "日志"],
+  metrics: ["Metrics", "指标"],
+  alerts: ["Alerts", "告警"],
+  targets: ["Targets", "采集目标"],
+  masters: ["Masters", "主节点"],
+  workloads: ["Workloads", "工作负载"],
+  network: ["Network", "网络"],
+  configuration: ["Config and storage", "配置与存储"],
+  cluster: ["Cluster", "集群"],
+  allKinds: ["All kinds", "所有类型"],
+});
+
+type Name = keyof typeof names;
+
+export const PAGES: { path: string; name: Name; icon: LucideIcon; component: ComponentType }[] = [
+  { path: "/", name: "overview", icon: LayoutDashboard, component: pages.OverviewPage },
+  { path: "/map", name: "map", icon: Network, component: pages.MapPage },
+  { path: "/logs", name: "logs", icon: TextSearch, component: pages.LogSearchPage },
+  { path: "/metrics", name: "metrics", icon: ChartLine, component: pages.MetricsPage },
+  { path: "/alerts", name: "alerts", icon: Bell, component: pages.AlertsPage },
+  { path: "/targets", name: "targets", icon: Crosshair, component: pages.TargetsPage },
+  { path: "/masters", name: "masters", icon: Database, component: pages.MastersPage },
+];
+
+/** Resources by section. Those that the server does not have are not shown. */
+export const SECTIONS: { name: Name; resources: string[] }[] = [
+  {
+    name: "workloads",
+    resources: [
+      "pods",
+      "deployments.apps",
+      "statefulsets.apps",
+      "daemonsets.apps",
+      "jobs.batch",
+      "cronjobs.batch",
+    ],
+  },
+  {
+    name: "network",
+    resources: ["services", "ingresses.networking.k8s.io", "httproutes.gateway.networking.k8s.io"],
+  },
+  { name: "configuration", resources: ["configmaps", "secrets", "persistentvolumeclaims"] },
+  { name: "cluster", resources: ["nodes", "namespaces", "events"] },
+];

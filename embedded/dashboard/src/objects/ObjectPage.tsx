@@ -1,0 +1,137 @@
+// The live details of one object of any kind.
+import { SearchX } from "lucide-react";
+import { type ReactElement, type ReactNode, useMemo } from "react";
+import { useList, useObject, useTable } from "@/api/hooks";
+import { NAMESPACES, NODES, PODS, SERVICES, type ServedResource, isOneOf } from "@/api/resources";
+import type { KubeObject, Pod } from "@/api/types";
+import { defineMessages } from "@/i18n";
+import { PodLogs, Problems, UsageCharts } from "@/pages";
+import { Link, listPath, navigate, objectPath, useParam } from "@/router";
+import { Async, Badge, Empty, Page, Tabs } from "@/ui";
+import { Actions } from "./actions/Actions";
+import { RevisionsTab } from "./actions/revisions";
+import { refTo, rowStatus } from "./cells";
+import { YamlTab } from "./editor/YamlTab";
+import { ObjectEvents } from "./Events";
+import { kindTitle } from "./names";
+import { Summary } from "./summary/Summary";
+import { TerminalTab } from "./Terminal";
+import { ROLLING, WORKLOADS, podSelection } from "./workloads";
+
+const m = defineMessages({
+  summary: ["Summary", "摘要"],
+  logs: ["Logs", "日志"],
+  terminal: ["Terminal", "终端"],
+  usage: ["Usage", "用量"],
+  revisions: ["Revisions", "修订版本"],
+  events: ["Events", "事件"],
+  yaml: ["YAML", "YAML"],
+  terminating: ["Terminating", "正在终止"],
+  missing: [(kind: string) => `This ${kind} does not exist`, (kind: string) => `此 ${kind} 不存在`],
+  missingHint: ["It may have been deleted.", "它可能已被删除。"],
+  searchLogs: ["Search its logs", "搜索它的日志"],
+});
+
+interface Props {
+  resource: ServedResource;
+  namespace: string | undefined;
+  name: string;
+}
+
+export function ObjectPage({ resource, namespace, name }: Props) {
+  const state = useObject(resource, namespace, name);
+  const [tab] = useParam("tab");
+  const row = useTable(resource, { namespace, name }).data?.[0];
+  const object = state.data;
+  const isDeleting = object?.metadata.deletionTimestamp;
+  const status = isDeleting
+    ? ({ text: m.terminating, tone: "warn" } as const)
+    : row && rowStatus(row);
+  const logQuery = new URLSearchParams({ namespace: namespace ?? "", q: `pod:${name}` });
+  return (
+    <Page
+      title={name}
+      fill={["logs", "terminal", "yaml"].includes(tab)}
+      status={status && <Badge tone={status.tone}>{status.text}</Badge>}
+      subtitle={
+        <>
+          <Link to={listPath(resource)}>{kindTitle(resource)}</Link>
+          {namespace && ` / ${namespace}`}
+        </>
+      }
+      actions={object && <Actions resource={resource} object={object} />}
+    >
+      <Async state={state}>
+        {(found) =>
+          found ? (
+            <Details
+              resource={resource}
+              object={found}
+              summary={<Summary resource={resource} object={found} row={row} />}
+            />
+          ) : (
+            <Empty title={m.missing(resource.kind)} icon={SearchX}>
+              {m.missingHint}{" "}
+              {isOneOf(resource, PODS) && (
+                <Link to={`/logs?${logQuery.toString()}`}>{m.searchLogs}</Link>
+              )}
+            </Empty>
+          )
+        }
+      </Async>
+    </Page>
+  );
+}
+
+function Details({
+  resource,
+  object,
+  summary,
+}: {
+  resource: ServedResource;
+  object: KubeObject;
+  summary: ReactNode;
+}) {
+  const [requested] = useParam("tab");
+  const selection = podSelection(resource, object);
+  const selected = useList(selection && PODS, selection);
+  const isPod = isOneOf(resource, PODS);
+  const pods = useMemo(
+    () => (isPod ? [object as Pod] : (selected.data ?? [])),
+    [isPod, object, selected.data],
+  );
+  const runsPods = isPod || selection !== undefined;
+  const withPods = (content: ReactElement) =>
+    selection ? <Async state={selected}>{() => content}</Async> : content;
+  // A tab that does not apply to the kind is false.
+  const contents = {
+    summary,
+    logs: runsPods && withPods(<PodLogs pods={pods} />),
+    terminal: runsPods && !isOneOf(resource, SERVICES) && withPods(<TerminalTab pods={pods} />),
+    usage: isOneOf(resource, PODS, NODES, NAMESPACES, ...WORKLOADS) && (
+      <UsageCharts object={object} />
+    ),
+    revisions: isOneOf(resource, ...ROLLING) && (
+      <RevisionsTab resource={resource} object={object} />
+    ),
+    events: <ObjectEvents object={object} pods={pods} />,
+    yaml: <YamlTab resource={resource} object={object} />,
+  };
+  const tabs = (Object.keys(contents) as (keyof typeof contents)[]).filter(
+    (name) => contents[name],
+  );
+  const tab = tabs.find((name) => name === requested) ?? "summary";
+  return (
+    <>
+      <Tabs
+        value={tab}
+        onChange={(name) =>
+          navigate(objectPath(refTo(object), name === "summary" ? undefined : name))
+        }
+        tabs={tabs.map((value) => ({ value, label: m[value] }))}
+      />
+      {tab === "summary" && !selected.loading && <Problems object={object} pods={pods} />}
+      {contents[tab]}
+    </>
+  );
+}

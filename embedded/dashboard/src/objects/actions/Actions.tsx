@@ -1,0 +1,220 @@
+// The actions on an object. Only those that the user may perform are offered.
+import {
+  Ban,
+  CirclePlay,
+  DoorOpen,
+  type LucideIcon,
+  RotateCw,
+  Scaling,
+  Trash2,
+  Undo2,
+} from "lucide-react";
+import { type ComponentType, useState } from "react";
+import { request, requestJson } from "@/api/client";
+import { useAsync, useCan, useList } from "@/api/hooks";
+import {
+  HPAS,
+  NAMESPACES,
+  NODES,
+  PODS,
+  type ServedResource,
+  isOneOf,
+  objectUrl,
+} from "@/api/resources";
+import { type KubeObject, fieldAt } from "@/api/types";
+import { defineMessages } from "@/i18n";
+import { listPath, navigate, setUnsavedChanges } from "@/router";
+import { Async, Button, Checkbox, Notice } from "@/ui";
+import { ROLLING } from "../workloads";
+import { type ActionProps, Confirm, patchObject } from "./Confirm";
+import { DrainDialog } from "./Drain";
+import { PausedNotice, RollBackDialog, isPaused } from "./revisions";
+
+const m = defineMessages({
+  scale: ["Scale", "扩缩容"],
+  restart: ["Restart", "重启"],
+  rollBack: ["Roll back", "回滚"],
+  cordon: ["Cordon", "停止调度"],
+  uncordon: ["Uncordon", "恢复调度"],
+  drain: ["Drain", "排空"],
+  delete: ["Delete", "删除"],
+  replicas: ["Replicas", "副本数"],
+  scaled: [(n: string) => `scaled to ${n}`, (n: string) => `副本数已设为 ${n}`],
+  autoscaled: [
+    (name: string) => `The HorizontalPodAutoscaler ${name} will change this number again.`,
+    (name: string) => `HorizontalPodAutoscaler ${name} 会再次调整此数量。`,
+  ],
+  restartHint: [
+    "The pods are replaced according to the update strategy.",
+    "将按照更新策略替换所有 Pod。",
+  ],
+  restarted: ["restart requested", "已请求重启"],
+  cordonHint: [
+    "No new pods are scheduled on this node. Its pods keep running.",
+    "新的 Pod 不会调度到此节点，已有的 Pod 继续运行。",
+  ],
+  uncordonHint: [
+    "New pods can be scheduled on this node again.",
+    "新的 Pod 可以再次调度到此节点。",
+  ],
+  cordoned: ["cordoned", "已停止调度"],
+  uncordoned: ["uncordoned", "已恢复调度"],
+  deleteHint: [
+    "The object and those that it owns are deleted. This cannot be undone.",
+    "将删除此对象及其拥有的对象。此操作无法撤销。",
+  ],
+  deleteContents: [
+    "Everything in it is deleted too. Type its name to confirm:",
+    "其中的所有内容也会被删除。请输入名称以确认：",
+  ],
+  force: ["Do not wait for the containers to stop", "不等待容器停止"],
+  deleted: ["deletion requested", "已请求删除"],
+});
+
+function ScaleDialog(props: ActionProps) {
+  const { resource, object } = props;
+  const { name, namespace } = object.metadata;
+  const url = objectUrl(resource, object, "scale");
+  const scale = useAsync(
+    (signal) => requestJson<{ spec?: { replicas?: number } }>(url, { signal }),
+    [url],
+  );
+  const [typed, setTyped] = useState<string>();
+  const replicas = typed ?? String(scale.data?.spec?.replicas ?? 0);
+  const autoscaler = useList(HPAS, { namespace }).data?.find(
+    ({ spec }) => spec?.scaleTargetRef.kind === object.kind && spec.scaleTargetRef.name === name,
+  );
+  const run = () => patchObject(props, { spec: { replicas: Number(replicas) } }, "merge", "scale");
+  return (
+    <Confirm {...props} label={m.scale} done={m.scaled(replicas)} disabled={!scale.data} run={run}>
+      <Async state={scale}>
+        {() => (
+          <label className="field">
+            {m.replicas}
+            <input
+              className="input"
+              type="number"
+              min={0}
+              required
+              autoFocus
+              value={replicas}
+              onFocus={(event) => event.target.select()}
+              onChange={(event) => setTyped(event.target.value)}
+            />
+          </label>
+        )}
+      </Async>
+      {autoscaler && <Notice tone="warn">{m.autoscaled(autoscaler.metadata.name)}</Notice>}
+    </Confirm>
+  );
+}
+
+function RestartDialog(props: ActionProps) {
+  const run = () => {
+    const annotations = { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() };
+    return patchObject(props, { spec: { template: { metadata: { annotations } } } });
+  };
+  return (
+    <Confirm
+      {...props}
+      label={m.restart}
+      done={m.restarted}
+      disabled={isPaused(props.object)}
+      run={run}
+    >
+      <p>{m.restartHint}</p>
+      <PausedNotice object={props.object} />
+    </Confirm>
+  );
+}
+
+function CordonDialog(props: ActionProps) {
+  const run = () => patchObject(props, { spec: { unschedulable: true } });
+  return (
+    <Confirm {...props} label={m.cordon} done={m.cordoned} run={run}>
+      <p>{m.cordonHint}</p>
+    </Confirm>
+  );
+}
+
+function UncordonDialog(props: ActionProps) {
+  const run = () => patchObject(props, { spec: { unschedulable: null } });
+  return (
+    <Confirm {...props} label={m.uncordon} done={m.uncordoned} run={run}>
+      <p>{m.uncordonHint}</p>
+    </Confirm>
+  );
+}
+
+function DeleteDialog(props: ActionProps) {
+  const { resource, object } = props;
+  // The object may be replaced while the dialog is open.
+  const [uid] = useState(object.metadata.uid);
+  const [force, setForce] = useState(false);
+  const [typed, setTyped] = useState("");
+  const hasContents =
+    isOneOf(resource, NAMESPACES) || resource.plural === "customresourcedefinitions";
+  const run = async () => {
+    const body = {
+      propagationPolicy: "Background",
+      preconditions: { uid },
+      gracePeriodSeconds: force ? 0 : undefined,
+    };
+    await request(objectUrl(resource, object), { method: "DELETE", body });
+    setUnsavedChanges(false);
+    navigate(listPath(resource));
+  };
+  return (
+    <Confirm
+      {...props}
+      danger
+      label={m.delete}
+      done={m.deleted}
+      disabled={hasContents && typed !== object.metadata.name}
+      run={run}
+    >
+      <p>{m.deleteHint}</p>
+      {isOneOf(resource, PODS) && <Checkbox label={m.force} checked={force} onChange={setForce} />}
+      {hasContents && (
+        <label className="field">
+          {m.deleteContents}
+          <input
+            className="input"
+            value={typed}
+            onChange={(event) => setTyped(event.target.value)}
+          />
+        </label>
+      )}
+    </Confirm>
+  );
+}
+
+export function Actions({ resource, object }: { resource: ServedResource; object: KubeObject }) {
+  const [{ Dialog }, setOpen] = useState<{ Dialog?: ComponentType<ActionProps> }>({});
+  const { namespace, name } = object.metadata;
+  const mayPatch = useCan("patch", resource, { namespace, name });
+  const mayScale = useCan("patch", resource, { namespace, name, subresource: "scale" });
+  const mayDelete = useCan("delete", resource, { namespace, name });
+  const isRolling = mayPatch && isOneOf(resource, ...ROLLING);
+  const isNode = mayPatch && isOneOf(resource, NODES);
+  const isCordoned = fieldAt(object, "spec", "unschedulable") === true;
+  const button = (label: string, icon: LucideIcon, dialog: ComponentType<ActionProps>) => (
+    <Button icon={icon} onClick={() => setOpen({ Dialog: dialog })}>
+      {label}
+    </Button>
+  );
+  return (
+    <>
+      {mayScale && resource.subresources.includes("scale") && button(m.scale, Scaling, ScaleDialog)}
+      {isRolling && button(m.restart, RotateCw, RestartDialog)}
+      {isRolling && button(m.rollBack, Undo2, RollBackDialog)}
+      {isNode &&
+        (isCordoned
+          ? button(m.uncordon, CirclePlay, UncordonDialog)
+          : button(m.cordon, Ban, CordonDialog))}
+      {isNode && button(m.drain, DoorOpen, DrainDialog)}
+      {mayDelete && resource.verbs.includes("delete") && button(m.delete, Trash2, DeleteDialog)}
+      {Dialog && <Dialog resource={resource} object={object} onClose={() => setOpen({})} />}
+    </>
+  );
+}

@@ -1,0 +1,113 @@
+// Renders the columns that the server defines for each kind.
+import type { ReactNode } from "react";
+import { PODS, isOneOf, type Resource } from "@/api/resources";
+import type { KubeObject } from "@/api/types";
+import type { TableColumn, TableRow } from "@/api/watch";
+import { parseAge } from "@/format";
+import type { ObjectRef } from "@/router";
+import { type Tone, statusTone } from "@/status";
+import { Age, type Column, ObjectLink, Status } from "@/ui";
+import { columnTitle, common } from "./names";
+
+const WIDTH_MAX = 48;
+
+export function refTo({ apiVersion, kind, metadata: { namespace, name } }: KubeObject): ObjectRef {
+  return { apiVersion, kind, namespace, name };
+}
+
+export function cellText(row: TableRow, index: number): string {
+  const value = row.cells[index] ?? "";
+  const text = typeof value === "string" ? value : JSON.stringify(value);
+  if (["<none>", "<unset>"].includes(text)) return "";
+  // The age in "3 (5m ago)" would not advance.
+  return row.columns[index]?.name === "Restarts" ? text.replace(/ \(.*\)$/, "") : text;
+}
+
+const textOf = (row: TableRow, name: string) =>
+  cellText(
+    row,
+    row.columns.findIndex((column) => column.name === name),
+  );
+
+/** Returns whether `text` is a ratio such as "2/3" with something missing. */
+function isIncomplete(text: string): boolean {
+  const [, have, want] = /^(\d+)\/(\d+)$/.exec(text) ?? [];
+  return Number(have) < Number(want);
+}
+
+/** Summarizes a row by its Status, Phase or Ready column. */
+export function rowStatus(row: TableRow): { text: string; tone: Tone } | undefined {
+  const text = textOf(row, "Status") || textOf(row, "Phase");
+  const ready = textOf(row, "Ready");
+  if (text)
+    return { text, tone: text === "Running" && isIncomplete(ready) ? "warn" : statusTone(text) };
+  if (!ready.includes("/")) return undefined;
+  return { text: `${columnTitle("Ready")} ${ready}`, tone: isIncomplete(ready) ? "warn" : "ok" };
+}
+
+/** Returns the time of a cell that holds an age. */
+function cellTime(row: TableRow, index: number): number | undefined {
+  const { type, name } = row.columns[index] ?? {};
+  const isAge = type === "date" || name === "Last Schedule";
+  const seconds = isAge ? parseAge(cellText(row, index)) : undefined;
+  return seconds === undefined ? undefined : row.receivedAt - 1000 * seconds;
+}
+
+export function renderCell(row: TableRow, index: number): ReactNode {
+  const [text, time, name] = [cellText(row, index), cellTime(row, index), row.columns[index]?.name];
+  if (!text) return <span className="muted">–</span>;
+  if (time !== undefined) return <Age time={time} />;
+  if (name === "Node") return <ObjectLink to={{ apiVersion: "v1", kind: "Node", name: text }} />;
+  const status = rowStatus(row);
+  const summarizes =
+    status?.text === text || (name === "Ready" && status?.text.endsWith(` ${text}`));
+  if (status && summarizes) return <Status tone={status.tone}>{text}</Status>;
+  return <span title={text.length > WIDTH_MAX ? text : undefined}>{text}</span>;
+}
+
+/** Returns the indexes of the columns other than the name and the age, which come from the metadata. */
+export function ownColumns(
+  columns: TableColumn[],
+  keep: (column: TableColumn) => boolean,
+): number[] {
+  const isMetadata = ({ name, format }: TableColumn) =>
+    format === "name" || ["Name", "Age", "Created At"].includes(name);
+  return columns.flatMap((column, index) => (!isMetadata(column) && keep(column) ? [index] : []));
+}
+
+export function tableColumns(
+  resource: Resource,
+  rows: TableRow[],
+  { wide = false, withNamespace = false },
+): Column<TableRow>[] {
+  const textColumn = (title: string, text: (row: TableRow) => string) => {
+    const longest = rows.reduce((most, row) => Math.max(most, text(row).length), title.length);
+    return { title, cell: text, sort: text, width: Math.min(WIDTH_MAX, longest) };
+  };
+  const definitions = rows[0]?.columns ?? [];
+  const isShown = ({ name, priority }: TableColumn) =>
+    wide || !priority || (isOneOf(resource, PODS) && ["IP", "Node"].includes(name));
+  const created = (row: TableRow) => row.metadata.creationTimestamp ?? "";
+  return [
+    {
+      ...textColumn(common.name, (row) => row.metadata.name),
+      cell: (row) => <ObjectLink to={refTo(row)} />,
+    },
+    ...(withNamespace ? [textColumn(common.namespace, (row) => row.metadata.namespace ?? "")] : []),
+    ...ownColumns(definitions, isShown).map((index) => ({
+      ...textColumn(columnTitle(definitions[index]?.name ?? ""), (row) => cellText(row, index)),
+      cell: (row: TableRow) => renderCell(row, index),
+      sort: (row: TableRow) => {
+        const time = cellTime(row, index);
+        return time === undefined ? cellText(row, index) : -time;
+      },
+    })),
+    {
+      title: common.age,
+      cell: (row) => <Age time={created(row)} />,
+      sort: (row) => -Date.parse(created(row)),
+      align: "right",
+      width: 5,
+    },
+  ];
+}
