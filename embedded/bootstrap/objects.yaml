@@ -101,7 +101,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: "clusterd:node-config", namespace: kube-system}
 rules:
-- {apiGroups: [""], resources: [configmaps], resourceNames: [clusterd-node-config], verbs: [get]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [clusterd-node-config], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

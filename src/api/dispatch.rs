@@ -16,6 +16,9 @@ pub(super) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> 
     if let Some(service) = aggregation::api_service_for_request(api, &incoming) {
         return Box::pin(aggregation::forward(api, &service, incoming)).await;
     }
+    if let Some(computed) = aggregation::computed::for_request(api, &incoming) {
+        return Box::pin(aggregation::computed::serve(computed, incoming)).await;
+    }
     let is_openapi_index = incoming.parts.uri.path().trim_end_matches('/') == aggregation::OPENAPI;
     let reply = handle_locally(api, incoming).await?;
     if is_openapi_index {

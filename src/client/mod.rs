@@ -8,10 +8,13 @@ mod connections;
 pub(crate) mod credentials;
 pub(crate) mod error;
 pub mod fake;
+pub(crate) mod fan_out;
 pub mod http;
 pub mod kubeconfig;
 pub mod node;
 pub mod servers;
+pub(crate) mod service;
+pub(crate) mod session;
 pub mod watch_cache;
 
 use std::collections::BTreeMap;
@@ -23,7 +26,7 @@ use futures::stream::BoxStream;
 
 pub use connections::REVISION;
 
-use crate::object::status::Result;
+use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value};
 
 /// Identifies the object, subresource or collection that an API request addresses.
@@ -211,6 +214,16 @@ pub trait Client: Send + Sync + 'static {
         options: &DeleteOptions,
         list_options: &ListOptions,
     ) -> Result<()>;
+    /// Reads from an aggregated API with its own query parameters, such as `metricLabelSelector`. Only
+    /// the clients of a master's components support this.
+    #[doc(hidden)]
+    async fn get_with_parameters(
+        &self,
+        _target: &Target,
+        _parameters: &[(&str, &str)],
+    ) -> Result<Value> {
+        Err(Status::no_such_path())
+    }
 }
 
 /// A reference-counted [`Client`].

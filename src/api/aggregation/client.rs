@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::{ApiService, proxy};
+use super::{ApiService, computed, proxy};
 use crate::api::authorize::authorize;
 use crate::api::backend::RESPONSE_BYTES_MAX;
 use crate::api::body::{self, Body};
@@ -21,7 +21,7 @@ use crate::api::object_store;
 use crate::api::state::Api;
 use crate::client::http::{
     delete_body, list_path, object_path, parse_watch_event, path_with_write_options,
-    status_from_response,
+    status_from_response, with_query,
 };
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, Watch, WriteOptions,
@@ -111,6 +111,22 @@ impl Client for RoutingClient {
             return self.local.get(target).await;
         };
         remote.send_for_json(Method::GET, object_path(target)?, None).await
+    }
+
+    async fn get_with_parameters(
+        &self,
+        target: &Target,
+        parameters: &[(&str, &str)],
+    ) -> Result<Value> {
+        let verb = if target.name.is_empty() { "list" } else { "get" };
+        let url = with_query(list_path(target, &ListOptions::default(), false), parameters);
+        if let Some(remote) = self.aggregated_request(target, verb) {
+            return remote.send_for_json(Method::GET, url, None).await;
+        }
+        let computed = computed::find(&self.api, &target.gvr.group, &target.gvr.version);
+        let computed = computed.ok_or_else(Status::no_such_path)?;
+        authorize(&self.api, &self.local.request_attributes(target, verb)).await?;
+        computed::get(&*computed, &url).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {

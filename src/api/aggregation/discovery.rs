@@ -55,6 +55,8 @@ impl Resource {
 pub(crate) struct DiscoverySnapshot {
     services: Arc<[Arc<ApiService>]>,
     discovered: Arc<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
+    /// The groups that this process computes, with their versions. They change only with `services`.
+    computed: Vec<(&'static str, &'static [&'static str])>,
 }
 
 impl DiscoverySnapshot {
@@ -63,6 +65,7 @@ impl DiscoverySnapshot {
         Self {
             services: super::list_api_services(api),
             discovered: api.get_or_init_extension::<Aggregator>().discovered.load_full(),
+            computed: super::computed::served_groups(api),
         }
     }
 
@@ -90,6 +93,12 @@ impl DiscoverySnapshot {
                 Some((_, versions)) if versions.contains(version) => {}
                 Some((_, versions)) => versions.push(version.clone()),
                 None => groups.push((group.clone(), vec![version.clone()])),
+            }
+        }
+        for (group, versions) in &self.computed {
+            if groups.iter().all(|(name, _)| name != group) {
+                let versions = versions.iter().map(|version| (*version).to_owned());
+                groups.push(((*group).to_owned(), versions.collect()));
             }
         }
         let stored = self.services.iter();

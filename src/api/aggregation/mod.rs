@@ -4,6 +4,7 @@
 //! monitor last fetched, so it never waits for a backend.
 
 mod client;
+pub(crate) mod computed;
 mod discovery;
 mod local;
 mod monitor;

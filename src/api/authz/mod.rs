@@ -17,6 +17,8 @@ use self::rbac::rule::Rule;
 use super::authn::{ANONYMOUS, MASTERS};
 use super::context::Attributes;
 use super::objects::SharedObjects;
+use crate::client::User;
+use crate::client::service::{AccessReview, Namespaces, Permission};
 use crate::object::Status;
 use crate::object::selector::parse_fields;
 use crate::stdx::tasks::Tasks;
@@ -86,6 +88,15 @@ impl Authorizer for Authorization {
     }
 }
 
+impl AccessReview for Authorization {
+    fn namespaces(&self, user: &User, permission: Permission) -> Namespaces {
+        match user.groups.iter().any(|group| group == MASTERS) {
+            true => Namespaces::All,
+            false => self.rbac.namespaces_with(user, permission),
+        }
+    }
+}
+
 /// A list or watch with `metadata.name=X` is authorized for the name X (upstream's RequestInfo).
 fn with_selected_name(attrs: &Attributes) -> Option<Attributes> {
     let is_read = matches!(attrs.verb.as_str(), "list" | "watch");
@@ -134,7 +145,6 @@ pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
 pub mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
-    use crate::client::User;
 
     pub fn user(name: &str, groups: &[&str]) -> User {
         let groups = groups.iter().map(|group| (*group).to_owned()).collect();

@@ -1,4 +1,4 @@
-//! Authenticates a request by its client certificate or bearer token.
+//! Authenticates a request by its client certificate, bearer token or dashboard session.
 //!
 //! An invalid credential is a 401. A request without credentials runs as `system:anonymous`, which the
 //! default roles allow to read only health and version.
@@ -10,6 +10,7 @@ use crate::api::authn::Credentials;
 pub use crate::api::authn::add_group;
 use crate::api::state::Api;
 use crate::client::User;
+use crate::client::session::{Credential, SESSION_TOKEN_PREFIX, Session};
 use crate::object::status::{Result, Status};
 
 /// The user of a request without credentials.
@@ -31,25 +32,46 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
         bearer: extract_bearer_token(headers),
     };
     let has_credentials = credentials.bearer.is_some() || !credentials.certificates.is_empty();
-    if has_credentials {
-        let revision = api.data.cached().revision();
-        let mut found = api.authenticator.authenticate(&credentials).await;
-        // The token's bound object may have just been created through another master.
-        if !matches!(found, Ok(Some(_)))
-            && credentials.bearer.is_some()
-            && api.data.catch_up_past(revision).await
-        {
-            found = api.authenticator.authenticate(&credentials).await;
-        }
-        let mut user = found?.ok_or_else(Status::unauthorized)?;
-        add_group(&mut user, AUTHENTICATED);
+    let session_token =
+        credentials.bearer.as_ref().filter(|it| it.starts_with(SESSION_TOKEN_PREFIX));
+    if let Some((token, sessions)) = session_token.zip(api.sessions()) {
+        let Session { user, credential } =
+            sessions.find(token).await?.ok_or_else(Status::unauthorized)?;
+        // A session ends with the certificate or token that created it.
+        let certificates = credential.certificates.into_iter().map(Into::into).collect();
+        Box::pin(authenticate(api, &Credentials { certificates, bearer: credential.bearer }))
+            .await?;
         return Ok(user);
+    }
+    if has_credentials {
+        return authenticate(api, &credentials).await;
     }
     Ok(User {
         name: ANONYMOUS.to_owned(),
         groups: vec![UNAUTHENTICATED.to_owned()],
         ..User::default()
     })
+}
+
+async fn authenticate(api: &Api, credentials: &Credentials) -> Result<User> {
+    let revision = api.data.cached().revision();
+    let mut found = api.authenticator.authenticate(credentials).await;
+    // The token's bound object may have just been created through another master.
+    if !matches!(found, Ok(Some(_)))
+        && credentials.bearer.is_some()
+        && api.data.catch_up_past(revision).await
+    {
+        found = api.authenticator.authenticate(credentials).await;
+    }
+    let mut user = found?.ok_or_else(Status::unauthorized)?;
+    add_group(&mut user, AUTHENTICATED);
+    Ok(user)
+}
+
+/// Returns the certificates and the token that came with a request.
+pub(super) fn presented_credential(peer: &Peer, headers: &HeaderMap) -> Credential {
+    let certificates = peer.certificates.iter().map(|certificate| certificate.to_vec()).collect();
+    Credential { certificates, bearer: extract_bearer_token(headers) }
 }
 
 /// Returns whether the path is a health or version path, which is served during startup too.

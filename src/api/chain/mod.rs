@@ -11,11 +11,14 @@
 //! 8. a timeout, unless the request is long-running;
 //! 9. dispatch to an extension API server or to a handler ([`super::handlers`]).
 //!
+//! After step 5, a request to monitoring, log search or the dashboard continues in `service`.
+//!
 //! The server's security depends on this order, so the steps are called in sequence in this file.
 
 mod audit;
 pub mod identity;
 pub mod impersonate;
+mod service;
 
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
@@ -27,6 +30,7 @@ use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 use tracing::{Instrument, Span};
 
+use self::service::ServiceRoute;
 use super::audit::{AuditRecord, with_record};
 use super::authorize::authorize_and_audit;
 use super::body::{self, Body, Reply};
@@ -37,7 +41,7 @@ use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
 use super::state::request_metrics;
-use crate::client::REVISION;
+use crate::client::{REVISION, User};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::REQUEST_TIMEOUT;
 
@@ -58,9 +62,17 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let named = query.selected_name();
     let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
-    let long_running = is_long_running(&route, &query);
+    let service = ServiceRoute::find(&api, path);
+    let long_running =
+        service.map_or_else(|| is_long_running(&route, &query), ServiceRoute::is_long_running);
     let record = audit::begin(&api, &peer, &request, &id, &route, long_running);
-    let info = RequestInfo { query, route: route.clone(), long_running, record: record.as_deref() };
+    let info = RequestInfo {
+        query,
+        route: route.clone(),
+        service,
+        long_running,
+        record: record.as_deref(),
+    };
     let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
     let Route { verb, gvr, subresource, namespace, name, .. } = &route;
@@ -108,6 +120,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
 struct RequestInfo<'a> {
     query: Query,
     route: Route,
+    service: Option<ServiceRoute<'a>>,
     long_running: bool,
     record: Option<&'a AuditRecord>,
 }
@@ -120,24 +133,20 @@ async fn run_filters(
     id: &str,
     span: &Span,
 ) -> Result<Reply> {
-    let RequestInfo { query, route, long_running, record } = info;
+    let RequestInfo { query, route, service, long_running, record } = info;
     let (mut parts, body) = request.into_parts();
-    let path = parts.uri.path();
-    if api.is_holding_requests() && !identity::is_open(path) && !api.is_released_soon().await {
-        return Err(Status::unavailable(
-            "this master is still starting; retry, or use another master",
-        ));
-    }
-    let user = identity::identify(api, peer, &parts.headers, path).await;
-    if let Some(record) = record {
-        record.record_authentication(user.as_ref().ok());
-    }
-    let user = impersonate::impersonate(api, user?, &parts.headers).await?;
-    if let Some(record) = record {
-        record.record_effective_user(&user);
-    }
+    let user = effective_user(api, peer, &parts, record).await?;
     span.record("user", user.name.as_str());
+    if let Some(service) = service {
+        let credential = identity::presented_credential(peer, &parts.headers);
+        return Box::pin(service.serve(api, (user, credential), parts, body)).await;
+    }
+    if let Some(reply) = service::redirect_to_dashboard(api, &parts) {
+        return Ok(reply);
+    }
     identity::strip_credentials(&mut parts.headers);
+    let path = parts.uri.path();
+    let needs_sandbox = user.name == identity::ANONYMOUS && !identity::is_open(path);
 
     let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
     let permit = if long_running { None } else { Some(api.in_flight.take(reads)?) };
@@ -171,14 +180,38 @@ async fn run_filters(
     let reply = if long_running {
         handled.await
     } else {
-        let timeout_error = || {
-            let text = "request did not complete within the allotted timeout";
-            Status::timeout(format!("Timeout: {text}"))
-        };
         tokio::time::timeout(limit, handled).await.unwrap_or_else(|_| Err(timeout_error()))
     };
     drop(permit);
-    reply
+    if needs_sandbox { reply.map(service::sandbox) } else { reply }
+}
+
+/// Authenticates a request, and applies its impersonation headers.
+async fn effective_user(
+    api: &Arc<Api>,
+    peer: &Peer,
+    parts: &http::request::Parts,
+    record: Option<&AuditRecord>,
+) -> Result<User> {
+    let path = parts.uri.path();
+    if api.is_holding_requests() && !identity::is_open(path) && !api.is_released_soon().await {
+        return Err(Status::unavailable(
+            "this master is still starting; retry, or use another master",
+        ));
+    }
+    let user = identity::identify(api, peer, &parts.headers, path).await;
+    if let Some(record) = record {
+        record.record_authentication(user.as_ref().ok());
+    }
+    let user = impersonate::impersonate(api, user?, &parts.headers).await?;
+    if let Some(record) = record {
+        record.record_effective_user(&user);
+    }
+    Ok(user)
+}
+
+fn timeout_error() -> Status {
+    Status::timeout("Timeout: request did not complete within the allotted timeout")
 }
 
 /// Returns whether the request may last indefinitely, as watches and streams do.

@@ -7,6 +7,7 @@ mod call;
 pub(crate) mod endpoint;
 pub(crate) mod max_in_flight;
 pub(crate) mod request_metrics;
+pub(crate) mod services;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +21,7 @@ pub use self::call::Call;
 use self::endpoint::Endpoint;
 use self::max_in_flight::InFlightLimiter;
 use self::request_metrics::RequestMetrics;
+use self::services::Services;
 use super::admission::Plugin;
 use super::admission::webhook::Webhooks;
 use super::audit::AuditLog;
@@ -31,6 +33,7 @@ use super::object_store::ObjectStore;
 use super::registry::Registry;
 use super::resources::Virtual;
 use crate::client::node::SharedNodeStreams;
+use crate::client::session::Sessions;
 use crate::object::Gvr;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::limits::START_WAIT;
@@ -126,6 +129,7 @@ pub struct Api {
     pub(super) in_flight: InFlightLimiter,
     pub(super) request_metrics: RequestMetrics,
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
+    pub(super) services: OnceLock<Services>,
     extensions: parking_lot::Mutex<http::Extensions>,
     draining: AtomicBool,
     held: watch::Sender<bool>,
@@ -155,6 +159,7 @@ impl Api {
             in_flight: InFlightLimiter::default(),
             request_metrics: RequestMetrics::default(),
             audit_log: OnceLock::new(),
+            services: OnceLock::new(),
             extensions: parking_lot::Mutex::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
@@ -170,6 +175,15 @@ impl Api {
     /// Writes all later requests to `log`, as its policy selects.
     pub(crate) fn enable_audit_log(&self, log: Arc<AuditLog>) {
         self.audit_log.get_or_init(|| log);
+    }
+
+    /// Adds the services of other components. Call it before the server accepts connections.
+    pub(crate) fn mount_services(&self, services: Services) {
+        self.services.get_or_init(|| services);
+    }
+
+    pub(super) fn sessions(&self) -> Option<&Arc<dyn Sessions>> {
+        self.services.get()?.sessions.as_ref()
     }
 
     /// Restricts network clients to the health and version endpoints until [`Api::release`]. A master

@@ -64,6 +64,10 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
     super::connect::admit_connect_request(call, request).await?;
     if call.kind.resource == "nodes" {
+        // A node trusts the permissions that are stated in a request to one of its services.
+        if request.rest.starts_with(crate::client::fan_out::NODE_SERVICE_PREFIX) {
+            return Err(Status::no_such_path());
+        }
         let (_, node, _) = parse_target_name(&name, "node")?;
         object_store::decode(&get::get(&call.for_name(&node), "").await?)?;
         let path = append_request_query(

@@ -17,6 +17,7 @@ use super::{
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::api::authz::node::node_of;
+use crate::api::pki::member;
 use crate::api::server::Protocol;
 use crate::client::User;
 use crate::client::http::status_from_response;
@@ -47,7 +48,10 @@ impl Protocol for TunnelAcceptor {
     }
 
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr) {
-        let Some(node) = node_of(&user).filter(|name| !name.is_empty()) else {
+        // A master without a node is registered under its user name, which is not a valid node name.
+        let master = member::of_user(&user).map(|_| user.name.as_str());
+        let node = node_of(&user).filter(|name| !name.is_empty() && !name.contains(':'));
+        let Some(node) = node.or(master) else {
             return tracing::warn!(%from, user = %user.name, "rejected tunnel without a node certificate");
         };
         let handshake = http2::Builder::new(TokioExecutor::new())

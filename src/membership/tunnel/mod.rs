@@ -9,6 +9,7 @@
 //! [`KUBELET`] and run HTTP/1.1 inside that stream. A CONNECT to an address opens a TCP connection from
 //! the node, usually to a pod. With HTTP/2 flow control, a slow reader stalls only its own stream.
 
+pub mod directory;
 pub mod master;
 pub mod node;
 pub mod registry;

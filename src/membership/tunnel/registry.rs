@@ -59,7 +59,6 @@ impl NodeRegistry {
     }
 
     /// Returns whether `node` is connected.
-    #[cfg(test)]
     pub fn has(&self, node: &str) -> bool {
         self.find(node).is_some()
     }
@@ -69,17 +68,31 @@ impl NodeRegistry {
         connections_by_node.get(node)?.last().map(|(_, streams)| streams.clone())
     }
 
+    /// Sends a request to `node`, which may be registered under one of `aliases` instead.
+    pub async fn call_with_aliases(
+        &self,
+        node: &str,
+        aliases: &[String],
+        request: Request<NodeBody>,
+    ) -> Result<Response<NodeBody>> {
+        match self.wait_for(node, aliases).await {
+            Some(streams) => streams.call(node, request).await,
+            None => Err(not_connected_error(node)),
+        }
+    }
+
     /// Returns the connection to `node`, waiting for it during the startup grace period.
-    async fn wait_for(&self, node: &str) -> Option<SharedNodeStreams> {
+    async fn wait_for(&self, node: &str, aliases: &[String]) -> Option<SharedNodeStreams> {
+        let find = || self.find(node).or_else(|| aliases.iter().find_map(|name| self.find(name)));
         loop {
             // Subscribe before the lookup, so that a concurrent registration is not missed.
             let joined = self.joined.notified();
-            let found = self.find(node);
+            let found = find();
             let Some(grace_deadline) = self.grace_deadline.filter(|_| found.is_none()) else {
                 return found;
             };
             if tokio::time::timeout_at(grace_deadline, joined).await.is_err() {
-                return self.find(node);
+                return find();
             }
         }
     }
@@ -96,14 +109,11 @@ fn not_connected_error(node: &str) -> Status {
 #[async_trait]
 impl NodeStreams for NodeRegistry {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-        match self.wait_for(node).await {
-            Some(streams) => streams.call(node, request).await,
-            None => Err(not_connected_error(node)),
-        }
+        self.call_with_aliases(node, &[], request).await
     }
 
     async fn connect(&self, node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        match self.wait_for(node).await {
+        match self.wait_for(node, &[]).await {
             Some(streams) => streams.connect(node, to).await,
             // Without a tunnel, try connecting directly: the master may have a route to the address.
             None => connect_directly(to).await,

@@ -210,6 +210,11 @@ impl Index {
         })
     }
 
+    /// The namespaces that have a RoleBinding.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.grants.keys().map(String::as_str).filter(|namespace| !namespace.is_empty())
+    }
+
     /// The rules of a role that a binding in `namespace` refers to.
     pub fn role(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
         let namespace = if kind == "Role" { namespace } else { "" };

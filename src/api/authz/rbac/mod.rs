@@ -18,6 +18,8 @@ use super::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::objects::{Change, SharedObjects};
 use crate::client::User;
+use crate::client::service::{Namespaces, Permission};
+use crate::object::Gvr;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The maximum number of role and binding events applied before the RBAC index is rebuilt.
@@ -93,6 +95,31 @@ impl Rbac {
             }
         }
         (rules, errors)
+    }
+
+    /// Returns the namespaces in which a user has a permission. Rules for named objects do not count.
+    pub(crate) fn namespaces_with(&self, user: &User, permission: Permission) -> Namespaces {
+        let request = Attributes {
+            user: Arc::default(),
+            verb: permission.verb.to_owned(),
+            gvr: Some(Gvr::new(permission.group, "v1", permission.resource)),
+            subresource: permission.subresource.to_owned(),
+            namespace: String::new(),
+            name: String::new(),
+            path: String::new(),
+            field_selector: String::new(),
+            label_selector: String::new(),
+        };
+        let index = self.index();
+        let is_allowed_in = |namespace: &str| {
+            let mut roles = index.grants(user, namespace).filter_map(|it| it.rules.as_ref().ok());
+            roles.any(|rules| rules.iter().any(|rule| rule.allows(&request)))
+        };
+        if is_allowed_in("") {
+            return Namespaces::All;
+        }
+        let allowed = index.namespaces().filter(|namespace| is_allowed_in(namespace));
+        Namespaces::Only(allowed.map(str::to_owned).collect())
     }
 }
 
@@ -219,6 +246,19 @@ mod tests {
         };
         let reason = "RBAC: role.rbac.authorization.k8s.io \"gone\" not found";
         assert_eq!(rbac.authorize(&lost).await, Decision::NoOpinion(reason.to_owned()));
+    }
+
+    #[test]
+    fn a_permission_is_cluster_wide_or_limited_to_the_bound_namespaces() {
+        let objects: SharedObjects = Arc::new(fixture_objects());
+        let rbac = Rbac::load(&objects);
+        let (reader, sa) = (user("ada", &["readers"]), user("system:serviceaccount:ns:sa", &[]));
+        assert_eq!(rbac.namespaces_with(&reader, Permission::LIST_PODS), Namespaces::All);
+        let own = Namespaces::Only(["ns".to_owned()].into());
+        assert_eq!(rbac.namespaces_with(&sa, Permission::GET_POD_LOGS), own);
+        assert!(rbac.namespaces_with(&reader, Permission::LIST_EVENTS).is_empty());
+        let named = Permission { verb: "update", resource: "configmaps", ..Permission::LIST_PODS };
+        assert!(rbac.namespaces_with(&sa, named).is_empty());
     }
 
     #[tokio::test]

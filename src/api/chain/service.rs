@@ -1,0 +1,128 @@
+//! The end of the filter chain for requests to an [`HttpService`](crate::client::service::HttpService).
+//!
+//! These paths need no RBAC rule of their own, because a service shows callers only the data of objects
+//! that they may read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, header};
+use http_body_util::BodyExt;
+
+use super::identity::ANONYMOUS;
+use crate::api::body::{self, Body, Reply};
+use crate::api::state::Api;
+use crate::api::state::services::{MountedService, Services};
+use crate::client::User;
+use crate::client::service::{Caller, Parameters, ServiceRequest};
+use crate::client::session::Credential;
+use crate::object::status::{Result, Status};
+use crate::stdx::limits::REQUEST_TIMEOUT;
+
+const BODY_BYTES_MAX: usize = 1024 * 1024;
+const ANONYMOUS_BODY_BYTES_MAX: usize = 16 * 1024;
+/// A stream ends after this time, so that its client must authenticate again.
+const STREAM_LIFETIME: Duration = Duration::from_secs(30 * 60);
+const FORM: &[u8] = b"application/x-www-form-urlencoded";
+
+/// The service that a request addresses, and the path below its prefix.
+#[derive(Clone, Copy)]
+pub(super) struct ServiceRoute<'a> {
+    services: &'a Services,
+    mounted: &'a MountedService,
+    path: &'a str,
+}
+
+impl<'a> ServiceRoute<'a> {
+    pub(super) fn find(api: &'a Api, path: &'a str) -> Option<Self> {
+        let services = api.services.get()?;
+        let at = |mounted: &'a MountedService| {
+            Some(Self { services, mounted, path: mounted.relative_path(path)? })
+        };
+        services.mounted.iter().find_map(at)
+    }
+
+    pub(super) fn is_long_running(self) -> bool {
+        self.mounted.service.is_long_running(self.path)
+    }
+
+    /// Serves an authenticated or anonymous request, within the service's limits.
+    pub(super) async fn serve(
+        self,
+        api: &Api,
+        (user, credential): (User, Credential),
+        mut parts: Parts,
+        body: Body,
+    ) -> Result<Reply> {
+        let (is_anonymous, is_long_running) = (user.name == ANONYMOUS, self.is_long_running());
+        if is_anonymous && !self.mounted.service.is_public(self.path) {
+            return Err(Status::unauthorized());
+        }
+        let take_permit = || self.mounted.take_permit(is_long_running);
+        // An anonymous client that sends its body slowly must not hold a permit.
+        let permit = (!is_anonymous).then(take_permit).transpose()?;
+        let limit = if is_anonymous { ANONYMOUS_BODY_BYTES_MAX } else { BODY_BYTES_MAX };
+        let body = with_timeout(body::read(body, limit)).await?;
+        let permit = permit.map_or_else(take_permit, Ok)?;
+        if let Some(Ok(host)) = parts.uri.authority().map(|it| HeaderValue::from_str(it.as_str())) {
+            parts.headers.insert(header::HOST, host);
+        }
+        let request = ServiceRequest {
+            parameters: parse_parameters(&parts, &body),
+            method: parts.method,
+            path: self.path.to_owned(),
+            headers: parts.headers,
+            credential,
+            body,
+            caller: Caller { user: Arc::new(user), access: self.services.access.clone() },
+        };
+        let mut reply = with_timeout(self.mounted.service.handle(request)).await?;
+        let no_sniffing = HeaderValue::from_static("nosniff");
+        reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, no_sniffing);
+        if !is_long_running {
+            return Ok(reply);
+        }
+        let stop = api.tasks.stop_token();
+        let end = async move {
+            let _permit = permit;
+            stop.run_until_cancelled(tokio::time::sleep(STREAM_LIFETIME)).await;
+        };
+        Ok(reply.map(|body| body::stream(body.into_data_stream().take_until(end))))
+    }
+}
+
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
+    result.unwrap_or_else(|_| Err(super::timeout_error()))
+}
+
+fn parse_parameters(parts: &Parts, body: &[u8]) -> Parameters {
+    let query = parts.uri.query().unwrap_or("");
+    match parts.headers.get(header::CONTENT_TYPE) {
+        Some(content_type) if content_type.as_bytes().starts_with(FORM) => {
+            Parameters::parse(&format!("{}&{query}", String::from_utf8_lossy(body)))
+        }
+        _ => Parameters::parse(query),
+    }
+}
+
+/// Sends a browser that opens the root path to the dashboard.
+pub(super) fn redirect_to_dashboard(api: &Api, parts: &Parts) -> Option<Reply> {
+    if parts.uri.path() != "/" || parts.method != Method::GET || api.sessions().is_none() {
+        return None;
+    }
+    parts.headers.get(header::ACCEPT).filter(|it| it.as_bytes().starts_with(b"text/html"))?;
+    let mut reply = body::reply(StatusCode::FOUND, "text/plain; charset=utf-8", "");
+    reply.headers_mut().insert(header::LOCATION, HeaderValue::from_static("/ui/"));
+    Some(reply)
+}
+
+/// Gives a response an origin of its own in browsers. A namespace's administrator can open `pods/proxy` to
+/// anonymous users, and that pod's scripts would otherwise run in the dashboard's origin.
+pub(super) fn sandbox(mut reply: Reply) -> Reply {
+    let policy = HeaderValue::from_static("sandbox allow-scripts allow-forms allow-downloads");
+    reply.headers_mut().append(header::CONTENT_SECURITY_POLICY, policy);
+    reply
+}

@@ -1,0 +1,67 @@
+//! The machines that store metrics and logs, and the connection to each.
+//!
+//! A master without a node (`--disable-agent`) stores data too. Its tunnels use its peer certificate and are
+//! registered under that user name, because an agent on the same host may have the master's name.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::{Request, Response};
+
+use super::registry::NodeRegistry;
+use crate::api::masters::records::{self, MemberRecords};
+use crate::api::pki::member;
+use crate::api::storage;
+use crate::client::fan_out::NodeDirectory;
+use crate::client::node::NodeBody;
+use crate::object::status::Result;
+use crate::store::{KeyRange, Keyspace, Store};
+
+/// The cluster's Nodes and masters, according to this master's copy of the store.
+pub struct ClusterDirectory {
+    pub store: Store,
+    pub registry: Arc<NodeRegistry>,
+}
+
+impl ClusterDirectory {
+    fn masters(&self) -> MemberRecords {
+        let mut masters = records::list(&self.store);
+        masters.retain(|_, master| !master.removed);
+        masters
+    }
+
+    /// Returns a master's name, or its user name if an agent has the same name.
+    fn unique_name(&self, id: u64, name: String) -> String {
+        let user = member::user(id);
+        if self.registry.has(&user) && self.registry.has(&name) { user } else { name }
+    }
+}
+
+#[async_trait]
+impl NodeDirectory for ClusterDirectory {
+    fn names(&self) -> Vec<String> {
+        let start = storage::key("nodes", "", "", "");
+        let (view, range) =
+            (self.store.view(Keyspace::Kubernetes), KeyRange::prefix(start.clone()));
+        let nodes = view.range(&range, None);
+        let mut names: BTreeSet<String> =
+            nodes.map(|it| String::from_utf8_lossy(&it.key[start.len()..]).into_owned()).collect();
+        names.extend(self.masters().into_iter().map(|(id, it)| self.unique_name(id, it.name)));
+        names.into_iter().collect()
+    }
+
+    fn leader(&self) -> Option<String> {
+        let id = self.store.leadership().borrow().leader_id?;
+        Some(self.unique_name(id, self.masters().remove(&id)?.name))
+    }
+
+    async fn call(&self, name: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
+        let mut aliases = Vec::new();
+        if !self.registry.has(name) {
+            let same_name = self.masters().into_iter().filter(|(_, master)| master.name == name);
+            aliases.extend(same_name.map(|(id, _)| member::user(id)));
+        }
+        self.registry.call_with_aliases(name, &aliases, request).await
+    }
+}
