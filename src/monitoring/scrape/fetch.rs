@@ -1,0 +1,235 @@
+//! Requests the metrics of a pod over HTTP/1.1.
+//!
+//! Only the socket is kept between scrapes, so an idle target holds no buffer and no task.
+
+use std::io::Read;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use bytes::Bytes;
+use futures::future::{Either, select};
+use http::{HeaderMap, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Empty};
+use hyper::body::{Body, Incoming};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+use url::{Position, Url};
+
+use super::credentials::{Credentials, CredentialsSpec};
+use super::ingest::Exposition;
+use crate::client::SharedClient;
+use crate::client::node::{Connection, connect_directly};
+
+const ACCEPT: &str =
+    "text/plain;version=0.0.4;q=1,application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1";
+pub(super) const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A body above this size needs a permit, so that few of them are in memory at a time.
+const LARGE_BODY_BYTES: usize = 2 * 1024 * 1024;
+const REDIRECTS_MAX: usize = 10;
+/// How long credentials are used before their Secrets are read again.
+const CREDENTIALS_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// How to request the metrics of a pod.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct HttpSource {
+    /// The pod's own address. No request goes anywhere else.
+    pub(super) address: SocketAddr,
+    pub(super) url: Url,
+    pub(super) follows_redirects: bool,
+    pub(super) body_bytes_max: usize,
+    pub(super) credentials: Arc<CredentialsSpec>,
+}
+
+/// The connection and credentials of one target.
+pub(super) struct Fetcher {
+    client: SharedClient,
+    large_bodies: Arc<Semaphore>,
+    idle: Option<Connection>,
+    credentials: Credentials,
+    credentials_loaded: Option<Instant>,
+    /// Held from the reading of a large body until [`Self::release_body`].
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Fetcher {
+    pub(super) fn new(client: SharedClient, large_bodies: Arc<Semaphore>) -> Self {
+        let credentials = Credentials::default();
+        Self {
+            client,
+            large_bodies,
+            idle: None,
+            credentials,
+            credentials_loaded: None,
+            permit: None,
+        }
+    }
+
+    /// Reports that the last body is no longer in memory.
+    pub(super) fn release_body(&mut self) {
+        self.permit = None;
+    }
+
+    pub(super) async fn fetch(
+        &mut self,
+        source: &HttpSource,
+        timeout: Duration,
+    ) -> anyhow::Result<Exposition> {
+        self.refresh_credentials(source).await?;
+        let mut url = source.url.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let (parts, body) = self.get(source, &url, timeout).await?.into_parts();
+            if parts.status == StatusCode::OK {
+                return self.decode(&parts.headers, body, source.body_bytes_max).await;
+            }
+            let location = header_text(&parts.headers, header::LOCATION);
+            if !parts.status.is_redirection() || !source.follows_redirects || location.is_empty() {
+                bail!("server returned HTTP status {}", parts.status);
+            }
+            let next = url.join(location).ok().filter(|next| next.origin() == source.url.origin());
+            url = next.context("a redirect to another scheme, host or port is not followed")?;
+        }
+        bail!("stopped after {REDIRECTS_MAX} redirects")
+    }
+
+    async fn refresh_credentials(&mut self, source: &HttpSource) -> anyhow::Result<()> {
+        let spec = &source.credentials;
+        let is_current = |loaded: Instant| {
+            loaded.elapsed() < CREDENTIALS_AGE_MAX || spec.references().is_empty()
+        };
+        if self.credentials_loaded.is_some_and(is_current) {
+            return Ok(());
+        }
+        // If the load outlasts this scrape, the next one uses the earlier credentials.
+        self.credentials_loaded = self.credentials_loaded.map(|_| Instant::now());
+        match spec.load(&self.client, source.url.scheme() == "https").await {
+            Ok(loaded) => {
+                (self.credentials, self.credentials_loaded) = (loaded, Some(Instant::now()))
+            }
+            Err(error) if error.is_temporary && self.credentials_loaded.is_some() => {}
+            Err(error) => {
+                self.credentials_loaded = None;
+                bail!(error.message);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get(
+        &mut self,
+        source: &HttpSource,
+        url: &Url,
+        timeout: Duration,
+    ) -> anyhow::Result<Response<Vec<u8>>> {
+        let mut request = Request::get(&url[Position::BeforePath..Position::AfterQuery])
+            .header(header::HOST, source.address.to_string())
+            .header(header::ACCEPT, ACCEPT)
+            .header(header::USER_AGENT, concat!("clusterd/", env!("CARGO_PKG_VERSION")))
+            .header("x-prometheus-scrape-timeout-seconds", timeout.as_secs_f64().to_string())
+            .body(Empty::<Bytes>::new())?;
+        if let Some(authorization) = &self.credentials.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        }
+        if let Some(connection) = self.idle.take() {
+            match self.exchange(connection, request.clone(), source.body_bytes_max).await {
+                // The target may have closed the idle connection.
+                Err(error) if error.is::<hyper::Error>() => {}
+                result => return result,
+            }
+        }
+        let mut connection = connect_directly(source.address).await.context("cannot connect")?;
+        if let Some(config) = self.credentials.tls.clone() {
+            let name = match source.credentials.server_name.as_str() {
+                "" => source.address.ip().into(),
+                name => {
+                    ServerName::try_from(name.to_owned()).context("invalid tlsConfig.serverName")?
+                }
+            };
+            let stream = TlsConnector::from(config).connect(name, connection).await;
+            connection = Box::new(stream.context("TLS handshake failed")?);
+        }
+        self.exchange(connection, request, source.body_bytes_max).await
+    }
+
+    async fn exchange(
+        &mut self,
+        connection: Connection,
+        request: Request<Empty<Bytes>>,
+        bytes_max: usize,
+    ) -> anyhow::Result<Response<Vec<u8>>> {
+        let (mut sender, driver) =
+            hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
+        let sent = sender.send_request(request);
+        let receive = Box::pin(async {
+            let (parts, body) = sent.await?.into_parts();
+            anyhow::Ok(Response::from_parts(parts, self.read_body(body, bytes_max).await?))
+        });
+        // If the driver ends first, the connection is closed, and what it has read is still to be taken.
+        let (response, driver) = match select(receive, driver).await {
+            Either::Left((response, driver)) => (response?, driver),
+            Either::Right((_, receive)) => return receive.await,
+        };
+        self.idle = Some(driver.into_parts().io.into_inner());
+        Ok(response)
+    }
+
+    async fn read_body(&mut self, mut body: Incoming, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        self.admit(announced, bytes_max).await?;
+        let mut bytes = Vec::with_capacity(announced);
+        while let Some(frame) = body.frame().await {
+            if let Some(data) = frame?.data_ref().cloned() {
+                self.admit(bytes.len() + data.len(), bytes_max).await?;
+                bytes.extend_from_slice(&data);
+            }
+        }
+        Ok(bytes)
+    }
+
+    async fn admit(&mut self, size: usize, bytes_max: usize) -> anyhow::Result<()> {
+        if size > bytes_max {
+            return Err(body_too_large(bytes_max));
+        }
+        if size > LARGE_BODY_BYTES && self.permit.is_none() {
+            self.permit = Some(self.large_bodies.clone().acquire_owned().await?);
+        }
+        Ok(())
+    }
+
+    async fn decode(
+        &mut self,
+        headers: &HeaderMap,
+        mut bytes: Vec<u8>,
+        bytes_max: usize,
+    ) -> anyhow::Result<Exposition> {
+        // Compression is not requested, since the pod is on this host, but some targets always compress.
+        if header_text(headers, header::CONTENT_ENCODING) == "gzip" {
+            self.admit(usize::MAX, usize::MAX).await?;
+            bytes = tokio::task::spawn_blocking(move || decompress(&bytes, bytes_max)).await??;
+        }
+        let content_type = header_text(headers, header::CONTENT_TYPE);
+        Ok(Exposition {
+            bytes,
+            is_open_metrics: content_type.starts_with("application/openmetrics-text"),
+        })
+    }
+}
+
+fn header_text(headers: &HeaderMap, name: header::HeaderName) -> &str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("")
+}
+
+fn body_too_large(bytes_max: usize) -> anyhow::Error {
+    anyhow!("body size limit exceeded: the response has more than {bytes_max} bytes")
+}
+
+fn decompress(compressed: &[u8], bytes_max: usize) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut decoder = flate2::read::GzDecoder::new(compressed).take(bytes_max as u64 + 1);
+    decoder.read_to_end(&mut bytes).context("invalid gzip data")?;
+    if bytes.len() > bytes_max { Err(body_too_large(bytes_max)) } else { Ok(bytes) }
+}

@@ -1,0 +1,351 @@
+//! Turns the response of a target into a row of the storage.
+//!
+//! Targets mostly send the same series in the same order each time. A line that starts with the series
+//! that is expected next costs one hash and the parsing of its value; labels are parsed only for new ones.
+
+use std::borrow::Cow;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
+
+use super::exposition::{LabelPairs, parse_sample, parse_series};
+use super::relabel::{Rule, relabel};
+use crate::monitoring::storage::{Batch, Labels, METRIC_NAME, NAMESPACE, Slot, Storage, Writer};
+
+/// The series that describe each scrape.
+const REPORT_METRICS: [&str; 5] = [
+    "up",
+    "scrape_duration_seconds",
+    "scrape_samples_scraped",
+    "scrape_samples_post_metric_relabeling",
+    "scrape_series_added",
+];
+const COMMENT_BYTES_MAX: usize = 1024 * 1024;
+
+/// How the samples of a target are labelled and limited.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct IngestRules {
+    /// Whether a label in the response replaces the target's, instead of being renamed to `exported_NAME`.
+    pub(super) honor_labels: bool,
+    pub(super) honor_timestamps: bool,
+    /// Whether every series gets the target's `namespace`, whatever the response and the rules say.
+    pub(super) enforces_namespace: bool,
+    /// Whether the node's limit on active series applies.
+    pub(super) is_series_limited: bool,
+    pub(super) metric_relabelings: Vec<Rule>,
+    pub(super) sample_limit: Option<usize>,
+    pub(super) label_limit: Option<usize>,
+    pub(super) label_name_length_limit: Option<usize>,
+    pub(super) label_value_length_limit: Option<usize>,
+}
+
+/// The body of a successful response.
+pub(super) struct Exposition {
+    pub(super) bytes: Vec<u8>,
+    pub(super) is_open_metrics: bool,
+}
+
+/// A series of the last response.
+#[derive(Clone, Copy)]
+struct KnownSeries {
+    /// The hash of its name and labels as the target wrote them.
+    hash: u64,
+    length: u32,
+    /// [`DROPPED`] if relabeling drops it.
+    slot: Slot,
+}
+
+const DROPPED: Slot = Slot::MAX;
+
+#[derive(Default)]
+struct Counts {
+    scraped: usize,
+    kept: usize,
+}
+
+/// The state of one target between scrapes. Its methods block.
+pub(super) struct Ingester {
+    writer: Writer,
+    parser: Parser,
+}
+
+struct Parser {
+    target: Labels,
+    rules: Arc<IngestRules>,
+    hasher: RandomState,
+    generation: u64,
+    known: Vec<KnownSeries>,
+    report_slots: Vec<Slot>,
+    /// The comment lines of the last response that had new series, until they are taken.
+    comments: Option<Arc<str>>,
+}
+
+impl Ingester {
+    pub(super) fn new(storage: &Storage, target: Labels, rules: Arc<IngestRules>) -> Self {
+        let parser = Parser {
+            target: target.clone(),
+            rules,
+            hasher: RandomState::default(),
+            generation: 0,
+            known: Vec::new(),
+            report_slots: Vec::new(),
+            comments: None,
+        };
+        Self { writer: storage.writer(target), parser }
+    }
+
+    pub(super) fn set_rules(&mut self, rules: &Arc<IngestRules>) {
+        if !Arc::ptr_eq(&self.parser.rules, rules) {
+            self.parser.rules = rules.clone();
+            self.parser.forget_series();
+        }
+    }
+
+    /// Stores the outcome of a scrape that began at `time` and took `seconds`. If the request or any line
+    /// has failed, only the report is stored, and the error is returned.
+    pub(super) fn ingest(
+        &mut self,
+        time: i64,
+        seconds: f64,
+        response: Result<Exposition, String>,
+    ) -> Result<(), String> {
+        let mut counts = Counts::default();
+        let result = response.and_then(|response| {
+            let mut batch = self.writer.begin(time);
+            if std::mem::replace(&mut self.parser.generation, batch.generation())
+                != batch.generation()
+            {
+                self.parser.forget_series();
+            }
+            self.parser.add_samples(&response, time, &mut batch, &mut counts)?;
+            self.parser.commit(batch, time, true, seconds, &counts)
+        });
+        if result.is_err() {
+            self.parser.forget_series();
+            self.parser.commit(self.writer.begin(time), time, false, seconds, &counts)?;
+        }
+        result
+    }
+
+    /// Returns the comment lines of the response, if they may have changed since the last call.
+    pub(super) fn take_comments(&mut self) -> Option<Arc<str>> {
+        self.parser.comments.take()
+    }
+
+    /// Marks all series of the target as stale.
+    pub(super) fn finish(self, time: i64) {
+        self.writer.finish(time);
+    }
+}
+
+impl Parser {
+    fn forget_series(&mut self) {
+        (self.known, self.report_slots) = (Vec::new(), Vec::new());
+    }
+
+    /// The slots of the report, which are created before any other so that a response cannot set them.
+    fn reserve_report_slots(&mut self, batch: &mut Batch<'_>) -> Result<(), String> {
+        for name in &REPORT_METRICS[self.report_slots.len()..] {
+            let slot = batch.slot(&self.target.with(METRIC_NAME, name));
+            self.report_slots.push(slot.map_err(|error| error.to_string())?);
+        }
+        Ok(())
+    }
+
+    fn commit(
+        &mut self,
+        mut batch: Batch<'_>,
+        time: i64,
+        is_up: bool,
+        seconds: f64,
+        counts: &Counts,
+    ) -> Result<(), String> {
+        self.reserve_report_slots(&mut batch)?;
+        let added = if is_up { batch.new_series().min(counts.kept) } else { 0 };
+        let [up, scraped, kept, added] =
+            [usize::from(is_up), counts.scraped, counts.kept, added].map(|count| count as f64);
+        for (slot, value) in self.report_slots.iter().zip([up, seconds, scraped, kept, added]) {
+            batch.set(*slot, value, time);
+        }
+        if is_up && self.rules.is_series_limited {
+            batch.check_series_limit().map_err(|error| error.to_string())?;
+        }
+        batch.commit();
+        Ok(())
+    }
+
+    fn add_samples(
+        &mut self,
+        response: &Exposition,
+        time: i64,
+        batch: &mut Batch<'_>,
+        counts: &mut Counts,
+    ) -> Result<(), String> {
+        let text = std::str::from_utf8(&response.bytes)
+            .map_err(|_| "the response is not UTF-8 text: serve the Prometheus text format")?;
+        self.reserve_report_slots(batch)?;
+        let mut cursor = Cursor::default();
+        let mut known = Vec::with_capacity(self.known.len());
+        for (number, line) in lines(text).enumerate() {
+            if matches!(line.as_bytes(), [] | [b'#', ..]) {
+                continue;
+            }
+            let parse = |rest: &str| parse_sample(rest, response.is_open_metrics);
+            let expected = self.expected_series(line, &mut cursor);
+            let (series, (value, own_time)) = match expected.map(|(it, rest)| (it, parse(rest))) {
+                Some((series, Ok(sample))) => (series, sample),
+                _ => {
+                    let invalid = |expected| {
+                        format!(
+                            "line {} is not in the Prometheus text format: expected {expected}",
+                            number + 1
+                        )
+                    };
+                    let (labels, rest) = parse_series(line).map_err(invalid)?;
+                    let key = &line[..line.len() - rest.len()];
+                    (
+                        self.find_or_add(key, labels, &mut cursor, batch)?,
+                        parse(rest).map_err(invalid)?,
+                    )
+                }
+            };
+            known.push(series);
+            counts.scraped += 1;
+            if series.slot != DROPPED {
+                counts.kept += 1;
+                let own_time = own_time.filter(|_| self.rules.honor_timestamps);
+                batch.set(series.slot, value, own_time.unwrap_or(time));
+            }
+            if let Some(limit) = self.rules.sample_limit.filter(|limit| counts.kept > *limit) {
+                return Err(format!(
+                    "sample limit exceeded: the target has more than {limit} samples"
+                ));
+            }
+        }
+        known.shrink_to_fit();
+        self.known = known;
+        if cursor.has_new_series {
+            self.comments = Some(comment_lines(text).into());
+        }
+        Ok(())
+    }
+
+    /// Returns the series that followed the previous line's last time, if `line` starts with it, and the
+    /// rest of the line.
+    fn expected_series<'a>(
+        &self,
+        line: &'a str,
+        cursor: &mut Cursor,
+    ) -> Option<(KnownSeries, &'a str)> {
+        let series = *self.known.get(cursor.next)?;
+        let (key, rest) = line.split_at_checked(series.length as usize)?;
+        let is_expected = rest.starts_with(' ') && self.hasher.hash_one(key) == series.hash;
+        cursor.next += usize::from(is_expected);
+        is_expected.then_some((series, rest))
+    }
+
+    fn find_or_add(
+        &self,
+        key: &str,
+        labels: LabelPairs<'_>,
+        cursor: &mut Cursor,
+        batch: &mut Batch<'_>,
+    ) -> Result<KnownSeries, String> {
+        let hash = self.hasher.hash_one(key);
+        let positions = cursor
+            .positions
+            .get_or_insert_with(|| self.known.iter().map(|series| series.hash).zip(0..).collect());
+        if let Some(position) = positions.get(&hash) {
+            cursor.next = position + 1;
+            return Ok(self.known[*position]);
+        }
+        cursor.has_new_series = true;
+        let slot = match self.final_labels(labels)? {
+            Some(labels) => batch.slot(&labels).map_err(|error| error.to_string())?,
+            None => DROPPED,
+        };
+        let slot = if self.report_slots.contains(&slot) { DROPPED } else { slot };
+        Ok(KnownSeries { hash, length: key.len() as u32, slot })
+    }
+
+    /// Adds the target's labels and applies the rules. Returns `None` if they drop the series.
+    fn final_labels(&self, mut exposed: LabelPairs<'_>) -> Result<Option<Labels>, String> {
+        let rules = &*self.rules;
+        for index in 0..exposed.len() {
+            let (name, value) = (&*exposed[index].0, &*exposed[index].1);
+            let Some(target_value) = self.target.get(name) else { continue };
+            let is_forged = rules.enforces_namespace && name == NAMESPACE && value != target_value;
+            if !rules.honor_labels || is_forged {
+                let mut renamed = format!("exported_{name}");
+                while self.target.get(&renamed).is_some()
+                    || exposed.iter().any(|it| it.0 == renamed)
+                {
+                    renamed.insert_str(0, "exported_");
+                }
+                exposed[index].0 = Cow::Owned(renamed);
+            }
+        }
+        let all = self.target.iter().chain(exposed.iter().map(|(name, value)| (&**name, &**value)));
+        let mut labels: Labels = all.collect();
+        if !rules.metric_relabelings.is_empty() {
+            let map =
+                labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            let Some(map) = relabel(&rules.metric_relabelings, map) else { return Ok(None) };
+            labels = map.into_iter().collect();
+            if rules.enforces_namespace {
+                labels = labels.with(NAMESPACE, self.target.value(NAMESPACE));
+            }
+        }
+        check_labels(&labels, rules)?;
+        Ok(Some(labels))
+    }
+}
+
+/// The position in the series of the last response.
+#[derive(Default)]
+struct Cursor {
+    next: usize,
+    /// The position of each hash, built when a line is not the expected one.
+    positions: Option<HashMap<u64, usize>>,
+    has_new_series: bool,
+}
+
+fn check_labels(labels: &Labels, rules: &IngestRules) -> Result<(), String> {
+    let metric = labels.metric_name();
+    if metric.is_empty() {
+        return Err("metricRelabelings removed the name of a metric".to_owned());
+    }
+    let longest = |length: fn((&str, &str)) -> usize| labels.iter().map(length).max().unwrap_or(0);
+    let exceeded =
+        |field: &str, limit: usize| Err(format!("{field} of {limit} exceeded by {metric}"));
+    match (rules.label_limit, rules.label_name_length_limit, rules.label_value_length_limit) {
+        (Some(limit), ..) if labels.iter().count() > limit => exceeded("labelLimit", limit),
+        (_, Some(limit), _) if longest(|(name, _)| name.len()) > limit => {
+            exceeded("labelNameLengthLimit", limit)
+        }
+        (.., Some(limit)) if longest(|(_, value)| value.len()) > limit => {
+            exceeded("labelValueLengthLimit", limit)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Iterates over the lines without their leading blanks.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let mut start = 0;
+    memchr::memchr_iter(b'\n', text.as_bytes())
+        .chain([text.len()])
+        .map(move |end| text[std::mem::replace(&mut start, end + 1)..end].trim_ascii_start())
+}
+
+fn comment_lines(text: &str) -> String {
+    let mut comments = String::new();
+    for line in lines(text).filter(|line| line.starts_with('#')) {
+        if comments.len() + line.len() < COMMENT_BYTES_MAX {
+            comments.extend([line, "\n"]);
+        }
+    }
+    comments
+}

@@ -1,0 +1,250 @@
+//! A target, its status, and the loop that scrapes it.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Shared;
+use super::duration::format_duration;
+use super::fetch::{Fetcher, HttpSource};
+use super::ingest::{Exposition, IngestRules, Ingester};
+use crate::monitoring::storage::Labels;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The first scrape of a target comes within this many milliseconds, whatever its interval.
+const FIRST_SCRAPE_DELAYS: std::ops::Range<u64> = 1000..5000;
+
+/// Produces metrics in the text format, in this process.
+pub(crate) type Collect = Arc<dyn Fn() -> BoxFuture<'static, anyhow::Result<String>> + Send + Sync>;
+
+#[derive(Clone)]
+pub(super) enum Source {
+    Local(Collect),
+    Http(HttpSource),
+    /// The target cannot be scraped, for this reason.
+    Invalid(String),
+}
+
+impl PartialEq for Source {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Local(a), Self::Local(b)) => Arc::ptr_eq(a, b),
+            (Self::Http(a), Self::Http(b)) => a == b,
+            (Self::Invalid(a), Self::Invalid(b)) => a == b,
+            _ => false,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct TargetSpec {
+    pub(super) pool: String,
+    pub(super) labels: Labels,
+    pub(super) discovered_labels: Labels,
+    pub(super) source: Source,
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) rules: Arc<IngestRules>,
+}
+
+impl TargetSpec {
+    pub(super) fn url(&self) -> &str {
+        match &self.source {
+            Source::Http(source) => source.url.as_str(),
+            Source::Local(_) | Source::Invalid(_) => "",
+        }
+    }
+}
+
+/// An element of `activeTargets` in Prometheus' HTTP API.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TargetStatus {
+    pub(crate) discovered_labels: Labels,
+    pub(crate) labels: Labels,
+    pub(crate) scrape_pool: String,
+    /// Empty for a target in the node's own process.
+    pub(crate) scrape_url: String,
+    pub(crate) global_url: String,
+    pub(crate) last_error: String,
+    pub(crate) last_scrape: String,
+    pub(crate) last_scrape_duration: f64,
+    /// "up", "down" or "unknown".
+    pub(crate) health: String,
+    pub(crate) scrape_interval: String,
+    pub(crate) scrape_timeout: String,
+}
+
+#[derive(Clone)]
+struct LastScrape {
+    start: jiff::Timestamp,
+    seconds: f64,
+    result: Result<(), String>,
+}
+
+/// A target that is being scraped. Its labels never change.
+pub(super) struct Target {
+    spec: Mutex<Arc<TargetSpec>>,
+    last_scrape: Mutex<Option<LastScrape>>,
+    comments: Mutex<Arc<str>>,
+    removed: CancellationToken,
+}
+
+impl Target {
+    /// Starts scraping. The series are marked stale after [`Self::remove`], but not when `tasks` stop.
+    pub(super) fn start(shared: &Arc<Shared>, spec: TargetSpec, tasks: &Tasks) -> Arc<Self> {
+        let name = format!("scrape {}", spec.pool);
+        let target = Arc::new(Self {
+            spec: Mutex::new(Arc::new(spec)),
+            last_scrape: Mutex::default(),
+            comments: Mutex::new("".into()),
+            removed: CancellationToken::new(),
+        });
+        let mut listed = shared.targets.lock();
+        listed.retain(|other| other.strong_count() > 0);
+        listed.push(Arc::downgrade(&target));
+        let (shared, own, group) = (shared.clone(), target.clone(), tasks.child());
+        let stop = group.stop_token();
+        group.spawn_loop(name, RESTART, move || {
+            let (shared, target, stop) = (shared.clone(), own.clone(), stop.clone());
+            async move {
+                target.run(&shared).await?;
+                stop.cancel();
+                Ok(())
+            }
+        });
+        target
+    }
+
+    pub(super) fn spec(&self) -> Arc<TargetSpec> {
+        self.spec.lock().clone()
+    }
+
+    /// Replaces the settings from the next scrape on.
+    pub(super) fn update(&self, spec: TargetSpec) {
+        let mut current = self.spec.lock();
+        if **current != spec {
+            *current = Arc::new(spec);
+        }
+    }
+
+    pub(super) fn remove(&self) {
+        self.removed.cancel();
+    }
+
+    /// The comment lines of a recent response.
+    pub(super) fn comments(&self) -> Arc<str> {
+        self.comments.lock().clone()
+    }
+
+    pub(super) fn status(&self) -> TargetStatus {
+        let (spec, last) = (self.spec(), self.last_scrape.lock().clone());
+        let (health, last_error) = match last.as_ref().map(|last| &last.result) {
+            None => ("unknown", String::new()),
+            Some(Ok(())) => ("up", String::new()),
+            Some(Err(error)) => ("down", error.clone()),
+        };
+        let start = last.as_ref().map(|last| last.start.to_string());
+        TargetStatus {
+            discovered_labels: spec.discovered_labels.clone(),
+            labels: spec.labels.clone(),
+            scrape_pool: spec.pool.clone(),
+            scrape_url: spec.url().to_owned(),
+            global_url: spec.url().to_owned(),
+            last_error,
+            last_scrape: start.unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned()),
+            last_scrape_duration: last.map_or(0.0, |last| last.seconds),
+            health: health.to_owned(),
+            scrape_interval: format_duration(spec.interval),
+            scrape_timeout: format_duration(spec.timeout),
+        }
+    }
+
+    /// Scrapes until the target is removed.
+    async fn run(&self, shared: &Shared) -> anyhow::Result<()> {
+        let (context, mut spec) = (&shared.context, self.spec());
+        let new_fetcher = || Fetcher::new(context.informers.client(), shared.large_bodies.clone());
+        let mut fetcher = new_fetcher();
+        let mut ingester = Ingester::new(&context.storage, spec.labels.clone(), spec.rules.clone());
+        let phase = BuildHasherDefault::<DefaultHasher>::default().hash_one(&spec.labels);
+        let mut delay =
+            Duration::from_millis(rand::random_range(FIRST_SCRAPE_DELAYS)).min(spec.interval);
+        while self.removed.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
+            let previous = std::mem::replace(&mut spec, self.spec());
+            if previous.source != spec.source {
+                fetcher = new_fetcher();
+            }
+            let (start, started) = (context.clock.now(), Instant::now());
+            let request = request_metrics(&spec, &mut fetcher);
+            let Some(response) = self.removed.run_until_cancelled(request).await else { break };
+            let seconds = started.elapsed().as_micros() as f64 / 1e6;
+            let (rules, _turn) = (spec.rules.clone(), shared.ingest_turns.acquire().await?);
+            let result;
+            (result, ingester) = tokio::task::spawn_blocking(move || {
+                ingester.set_rules(&rules);
+                (ingester.ingest(start.as_millisecond(), seconds, response), ingester)
+            })
+            .await?;
+            fetcher.release_body();
+            if let Some(comments) = ingester.take_comments() {
+                *self.comments.lock() = comments;
+            }
+            *self.last_scrape.lock() = Some(LastScrape { start, seconds, result });
+            let now = context.clock.now().as_millisecond();
+            delay = delay_until_next_scrape(now, started.elapsed(), spec.interval, phase);
+        }
+        let now = context.clock.now().as_millisecond();
+        Ok(tokio::task::spawn_blocking(move || ingester.finish(now)).await?)
+    }
+}
+
+async fn request_metrics(spec: &TargetSpec, fetcher: &mut Fetcher) -> Result<Exposition, String> {
+    let request = async {
+        match &spec.source {
+            Source::Http(source) => fetcher.fetch(source, spec.timeout).await,
+            Source::Local(collect) => {
+                Ok(Exposition { bytes: collect().await?.into_bytes(), is_open_metrics: false })
+            }
+            Source::Invalid(reason) => Err(anyhow::anyhow!("{reason}")),
+        }
+    };
+    match tokio::time::timeout(spec.timeout, request).await {
+        Ok(result) => result.map_err(|error| format!("{error:#}")),
+        Err(_) => Err(format!("the scrape timed out after {}", format_duration(spec.timeout))),
+    }
+}
+
+/// Each target is scraped at its own `phase` within the interval, which spreads the load and stays the
+/// same across restarts. Scrapes are at least half an interval apart.
+fn delay_until_next_scrape(
+    now: i64,
+    since_last: Duration,
+    interval: Duration,
+    phase: u64,
+) -> Duration {
+    let period = (interval.as_millis() as u64).max(1);
+    let delay = Duration::from_millis(period - (now as u64 % period + phase % period) % period);
+    if since_last + delay < interval / 2 { delay + interval } else { delay }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scrapes_keep_their_phase_and_their_distance() {
+        let delay = |now: i64, since_last: u64| {
+            let since_last = Duration::from_millis(since_last);
+            delay_until_next_scrape(now, since_last, Duration::from_secs(30), 20_000).as_millis()
+        };
+        assert_eq!(delay(10_050, 50), 29_950);
+        assert_eq!(delay(39_990, 5), 30_010);
+        assert_eq!(delay(35_000, 25_000), 5000);
+    }
+}

@@ -1,0 +1,164 @@
+//! A block: a finished frame on disk. It is immutable and needs no other data to be read.
+//!
+//! A header of fixed size is followed by an index and by two zstd pages for each stripe, one with its
+//! labels and one with its rows. The header, the index and each page have a CRC-32.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use zstd::bulk::{Compressor, Decompressor};
+
+use super::frame::{Frame, FrameHeader, NameFilter, TimeRange};
+use super::labels::pairs;
+use super::varint::{Reader, TimeDeltas, put_bytes, put_unsigned};
+
+/// The magic number and the format version.
+const SIGNATURE: [u8; 5] = *b"CDMB\x01";
+const HEADER_BYTES: usize = SIGNATURE.len() + 2 * 8 + 4 * 4;
+const COMPRESSION_LEVEL: i32 = 3;
+const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// How much is read at a time in the search for the block that follows a damaged one.
+const SEARCH_BYTES: usize = 64 * 1024;
+
+pub(super) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
+    let (mut index, mut pages) = (Vec::new(), Vec::new());
+    put_bytes(&mut index, frame.header.common.encoded().as_bytes());
+    index.push(frame.header.has_overrides.into());
+    put_unsigned(&mut index, frame.header.row_times.len() as u64);
+    let mut times = TimeDeltas::default();
+    frame.header.row_times.iter().for_each(|time| times.put(&mut index, *time));
+    put_unsigned(&mut index, frame.stripes.len() as u64);
+    let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
+    for stripe in &frame.stripes {
+        put_unsigned(&mut index, stripe.first_row as u64);
+        index.extend_from_slice(&stripe.names.0.to_le_bytes());
+        for plain in [stripe.labels.as_bytes(), stripe.rows.as_slice()] {
+            let page = compressor.compress(plain)?;
+            put_unsigned(&mut index, page.len() as u64);
+            put_unsigned(&mut index, plain.len() as u64);
+            index.extend_from_slice(&crc32fast::hash(&page).to_le_bytes());
+            pages.extend_from_slice(&page);
+        }
+    }
+    let mut block = Vec::with_capacity(HEADER_BYTES + index.len() + pages.len());
+    block.extend_from_slice(&SIGNATURE);
+    block.extend([frame.range.min, frame.range.max].into_iter().flat_map(i64::to_le_bytes));
+    let numbers = [index.len() as u32, pages.len() as u32, crc32fast::hash(&index)];
+    block.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
+    let header_checksum = crc32fast::hash(&block);
+    block.extend_from_slice(&header_checksum.to_le_bytes());
+    block.append(&mut index);
+    block.append(&mut pages);
+    Ok(block)
+}
+
+/// The fixed part of a block. The functions that read a block return `None` for a damaged part.
+pub(super) struct BlockHeader {
+    pub(super) range: TimeRange,
+    /// The position of the next block.
+    pub(super) end: u64,
+    index_position: u64,
+    index_length: usize,
+    index_checksum: u32,
+}
+
+pub(super) struct BlockIndex {
+    pub(super) header: FrameHeader,
+    pub(super) stripes: Vec<StoredStripe>,
+}
+
+pub(super) struct StoredStripe {
+    pub(super) first_row: usize,
+    pub(super) names: NameFilter,
+    pub(super) labels: Page,
+    pub(super) rows: Page,
+}
+
+pub(super) struct Page {
+    position: u64,
+    length: usize,
+    pub(super) plain_length: usize,
+    pub(super) checksum: u32,
+}
+
+impl BlockHeader {
+    pub(super) fn read(file: &File, position: u64) -> Option<Self> {
+        let mut bytes = [0; HEADER_BYTES];
+        file.read_exact_at(&mut bytes, position).ok()?;
+        let (fields, checksum) = bytes.split_last_chunk::<4>()?;
+        if crc32fast::hash(fields) != u32::from_le_bytes(*checksum) {
+            return None;
+        }
+        let mut reader = Reader(fields.strip_prefix(&SIGNATURE)?);
+        let [min, max] = [reader.array()?, reader.array()?].map(i64::from_le_bytes);
+        let [index_length, pages_length, index_checksum] =
+            [reader.array()?, reader.array()?, reader.array()?].map(u32::from_le_bytes);
+        let index_position = position + HEADER_BYTES as u64;
+        Some(Self {
+            range: TimeRange { min, max },
+            end: index_position + u64::from(index_length) + u64::from(pages_length),
+            index_position,
+            index_length: index_length as usize,
+            index_checksum,
+        })
+    }
+
+    pub(super) fn read_index(&self, file: &File) -> Option<BlockIndex> {
+        let bytes =
+            read_checked(file, self.index_position, self.index_length, self.index_checksum)?;
+        let mut reader = Reader(&bytes);
+        let common = pairs(reader.text()?).collect();
+        let has_overrides = reader.byte()? != 0;
+        let mut times = TimeDeltas::default();
+        let row_times =
+            (0..reader.count()?).map(|_| times.take(&mut reader)).collect::<Option<_>>()?;
+        let mut position = self.index_position + self.index_length as u64;
+        let mut stripes = Vec::new();
+        for _ in 0..reader.count()? {
+            stripes.push(StoredStripe {
+                first_row: reader.size()?,
+                names: NameFilter(u128::from_le_bytes(reader.array()?)),
+                labels: Page::take(&mut reader, &mut position)?,
+                rows: Page::take(&mut reader, &mut position)?,
+            });
+        }
+        Some(BlockIndex { header: FrameHeader { common, has_overrides, row_times }, stripes })
+    }
+}
+
+impl Page {
+    fn take(reader: &mut Reader<'_>, position: &mut u64) -> Option<Self> {
+        let length = reader.size().filter(|length| *length <= PAGE_BYTES_MAX)?;
+        let plain_length = reader.size().filter(|length| *length <= PAGE_BYTES_MAX)?;
+        let checksum = u32::from_le_bytes(reader.array()?);
+        let page = Self { position: *position, length, plain_length, checksum };
+        *position += length as u64;
+        Some(page)
+    }
+
+    pub(super) fn read(&self, file: &File, decompressor: &mut Decompressor<'_>) -> Option<Vec<u8>> {
+        let bytes = read_checked(file, self.position, self.length, self.checksum)?;
+        decompressor.decompress(&bytes, self.plain_length).ok()
+    }
+}
+
+fn read_checked(file: &File, position: u64, length: usize, checksum: u32) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; Some(length).filter(|length| *length <= PAGE_BYTES_MAX)?];
+    file.read_exact_at(&mut bytes, position).ok()?;
+    (crc32fast::hash(&bytes) == checksum).then_some(bytes)
+}
+
+/// Returns the position of the first block signature after `position`.
+pub(super) fn find_next(file: &File, mut position: u64) -> Option<u64> {
+    let mut bytes = vec![0; SEARCH_BYTES];
+    position += 1;
+    loop {
+        let length =
+            file.read_at(&mut bytes, position).ok().filter(|read| *read >= HEADER_BYTES)?;
+        if let Some(found) = memchr::memmem::find(&bytes[..length], &SIGNATURE) {
+            return Some(position + found as u64);
+        }
+        position += (length - SIGNATURE.len()) as u64;
+    }
+}

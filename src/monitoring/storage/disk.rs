@@ -1,0 +1,230 @@
+//! Keeps the directory in order: recovery at start, turning finished frames into blocks, and retention.
+//!
+//! No disk error reaches a writer. Its samples stay in memory, where queries find them, until they can be
+//! written or too many are waiting.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
+use std::time::Duration;
+
+use super::frame::Frame;
+use super::segments::Segment;
+use super::wal::{self, Replay};
+use super::{HeadFrame, Shared, block};
+
+/// Writing stops while the disk has less free space. It is twice what the store requires.
+pub(super) const FREE_BYTES_MIN: u64 = 512 * 1024 * 1024;
+/// The most memory that finished frames take while they cannot be written.
+const UNWRITTEN_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// A segment takes at most this fraction of the size limit and of the retention period.
+const SEGMENTS_MIN: u32 = 16;
+const SEGMENT_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
+/// The least time between two warnings about the disk.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The segment that blocks are appended to.
+#[derive(Clone, Copy)]
+pub(super) struct OpenSegment {
+    number: u64,
+    created: Duration,
+}
+
+impl Shared {
+    /// Loads the directory, unless that has been done. Blocks until it is loaded.
+    pub(super) fn recover(&self) {
+        self.recovered.get_or_init(|| {
+            if let Err(error) = self.load_directory() {
+                self.report_write_failure(&error);
+            }
+        });
+    }
+
+    fn create_directory(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.config.dir)
+    }
+
+    fn load_directory(&self) -> io::Result<()> {
+        self.create_directory()?;
+        for entry in fs::read_dir(&self.config.dir)? {
+            let entry = entry?;
+            let (path, name) = (entry.path(), entry.file_name());
+            let length = entry.metadata().map_or(0, |metadata| metadata.len());
+            if let Some(segment) = Segment::from_file_name(&name.to_string_lossy(), length) {
+                self.segments.insert(segment);
+            } else if path.extension().is_some_and(|extension| extension == wal::EXTENSION) {
+                self.load_log(path, length);
+            }
+        }
+        Ok(())
+    }
+
+    fn load_log(&self, path: PathBuf, length: u64) {
+        let frame = match wal::replay(&fs::read(&path).unwrap_or_default()) {
+            Replay::Complete(frame) => frame,
+            Replay::Damaged(frame) => {
+                self.report_damage(&path);
+                frame
+            }
+            Replay::UnknownVersion => {
+                return tracing::warn!(path = %path.display(), "skipped metrics that a newer release wrote");
+            }
+        };
+        let head = self.add_frame(frame, path);
+        head.log_bytes.store(length, Relaxed);
+        self.log_bytes.fetch_add(length, Relaxed);
+        head.is_finished.store(true, Relaxed);
+    }
+
+    /// Appends to the log of a frame, and returns whether that succeeded.
+    pub(super) fn append_to_log(&self, head: &HeadFrame, bytes: &[u8]) -> bool {
+        let (length, is_new) = (bytes.len() as u64, head.log_bytes.load(Relaxed) == 0);
+        let append = || -> io::Result<()> {
+            if self.log_bytes.load(Relaxed) + length > self.config.max_bytes / 2 {
+                let message = "recent samples take half of --monitoring-max-size: raise it";
+                return Err(io::Error::other(message));
+            }
+            if is_new {
+                self.create_directory()?;
+            }
+            self.check_free_space(length)?;
+            head.log_bytes.fetch_add(length, Relaxed);
+            self.log_bytes.fetch_add(length, Relaxed);
+            wal::append(&head.log_path, is_new, bytes)
+        };
+        append().inspect_err(|error| self.report_write_failure(error)).is_ok()
+    }
+
+    fn check_free_space(&self, needed: u64) -> io::Result<()> {
+        let disk = rustix::fs::statvfs(&self.config.dir)?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(needed) < self.free_bytes_min
+        {
+            let message = format!("the disk has less than {} MiB free", self.free_bytes_min >> 20);
+            return Err(io::Error::new(ErrorKind::StorageFull, message));
+        }
+        Ok(())
+    }
+
+    /// Writes the finished frames as blocks, and deletes the segments that exceed the limits.
+    pub(super) fn maintain(&self) {
+        self.recover();
+        let mut open = self.open_segment.lock();
+        let mut finished = self.frames.lock().clone();
+        finished.retain(|head| head.is_finished.load(Acquire));
+        for (index, head) in finished.iter().enumerate() {
+            if let Err(error) = self.write_block(&head.frame.read(), &mut open) {
+                self.report_write_failure(&error);
+                self.drop_oldest_frames(&finished[index..]);
+                break;
+            }
+            self.remove_frame(head);
+        }
+        if let Err(error) = self.delete_old_segments() {
+            self.report_write_failure(&error);
+        }
+    }
+
+    fn write_block(&self, frame: &Frame, open: &mut Option<OpenSegment>) -> io::Result<()> {
+        if frame.range.max < self.oldest_retained_time() {
+            return Ok(());
+        }
+        self.create_directory()?;
+        self.check_free_space(frame.byte_len() as u64)?;
+        let bytes = block::encode(frame)?;
+        let segment = match open.take().filter(|open| self.has_room(open)) {
+            Some(segment) => segment,
+            None => OpenSegment {
+                number: self.segments.create(frame.range)?,
+                created: self.clock.monotonic(),
+            },
+        };
+        if let Err(error) = self.segments.append(segment.number, &bytes, frame.range) {
+            self.segments
+                .list()
+                .iter()
+                .filter(|it| it.length == 0)
+                .try_for_each(|empty| self.segments.delete(empty.number))?;
+            return Err(error);
+        }
+        *open = Some(segment);
+        Ok(())
+    }
+
+    fn has_room(&self, open: &OpenSegment) -> bool {
+        let age_max = SEGMENT_AGE_MAX.min(self.config.retention / SEGMENTS_MIN);
+        let length_max = self.config.max_bytes / u64::from(SEGMENTS_MIN);
+        self.clock.monotonic().saturating_sub(open.created) < age_max
+            && self
+                .segments
+                .list()
+                .iter()
+                .any(|it| it.number == open.number && it.length < length_max)
+    }
+
+    fn drop_oldest_frames(&self, unwritten: &[Arc<HeadFrame>]) {
+        let mut bytes = 0;
+        for head in unwritten.iter().rev() {
+            bytes += head.frame.read().byte_len();
+            if bytes > UNWRITTEN_BYTES_MAX {
+                self.counters.dropped_blocks.fetch_add(1, Relaxed);
+                self.remove_frame(head);
+            }
+        }
+    }
+
+    fn remove_frame(&self, head: &Arc<HeadFrame>) {
+        self.frames.lock().retain(|other| !Arc::ptr_eq(other, head));
+        self.log_bytes.fetch_sub(head.log_bytes.load(Relaxed), Relaxed);
+        // A log that stays is replayed at the next start, and queries ignore the duplicate samples.
+        let _ = fs::remove_file(&head.log_path);
+    }
+
+    fn delete_old_segments(&self) -> io::Result<()> {
+        let (segments, oldest_time) = (self.segments.list(), self.oldest_retained_time());
+        let mut bytes = segments.iter().map(|segment| segment.length).sum::<u64>();
+        let bytes_max = self.config.max_bytes.saturating_sub(self.log_bytes.load(Relaxed));
+        for segment in segments {
+            let counter = match segment.range.max < oldest_time {
+                true => &self.counters.deleted_by_age,
+                false if bytes > bytes_max => &self.counters.deleted_by_size,
+                false => continue,
+            };
+            self.segments.delete(segment.number)?;
+            counter.fetch_add(1, Relaxed);
+            bytes -= segment.length;
+        }
+        Ok(())
+    }
+
+    pub(super) fn oldest_retained_time(&self) -> i64 {
+        let retention = i64::try_from(self.config.retention.as_millis()).unwrap_or(i64::MAX);
+        self.clock.now().as_millisecond().saturating_sub(retention)
+    }
+
+    fn report_write_failure(&self, error: &io::Error) {
+        self.counters.write_failures.fetch_add(1, Relaxed);
+        if self.is_warning_due() {
+            let dir = self.config.dir.display();
+            tracing::warn!(%dir, %error, "cannot write metrics to disk; recent samples are kept in memory");
+        }
+    }
+
+    pub(super) fn report_damage(&self, path: &Path) {
+        self.counters.damaged_reads.fetch_add(1, Relaxed);
+        if self.is_warning_due() {
+            tracing::warn!(path = %path.display(), "skipped a damaged part of a metrics file");
+        }
+    }
+
+    fn is_warning_due(&self) -> bool {
+        let (now, mut last) = (self.clock.monotonic(), self.last_warning.lock());
+        let is_due = last.is_none_or(|last| now.saturating_sub(last) >= WARNING_INTERVAL);
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}

@@ -1,0 +1,139 @@
+//! The queries of the storage. All of them block.
+
+use std::collections::BTreeSet;
+
+use foldhash::{HashMap, HashSet};
+
+use super::Storage;
+use super::cells::{STRIPE_SERIES, StripeState, set_bits};
+use super::frame::TimeRange;
+use super::labels::{Labels, find_value, pairs};
+use super::scan::{Found, Scan};
+use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows};
+use super::series::{Sample, Series, sort_samples};
+use super::varint::Reader;
+
+impl Storage {
+    /// Returns the selected series that have samples in the time range.
+    pub(crate) fn select(
+        &self,
+        selection: &Selection,
+        limits: &SelectLimits,
+    ) -> Result<Selected<Series>, SelectError> {
+        let (mut all, mut count) = (HashMap::<Labels, Vec<Sample>>::default(), 0);
+        let mut columns = vec![Vec::new(); STRIPE_SERIES];
+        let mut visit = |found: &Found<'_>| {
+            decode_columns(found, selection.windows, &mut columns);
+            for &(index, own) in found.series {
+                if !columns[index].is_empty() {
+                    count += columns[index].len();
+                    all.entry(found.common.overlaid(own)).or_default().append(&mut columns[index]);
+                }
+            }
+            if count > limits.samples {
+                return Err(SelectError::TooManySamples(limits.samples));
+            }
+            check_result_size(all.len(), limits)
+        };
+        let warnings = Scan::new(selection, limits.deadline, true, &mut visit).run(&self.shared)?;
+        let mut items: Vec<Series> =
+            all.into_iter().map(|(labels, samples)| Series { labels, samples }).collect();
+        items.iter_mut().for_each(|series| sort_samples(&mut series.samples));
+        items.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        Ok(Selected { items, warnings })
+    }
+
+    /// Returns the labels of the selected series. As in Prometheus, this and the following queries may
+    /// include series whose samples are only near the time range.
+    pub(crate) fn series(
+        &self,
+        selection: &Selection,
+        limits: &SelectLimits,
+    ) -> Result<Selected<Labels>, SelectError> {
+        let mut all = HashSet::<Labels>::default();
+        let mut visit = |found: &Found<'_>| {
+            all.extend(found.series.iter().map(|(_, own)| found.common.overlaid(own)));
+            check_result_size(all.len(), limits)
+        };
+        let warnings =
+            Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
+        let mut items: Vec<Labels> = all.into_iter().collect();
+        items.sort_unstable();
+        Ok(Selected { items, warnings })
+    }
+
+    pub(crate) fn label_names(
+        &self,
+        selection: &Selection,
+        limits: &SelectLimits,
+    ) -> Result<Selected<String>, SelectError> {
+        self.collect_strings(selection, limits, &|common, own, names| {
+            let inherited = common.iter().filter(|(name, _)| find_value(own, name).is_none());
+            for (name, _) in pairs(own).chain(inherited).filter(|(_, value)| !value.is_empty()) {
+                insert_string(names, name);
+            }
+        })
+    }
+
+    pub(crate) fn label_values(
+        &self,
+        name: &str,
+        selection: &Selection,
+        limits: &SelectLimits,
+    ) -> Result<Selected<String>, SelectError> {
+        self.collect_strings(selection, limits, &|common, own, values| {
+            insert_string(values, find_value(own, name).unwrap_or_else(|| common.value(name)));
+        })
+    }
+
+    fn collect_strings(
+        &self,
+        selection: &Selection,
+        limits: &SelectLimits,
+        add_series: &dyn Fn(&Labels, &str, &mut BTreeSet<String>),
+    ) -> Result<Selected<String>, SelectError> {
+        let mut all = BTreeSet::new();
+        let mut visit = |found: &Found<'_>| {
+            found.series.iter().for_each(|(_, own)| add_series(found.common, own, &mut all));
+            check_result_size(all.len(), limits)
+        };
+        let warnings =
+            Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
+        Ok(Selected { items: all.into_iter().collect(), warnings })
+    }
+}
+
+fn insert_string(all: &mut BTreeSet<String>, text: &str) {
+    if !text.is_empty() && !all.contains(text) {
+        all.insert(text.to_owned());
+    }
+}
+
+fn check_result_size(size: usize, limits: &SelectLimits) -> Result<(), SelectError> {
+    if size > limits.series { Err(SelectError::TooManySeries(limits.series)) } else { Ok(()) }
+}
+
+/// Appends the wanted samples of each selected series to the column at its position.
+fn decode_columns(found: &Found<'_>, windows: Option<Windows>, columns: &mut [Vec<Sample>]) {
+    let selected = found.series.iter().fold(0_u64, |mask, (index, _)| mask | (1 << index));
+    let (mut state, mut reader) = (StripeState::default(), Reader(found.rows));
+    let mut last_window_ends = [None; STRIPE_SERIES];
+    for row_time in found.row_times {
+        let Some(present) = state.decode_row(&mut reader) else { return };
+        for index in set_bits(present & selected) {
+            let (sample, column) = (state.sample(index, *row_time), &mut columns[index]);
+            if !(found.range.min..=found.range.max).contains(&sample.time) {
+                continue;
+            }
+            if let Some(windows) = windows {
+                let instant = TimeRange { min: sample.time, max: sample.time };
+                let Some(end) = windows.first_overlap(instant) else { continue };
+                let is_same_window = last_window_ends[index].replace(end) == Some(end);
+                if windows.last_only && is_same_window {
+                    column.pop_if(|last| last.time < sample.time);
+                }
+            }
+            column.push(sample);
+        }
+    }
+}
