@@ -7,6 +7,7 @@
 //! | `format` | the file format |
 //! | `storage`, `s3`, `chunks` | directory and bucket storage |
 //! | `schedule` | automatic snapshots |
+//! | `stored` | lists and saves snapshots through the API |
 //! | `upgrade` | snapshots before an upgrade |
 //! | `restore` | builds a data directory from a snapshot |
 //!
@@ -21,6 +22,7 @@ pub mod restore;
 mod schedule;
 mod source;
 pub mod storage;
+pub(crate) mod stored;
 pub(crate) mod upgrade;
 
 use std::path::Path;

@@ -283,3 +283,24 @@ fn scheduled_snapshots_are_taken_and_pruned() {
     run_with_config(&format!("snapshot restore {}", left[0]));
     assert!(host.path("new/store").exists());
 }
+
+#[test]
+fn the_api_saves_and_lists_snapshots_with_the_configured_passphrase() {
+    let mut host = Host::new();
+    std::fs::write(host.path("phrase"), "correct horse\n").unwrap();
+    host.start("data", "kubeconfig", "--snapshot-passphrase-file phrase");
+    let list = "ctl get --raw /clusterd/v1/snapshots";
+    assert_eq!(host.json(list)["snapshots"], json!([]));
+    assert!(text(&host.run(&format!("{list} --as somebody"))).contains("forbidden"));
+
+    let saved = host.post("/clusterd/v1/snapshots", json!({}));
+    let listed = host.json(list);
+    assert_eq!(listed["snapshots"], host.json("snapshot ls -o json")["snapshots"]);
+    assert_eq!(listed["snapshots"][0]["name"], saved["name"]);
+    assert_eq!(listed["snapshots"][0]["manual"], true);
+    assert_eq!((&listed["master"], &listed["encrypted"]), (&json!("snap"), &json!(true)));
+
+    let restore = format!("snapshot restore {} --data-dir restored", meta::text(&saved, &["name"]));
+    assert!(text(&host.run(&restore)).contains("passphrase"));
+    host.must(&format!("{restore} --passphrase-file phrase"));
+}

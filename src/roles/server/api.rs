@@ -58,11 +58,12 @@ pub(super) fn build_api(
         own: master.peers.record().clone(),
     });
     let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));
-    let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
+    let endpoints: [(&str, Arc<dyn Endpoint>); 6] = [
         (version::PATH, Arc::new(super::open::version_endpoint(master))),
         (join::JOIN, join),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
         (backup::PATH, Arc::new(backup_source(master))),
+        (backup::stored::PATH, Arc::new(stored_snapshots(master))),
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
     let api = Api::new(Parts {
@@ -84,6 +85,17 @@ pub(super) fn build_api(
     });
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok(api)
+}
+
+fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {
+    let options = &master.options;
+    let settings = backup::stored::Settings {
+        location: backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
+        schedule: options.snapshot_schedule.clone(),
+        retention: options.snapshot_retention,
+        passphrase_file: options.snapshot_passphrase_file.clone(),
+    };
+    backup::stored::StoredSnapshots::new(backup_source(master), settings)
 }
 
 /// Returns a function that fetches through the API server's backend connections. The server is built
