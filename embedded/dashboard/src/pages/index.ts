@@ -1,14 +1,11 @@
-// The pages for monitoring, logs and the cluster's state.
-import type { KubeObject, Pod } from "@/api/types";
-
-const pending = () => null;
-export const OverviewPage = pending,
-  MapPage = pending,
-  LogSearchPage = pending,
-  MetricsPage = pending,
-  AlertsPage = pending,
-  TargetsPage = pending,
-  MastersPage = pending;
-export const PodLogs: (props: { pods: Pod[] }) => null = pending;
-export const UsageCharts: (props: { object: KubeObject }) => null = pending;
-export const Problems: (props: { object: KubeObject; pods: Pod[] }) => null = pending;
+// The pages and panels that show more than one object: health, usage, logs and monitoring.
+export { AlertsPage } from "./alerts/AlertsPage";
+export { TargetsPage } from "./alerts/TargetsPage";
+export { LogSearchPage } from "./logs/LogSearchPage";
+export { PodLogs } from "./logs/PodLogs";
+export { MapPage } from "./map/MapPage";
+export { MastersPage } from "./masters/MastersPage";
+export { MetricsPage } from "./metrics/MetricsPage";
+export { OverviewPage } from "./overview/OverviewPage";
+export { Problems } from "./problems/Problems";
+export { UsageCharts } from "./usage/UsageCharts";

@@ -1,0 +1,54 @@
+// Starts Chromium, and runs `clusterd ctl` against the cluster under test.
+import { execFileSync } from "node:child_process";
+import { mkdirSync } from "node:fs";
+import { join } from "node:path";
+import { type Browser, type Page, chromium } from "playwright-core";
+
+/** Generous, for a loaded machine. */
+const TIMEOUT_MS = 120_000;
+
+export function ctl(line: string, input?: string): string {
+  const executable = process.env.CLUSTERD_BIN ?? "clusterd";
+  return execFileSync(executable, ["ctl", ...line.split(" ")], { input, encoding: "utf8" }).trim();
+}
+
+/** The browser can resolve no name, so it can reach only the cluster's port on loopback. */
+export function launch(): Promise<Browser> {
+  return chromium.launch({
+    executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+    args: ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server"],
+  });
+}
+
+/**
+ * Opens a page with its own storage. Script errors, violations of the content security policy and
+ * requests to other origins are added to `faults`.
+ */
+export async function newPage(browser: Browser, origin: string, faults: string[]): Promise<Page> {
+  const viewport = { width: 1440, height: 900 };
+  const page = await browser.newPage({
+    baseURL: origin,
+    ignoreHTTPSErrors: true,
+    locale: "en-US",
+    viewport,
+  });
+  page.setDefaultTimeout(TIMEOUT_MS);
+  page.on("pageerror", (error) => faults.push(`${page.url()}: ${error.stack ?? error.message}`));
+  page.on("console", (message) => {
+    // The browser logs every failed request, also those that a page expects.
+    const isExpected = message.text().startsWith("Failed to load resource");
+    if (message.type() === "error" && !isExpected) faults.push(`${page.url()}: ${message.text()}`);
+  });
+  page.on("request", (request) => {
+    if (new URL(request.url()).origin !== origin) faults.push(`request to ${request.url()}`);
+  });
+  return page;
+}
+
+/** Saves a screenshot if SCREENSHOTS names a directory. */
+export async function screenshot(page: Page, name: string): Promise<void> {
+  const directory = process.env.SCREENSHOTS;
+  if (!directory) return;
+  mkdirSync(directory, { recursive: true });
+  await page.screenshot({ path: join(directory, `${name.replace(/\W+/g, "-")}.png`) });
+}

@@ -1,0 +1,135 @@
+// Charts of an object's usage against its requests and limits.
+import { ChartLine } from "lucide-react";
+import { useMemo } from "react";
+import { useAsync, useList } from "@/api/hooks";
+import { PODS } from "@/api/resources";
+import type { KubeObject } from "@/api/types";
+import { defineMessages } from "@/i18n";
+import { Link } from "@/router";
+import { Card, Empty, Toolbar } from "@/ui";
+import { Chart, type ChartData, type Line } from "../shared/Chart";
+import { FeatureAsync, Warnings } from "../shared/availability";
+import {
+  explorerPath,
+  queryRange,
+  rateWindow,
+  stepsOf,
+  timesOf,
+  valuesOf,
+} from "../shared/prometheus";
+import {
+  type TimeRange,
+  TimeRangePicker,
+  intervalOf,
+  isLive,
+  useTimeRange,
+} from "../shared/timeRange";
+import { type ChartQuery, type ChartSpec, type Threshold, WINDOW, chartsOf } from "./charts";
+import "./usage.css";
+
+const m = defineMessages({
+  explore: ["Query", "查询"],
+  empty: ["No samples in this time range", "此时间范围内没有数据"],
+  emptyHint: ["The first ones arrive within about a minute.", "首批数据约在一分钟内到达。"],
+  zoom: [
+    "Drag across a chart to zoom in. Dashed lines show the current settings.",
+    "在图表上拖动可放大。虚线表示当前的设置。",
+  ],
+});
+
+const REFRESH_MS = 15_000;
+
+async function loadLines(queries: ChartQuery[], range: TimeRange, signal: AbortSignal) {
+  const steps = stepsOf(intervalOf(range));
+  const results = await Promise.all(
+    queries.map(async ({ expression, label }) => {
+      const { data, warnings = [] } = await queryRange(
+        expression.replaceAll(WINDOW, rateWindow(steps)),
+        steps,
+        "",
+        signal,
+      );
+      const lines = data.result.map((series): Line => ({
+        label: label ?? Object.values(series.metric).join(" "),
+        values: valuesOf(series, steps),
+      }));
+      return { lines, warnings };
+    }),
+  );
+  return {
+    times: timesOf(steps),
+    lines: results.flatMap(({ lines }) => lines),
+    warnings: results.flatMap(({ warnings }) => warnings),
+  };
+}
+
+function LoadedChart({ spec, data, height }: { spec: ChartSpec; data: ChartData; height: number }) {
+  // The specification is a new object in each render, which must not redraw the chart.
+  const thresholds = JSON.stringify(spec.thresholds ?? []);
+  const withThresholds = useMemo(() => {
+    const present = (JSON.parse(thresholds) as Threshold[]).filter(({ value }) => value > 0);
+    const lines = present.map(({ label, color, value }) => ({
+      label,
+      color,
+      isThreshold: true,
+      values: data.times.map(() => value),
+    }));
+    return { times: data.times, lines: [...data.lines, ...lines] };
+  }, [data, thresholds]);
+  if (data.lines.length > 0)
+    return <Chart label={spec.title} data={withThresholds} unit={spec.unit} height={height} />;
+  return (
+    <Empty title={m.empty} icon={ChartLine}>
+      {m.emptyHint}
+    </Empty>
+  );
+}
+
+export function UsageCard({ spec, height = 190 }: { spec: ChartSpec; height?: number }) {
+  const range = useTimeRange();
+  const state = useAsync(
+    (signal) => loadLines(spec.queries, range, signal),
+    [JSON.stringify(spec.queries), range],
+    isLive(range) ? REFRESH_MS : undefined,
+  );
+  const expression = spec.queries[0]?.expression.replaceAll(WINDOW, "5m") ?? "";
+  return (
+    <Card
+      title={spec.title}
+      actions={state.data && <Link to={explorerPath(expression)}>{m.explore}</Link>}
+    >
+      <div className="usage-chart" style={{ minHeight: height + 22 }}>
+        <FeatureAsync feature="monitoring" state={state}>
+          {(data) => (
+            <>
+              <LoadedChart spec={spec} data={data} height={height} />
+              <Warnings warnings={data.warnings} />
+            </>
+          )}
+        </FeatureAsync>
+      </div>
+    </Card>
+  );
+}
+
+export function UsageCharts({ object }: { object: KubeObject }) {
+  const { name } = object.metadata;
+  const selection = {
+    Node: { fieldSelector: `spec.nodeName=${name}` },
+    Namespace: { namespace: name },
+  }[object.kind];
+  const pods = useList(selection && PODS, selection).data;
+  return (
+    <div className="stack">
+      <Toolbar>
+        <TimeRangePicker />
+        <span className="muted">{m.zoom}</span>
+      </Toolbar>
+      <div className="usage-grid">
+        {chartsOf(object, pods ?? []).map((spec) => (
+          <UsageCard key={spec.title} spec={spec} />
+        ))}
+      </div>
+    </div>
+  );
+}

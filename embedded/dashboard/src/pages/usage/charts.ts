@@ -1,0 +1,216 @@
+// The queries of the usage charts for each kind of object.
+import { type KubeObject, type Node, type Pod, type PodSpec, fieldAt } from "@/api/types";
+import { parseQuantity } from "@/format";
+import { defineMessages } from "@/i18n";
+import type { Unit } from "../shared/Chart";
+import {
+  type Allocation,
+  type ResourceName,
+  longRunningContainers,
+  ownAllocation,
+  podAllocation,
+  totalAllocation,
+} from "../shared/pods";
+
+const m = defineMessages({
+  cpu: ["CPU", "CPU"],
+  memory: ["Memory", "内存"],
+  perPod: [
+    (title: string) => `${title} per pod`,
+    (title: string) => `每个 Pod 的${title.replace(/^\w/, " $&")}`,
+  ],
+  network: ["Network", "网络"],
+  restarts: ["Container restarts", "容器重启次数"],
+  fileSystems: ["File systems", "文件系统"],
+  used: ["Used", "已用"],
+  total: ["Total", "总计"],
+  host: ["Host", "主机"],
+  pods: ["Pods", "Pod"],
+  average: ["Average", "平均"],
+  highest: ["Highest", "最高"],
+  received: ["Received", "接收"],
+  sent: ["Sent", "发送"],
+  request: ["Request", "请求"],
+  limit: ["Limit", "上限"],
+  allocatable: ["Allocatable", "可分配"],
+});
+
+/** Stands for the window of `rate`, which depends on the time range. */
+export const WINDOW = "$window";
+/** A workload with more pods than this shows only their average and highest usage. */
+const LINES_MAX = 12;
+const RESOURCES = ["cpu", "memory"] as const;
+const UNITS = { cpu: "cores", memory: "bytes" } as const;
+
+export interface ChartQuery {
+  expression: string;
+  /** The name of the line. Without it, each series is named by its label values. */
+  label?: string;
+}
+
+export interface Threshold {
+  label: string;
+  /** 0 means that there is none. */
+  value: number;
+  color: string;
+}
+
+export interface ChartSpec {
+  title: string;
+  unit: Unit;
+  queries: ChartQuery[];
+  thresholds?: Threshold[];
+}
+
+const equal = (label: string, value = "") => `${label}=${JSON.stringify(value)}`;
+const matching = (label: string, pattern: string) => `${label}=~${JSON.stringify(pattern)}`;
+const escapeName = (name: string) => name.replaceAll(".", "\\.");
+
+function containerUsage(name: ResourceName, ...matchers: string[]): string {
+  const selector = `{${[...matchers, 'container!=""'].join(", ")}}`;
+  return name === "cpu"
+    ? `rate(container_cpu_usage_seconds_total${selector}[${WINDOW}])`
+    : `container_memory_working_set_bytes${selector}`;
+}
+
+function hostUsage(name: ResourceName, ...matchers: string[]): string {
+  const selector = matchers.length > 0 ? `{${matchers.join(", ")}}` : "";
+  const busy = [...matchers, 'mode!~"idle|iowait|steal"'].join(", ");
+  return name === "cpu"
+    ? `sum(rate(node_cpu_seconds_total{${busy}}[${WINDOW}]))`
+    : `sum(node_memory_MemTotal_bytes${selector} - node_memory_MemAvailable_bytes${selector})`;
+}
+
+function allocationThresholds({ request, limit }: Allocation): Threshold[] {
+  return [
+    { label: m.request, value: request, color: "--warn" },
+    { label: m.limit, value: limit, color: "--error" },
+  ];
+}
+
+export function allocatable(nodes: Node[], name: ResourceName): number {
+  return nodes.reduce((sum, { status }) => sum + parseQuantity(status?.allocatable?.[name]), 0);
+}
+
+/** `filter` is appended to the selected series, to keep only some of them. */
+function networkChart(prefix: string, matchers: string, filter = ""): ChartSpec {
+  const rate = (direction: string) =>
+    `sum(rate(${prefix}_network_${direction}_bytes_total{${matchers}}[${WINDOW}])${filter})`;
+  const queries = [
+    { label: m.received, expression: rate("receive") },
+    { label: m.sent, expression: rate("transmit") },
+  ];
+  return { title: m.network, unit: "bytesPerSecond", queries };
+}
+
+function restartsChart(matchers: string, filter = ""): ChartSpec {
+  const expression = `sum(kube_pod_container_status_restarts_total{${matchers}}${filter})`;
+  return { title: m.restarts, unit: "count", queries: [{ label: m.total, expression }] };
+}
+
+function podCharts({ metadata, spec }: Pod): ChartSpec[] {
+  const pod = `${equal("namespace", metadata.namespace)}, ${equal("pod", metadata.name)}`;
+  const containers = longRunningContainers(spec);
+  const isAlone = containers.length === 1;
+  const charts = containers.flatMap((container) =>
+    RESOURCES.map((name) => ({
+      title: isAlone ? m[name] : `${m[name]} · ${container.name}`,
+      unit: UNITS[name],
+      // For some minutes after a restart there are two series, and their sum would be too high.
+      queries: [
+        {
+          label: m.used,
+          expression: `max(${containerUsage(name, pod, equal("container", container.name))})`,
+        },
+      ],
+      thresholds: allocationThresholds(
+        isAlone ? podAllocation(spec, name) : ownAllocation(container, name),
+      ),
+    })),
+  );
+  return [...charts, networkChart("container", pod), restartsChart(pod)];
+}
+
+function workloadCharts(workload: KubeObject): ChartSpec[] {
+  const { namespace, name } = workload.metadata;
+  const owner =
+    workload.kind === "Deployment"
+      ? [equal("owner_kind", "ReplicaSet"), matching("owner_name", `${escapeName(name)}-[^-]+`)]
+      : [equal("owner_kind", workload.kind), equal("owner_name", name)];
+  const filter = ` and on (pod) kube_pod_owner{${[equal("namespace", namespace), ...owner].join(", ")}}`;
+  // This only narrows the selection. A generated pod name keeps at least this much of its prefix.
+  const pods = `${equal("namespace", namespace)}, ${matching("pod", `${escapeName(name.slice(0, 50))}.*`)}`;
+  const counts = ["replicas", "desiredNumberScheduled", "active", "succeeded"].map((field) =>
+    fieldAt(workload, "status", field),
+  );
+  const isLarge = counts.some((count) => Number(count) > LINES_MAX);
+  const template = fieldAt(workload, "spec", "template", "spec") as PodSpec | undefined;
+  const charts = RESOURCES.map((resource) => {
+    const perPod = `sum by (pod) (max by (pod, container) (${containerUsage(resource, pods)}${filter}))`;
+    const summary = [
+      { label: m.average, expression: `avg(${perPod})` },
+      { label: m.highest, expression: `max(${perPod})` },
+    ];
+    return {
+      title: m.perPod(m[resource]),
+      unit: UNITS[resource],
+      queries: isLarge ? summary : [{ expression: perPod }],
+      thresholds: allocationThresholds(podAllocation(template, resource)),
+    };
+  });
+  return [...charts, networkChart("container", pods, filter), restartsChart(pods, filter)];
+}
+
+/** Returns the CPU and memory charts of the pods in a namespace, or in all visible ones for "". */
+export function podTotalCharts(namespace: string, pods: Pod[]): ChartSpec[] {
+  const matchers = namespace ? [equal("namespace", namespace)] : [];
+  return RESOURCES.map((name) => ({
+    title: m[name],
+    unit: UNITS[name],
+    queries: [{ label: m.used, expression: `sum(${containerUsage(name, ...matchers)})` }],
+    thresholds: allocationThresholds(totalAllocation(pods, name)),
+  }));
+}
+
+/** Returns the CPU and memory charts of the nodes that `matchers` select. */
+export function hostCharts(nodes: Node[], pods: Pod[], ...matchers: string[]): ChartSpec[] {
+  return RESOURCES.map((name) => ({
+    title: m[name],
+    unit: UNITS[name],
+    queries: [
+      { label: matchers.length > 0 ? m.host : m.used, expression: hostUsage(name, ...matchers) },
+      // For a whole cluster this would read the series of every container.
+      ...(matchers.length > 0
+        ? [{ label: m.pods, expression: `sum(${containerUsage(name, ...matchers)})` }]
+        : []),
+    ],
+    thresholds: [
+      { label: m.request, value: totalAllocation(pods, name).request, color: "--warn" },
+      { label: m.allocatable, value: allocatable(nodes, name), color: "--text-2" },
+    ],
+  }));
+}
+
+function nodeCharts(node: Node, pods: Pod[]): ChartSpec[] {
+  const matcher = equal("node", node.metadata.name);
+  const disks = `{${matcher}, fstype!~"tmpfs|ramfs"}`;
+  const expression = `max by (mountpoint) (1 - node_filesystem_avail_bytes${disks} / node_filesystem_size_bytes${disks})`;
+  return [
+    ...hostCharts([node], pods, matcher),
+    networkChart("node", `${matcher}, device!~"lo|veth.*|docker.*|cld.*|clusterd.*"`),
+    { title: m.fileSystems, unit: "ratio", queries: [{ expression }] },
+  ];
+}
+
+/** `pods` are those of a node or a namespace. */
+export function chartsOf(object: KubeObject, pods: Pod[]): ChartSpec[] {
+  if (object.kind === "Pod") return podCharts(object);
+  if (object.kind === "Node") return nodeCharts(object, pods);
+  if (object.kind !== "Namespace") return workloadCharts(object);
+  const matcher = equal("namespace", object.metadata.name);
+  return [
+    ...podTotalCharts(object.metadata.name, pods),
+    networkChart("container", matcher),
+    restartsChart(matcher),
+  ];
+}
