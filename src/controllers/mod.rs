@@ -3,6 +3,7 @@
 //! Each runs under upstream's service account for it and passes authorization and admission like any
 //! client, which also exercises the bootstrap RBAC roles.
 
+mod autoscaler;
 mod certificates;
 mod common;
 mod cronjob;
@@ -70,6 +71,7 @@ pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
 pub use kubernetes_service::ApiServers;
 
+use autoscaler::AutoscalerController;
 use cronjob::CronJobController;
 use daemonset::DaemonSetController;
 use deployment::DeploymentController;
@@ -104,7 +106,7 @@ pub struct ControllerContext {
     pub client_for: ClientFor,
     /// The clock for deadlines and object timestamps.
     pub clock: SharedClock,
-    /// Discovery, for the garbage collector and the namespace, quota and disruption controllers.
+    /// Discovery, for the controllers that work with objects of any kind.
     pub kinds: Kinds,
     /// The cluster's CA certificate (PEM), published in each namespace.
     pub root_ca: String,
@@ -251,6 +253,11 @@ fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
             DisruptionController::new(informers, context.kinds.clone(), clock()),
         ),
         entry("disruption-controller", "", StaleDisruptionController::new(informers, clock())),
+        entry(
+            "horizontal-pod-autoscaler",
+            "",
+            AutoscalerController::new(informers, context.kinds.clone(), clock()),
+        ),
     ]
 }
 

@@ -62,7 +62,6 @@ const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
 // Warnings for kinds that are stored but have no effect yet.
-const NO_HPA: &str = "the horizontal pod autoscaler is not implemented yet: nothing will be scaled";
 const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
@@ -153,7 +152,6 @@ fn workload_kind_rows() -> Vec<BuiltInKindRow> {
         .with_category("all")
         .with_subresources(STATUS)
         .stored_as("v2")
-        .with_no_effect_warning(NO_HPA)
     };
     vec![
         apps("ControllerRevision", "controllerrevisions", || {

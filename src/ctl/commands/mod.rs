@@ -7,6 +7,7 @@ mod api_versions;
 mod apply;
 mod attach;
 mod auth;
+mod autoscale;
 mod config;
 mod cordon;
 mod cp;
@@ -74,6 +75,8 @@ commands! {
     Delete(delete::Delete),
     /// Set the replica count of a workload
     Scale(scale::Scale),
+    /// Create a HorizontalPodAutoscaler for a workload
+    Autoscale(autoscale::Autoscale),
     /// Manage the rollout of a Deployment, DaemonSet or StatefulSet
     Rollout(rollout::Rollout),
     /// Print container logs

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::super::columns::{AGE, integer_at, list_at, string_column};
 use super::super::defaulting::{existing_map_mut, set_default};
 use super::super::field::{Errors, Field};
+use super::super::podspec::resources::validate_container_resource_name;
 use super::super::{names, validate};
 use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -260,6 +261,8 @@ fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
         let resource = source.get("name");
         if resource.str_or_empty().is_empty() {
             out.push(resource.required("must specify a resource name"));
+        } else if name == "containerResource" {
+            validate_container_resource_name(resource.str_or_empty(), &resource, out);
         }
         if name == "containerResource" {
             validate::required_format(&source.get("container"), names::validate_dns_label, out);

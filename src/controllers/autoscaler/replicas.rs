@@ -1,0 +1,320 @@
+//! Computes the replica count that brings one metric to its target (upstream's `replica_calculator.go`).
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::autoscaling::v2::{
+    ContainerResourceMetricStatus, ExternalMetricStatus, MetricSpec, MetricStatus, MetricTarget,
+    MetricValueStatus, ObjectMetricStatus, PodsMetricStatus, ResourceMetricStatus,
+};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+
+use super::metrics::{PodValue, Reading};
+use crate::controllers::common::pods;
+use crate::object::pod_resources::ResourceField;
+use crate::object::quantity::Quantity;
+use crate::reconcile::{Object, predicates};
+
+/// For this long after a pod's start, its CPU usage counts only if it was measured while it was ready.
+const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
+/// A pod whose readiness last changed within this time of its start has never been ready.
+const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
+const NO_PODS: &str = "no pods returned by selector while calculating replica count";
+
+/// The target of an autoscaler at the time of an evaluation.
+pub(super) struct Workload<'a> {
+    /// `spec.replicas` of the Scale.
+    pub desired_replicas: i32,
+    /// `status.replicas` of the Scale.
+    pub observed_replicas: i32,
+    pub pods: &'a [Arc<Pod>],
+    /// The ratios of a metric to its target that cause no scaling.
+    pub tolerance: RangeInclusive<f64>,
+    pub now: Timestamp,
+}
+
+/// The replica count that one metric asks for.
+pub(super) struct Proposal {
+    pub replicas: i32,
+    /// The metric's name in conditions and events.
+    pub metric: String,
+}
+
+/// The target of a metric that has a value for each pod.
+#[derive(Clone, Copy)]
+enum PerPodTarget {
+    /// A percentage of the pods' requests.
+    Utilization(i32),
+    /// An average in thousandths.
+    Average(i64),
+}
+
+/// The summed usage and requests of some pods.
+#[derive(Clone, Copy, Default)]
+struct PodTotals {
+    count: i128,
+    usage: i128,
+    requests: i128,
+}
+
+impl PodTotals {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            count: self.count + other.count,
+            usage: self.usage + other.usage,
+            requests: self.requests + other.requests,
+        }
+    }
+
+    fn average(self) -> i64 {
+        (self.usage / self.count.max(1)) as i64
+    }
+
+    fn utilization(self) -> i32 {
+        i32::try_from(self.usage * 100 / self.requests.max(1)).unwrap_or(i32::MAX)
+    }
+
+    fn ratio_to(self, target: PerPodTarget) -> f64 {
+        match target {
+            PerPodTarget::Utilization(percent) => {
+                f64::from(self.utilization()) / f64::from(percent)
+            }
+            PerPodTarget::Average(millis) => self.average() as f64 / millis as f64,
+        }
+    }
+}
+
+/// A workload's pods, by whether their value counts. Only `measured` has a usage.
+#[derive(Default)]
+struct PodGroups {
+    measured: PodTotals,
+    unready: PodTotals,
+    missing: PodTotals,
+}
+
+fn millis_of(quantity: Option<&ApiQuantity>) -> Option<i64> {
+    Quantity::parse(&quantity?.0).ok().map(|quantity| quantity.millis())
+}
+
+fn quantity_of(millis: i64) -> Option<ApiQuantity> {
+    Some(ApiQuantity(Quantity::from_millis(millis).to_string()))
+}
+
+/// Rounds up. The conversion saturates.
+fn to_replicas(replicas: f64) -> i32 {
+    replicas.ceil() as i32
+}
+
+/// Returns the request of one container, or else of the pod, in thousandths.
+fn pod_request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, String> {
+    let (name, Some(spec)) = (pod.name(), &pod.spec) else { return Ok(0) };
+    let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    if container.is_none() && pod_level.is_some_and(|requests| !requests.is_empty()) {
+        let requests = predicates::pod_quantities(pod, ResourceField::Requests);
+        let request = requests.get(resource).map(Quantity::millis);
+        return request
+            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
+    }
+    let is_sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
+    let all =
+        spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
+    let mut total = None;
+    for one in all.filter(|one| container.is_none_or(|wanted| one.name == wanted)) {
+        let requests = one.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let request = millis_of(requests.and_then(|requests| requests.get(resource)));
+        let request = request.ok_or_else(|| {
+            format!("missing request for {resource} in container {} of Pod {name}", one.name)
+        })?;
+        total = Some(request.saturating_add(total.unwrap_or(0)));
+    }
+    total.ok_or_else(|| format!("container {} not found in Pod {name}", container.unwrap_or("")))
+}
+
+/// Whether a pod's CPU usage may be that of its start, which says nothing about the load.
+fn is_starting(pod: &Pod, value: &PodValue, now: Timestamp) -> bool {
+    let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
+    let (Some(started), Some(ready)) = (started, pods::find_condition(pod, "Ready")) else {
+        return true;
+    };
+    let changed = ready.last_transition_time.as_ref().map_or(started.0, |time| time.0);
+    let is_unready = ready.status == "False";
+    if now.duration_since(started.0) < CPU_INITIALIZATION_PERIOD {
+        is_unready || value.measured_from < changed
+    } else {
+        is_unready && changed.duration_since(started.0) < INITIAL_READINESS_DELAY
+    }
+}
+
+impl Workload<'_> {
+    /// Returns the replica count that a metric asks for, and its entry in `status.currentMetrics`.
+    pub(super) fn propose(
+        &self,
+        spec: &MetricSpec,
+        reading: &Reading,
+    ) -> Result<(Proposal, MetricStatus), String> {
+        let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
+        let resource_metric =
+            |name: &str, target: &MetricTarget, kind: &str| match target.average_value.is_some() {
+                true => format!("{name} resource"),
+                false => format!("{name} {kind} utilization (percentage of request)"),
+            };
+        let (replicas, metric) = if let Some(source) = &spec.resource {
+            let (replicas, current) = self.per_pod(reading, &source.target, &source.name, None)?;
+            status.resource = Some(ResourceMetricStatus { name: source.name.clone(), current });
+            (replicas, resource_metric(&source.name, &source.target, "resource"))
+        } else if let Some(source) = &spec.container_resource {
+            let (name, container) = (source.name.clone(), source.container.clone());
+            let (replicas, current) =
+                self.per_pod(reading, &source.target, &name, Some(&container))?;
+            status.container_resource =
+                Some(ContainerResourceMetricStatus { name, container, current });
+            (replicas, resource_metric(&source.name, &source.target, "container resource"))
+        } else if let Some(source) = &spec.pods {
+            let (replicas, current) = self.per_pod(reading, &source.target, "", None)?;
+            status.pods = Some(PodsMetricStatus { metric: source.metric.clone(), current });
+            (replicas, format!("pods metric {}", source.metric.name))
+        } else if let Some(source) = &spec.object {
+            let is_average = source.target.type_ == "AverageValue";
+            let (replicas, current) = self.total(reading, &source.target, is_average)?;
+            let (metric, described_object) =
+                (source.metric.clone(), source.described_object.clone());
+            status.object = Some(ObjectMetricStatus { metric, described_object, current });
+            (replicas, format!("{} metric {}", source.described_object.kind, source.metric.name))
+        } else if let Some(source) = &spec.external {
+            let is_average = source.target.average_value.is_some();
+            let (replicas, current) = self.total(reading, &source.target, is_average)?;
+            status.external = Some(ExternalMetricStatus { metric: source.metric.clone(), current });
+            (replicas, format!("external metric {}", source.metric.name))
+        } else {
+            return Err(format!("unknown metric source type {:?}", spec.type_));
+        };
+        Ok((Proposal { replicas, metric }, status))
+    }
+
+    /// Evaluates a metric that has a value for each pod. `resource` is "" for a custom metric.
+    fn per_pod(
+        &self,
+        reading: &Reading,
+        target: &MetricTarget,
+        resource: &str,
+        container: Option<&str>,
+    ) -> Result<(i32, MetricValueStatus), String> {
+        let average = millis_of(target.average_value.as_ref()).map(PerPodTarget::Average);
+        let target = average.or(target.average_utilization.map(PerPodTarget::Utilization));
+        let (Some(target), Reading::PerPod(values)) = (target, reading) else {
+            return Err("neither an average utilization nor an average value target was set".into());
+        };
+        if self.pods.is_empty() {
+            return Err(NO_PODS.to_owned());
+        }
+        let is_utilization = matches!(target, PerPodTarget::Utilization(_));
+        let groups = self.group_pods(values, resource == "cpu", |pod| match is_utilization {
+            true => pod_request(pod, resource, container),
+            false => Ok(0),
+        })?;
+        let measured = groups.measured;
+        if measured.count == 0 {
+            return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+        }
+        if is_utilization && measured.requests == 0 {
+            return Err(format!("the request for {resource} is zero"));
+        }
+        let average_value = match resource {
+            "memory" => {
+                Some(ApiQuantity(Quantity::from_bytes(measured.average() / 1000).to_string()))
+            }
+            _ => quantity_of(measured.average()),
+        };
+        let average_utilization = is_utilization.then(|| measured.utilization());
+        let current = MetricValueStatus { average_value, average_utilization, value: None };
+        Ok((self.replicas_for_pods(&groups, target), current))
+    }
+
+    fn group_pods(
+        &self,
+        values: &HashMap<String, PodValue>,
+        is_cpu: bool,
+        request_of: impl Fn(&Pod) -> Result<i64, String>,
+    ) -> Result<PodGroups, String> {
+        let mut groups = PodGroups::default();
+        for pod in self.pods {
+            if pod.is_deleting() || pods::phase(pod) == "Failed" {
+                continue;
+            }
+            let (group, usage) = match values.get(pod.name()) {
+                _ if pods::phase(pod) == "Pending" => (&mut groups.unready, 0),
+                None => (&mut groups.missing, 0),
+                Some(value) if is_cpu && is_starting(pod, value, self.now) => {
+                    (&mut groups.unready, 0)
+                }
+                Some(value) => (&mut groups.measured, value.millis),
+            };
+            let requests = request_of(pod)?.into();
+            *group = group.plus(PodTotals { count: 1, usage: usage.into(), requests });
+        }
+        Ok(groups)
+    }
+
+    /// Pods without a usable value are assumed to have the value that makes the change smallest: idle when
+    /// scaling up, and busy when scaling down.
+    fn replicas_for_pods(&self, groups: &PodGroups, target: PerPodTarget) -> i32 {
+        let (current, measured_ratio) = (self.desired_replicas, groups.measured.ratio_to(target));
+        let mut all = groups.measured;
+        if measured_ratio > 1.0 {
+            all = all.plus(groups.missing).plus(groups.unready);
+        } else if measured_ratio < 1.0 {
+            let usage = match target {
+                PerPodTarget::Utilization(percent) => {
+                    groups.missing.requests * i128::from(percent.max(100)) / 100
+                }
+                PerPodTarget::Average(millis) => groups.missing.count * i128::from(millis),
+            };
+            all = all.plus(PodTotals { usage, ..groups.missing });
+        }
+        let ratio = all.ratio_to(target);
+        let replicas = to_replicas(ratio * all.count as f64);
+        let is_reversed = match measured_ratio > 1.0 {
+            true => ratio < 1.0 || replicas < current,
+            false => ratio > 1.0 || replicas > current,
+        };
+        let has_assumptions = all.count > groups.measured.count;
+        if self.tolerance.contains(&ratio) || (has_assumptions && is_reversed) {
+            return current;
+        }
+        replicas
+    }
+
+    /// Evaluates a metric that has one value for the whole workload.
+    fn total(
+        &self,
+        reading: &Reading,
+        target: &MetricTarget,
+        is_average: bool,
+    ) -> Result<(i32, MetricValueStatus), String> {
+        let target = if is_average { &target.average_value } else { &target.value };
+        let (Some(target), Reading::Total(total)) = (millis_of(target.as_ref()), reading) else {
+            return Err("neither a value target nor an average value target was set".to_owned());
+        };
+        let (ratio, mut current) = (*total as f64 / target as f64, MetricValueStatus::default());
+        if is_average {
+            let observed = f64::from(self.observed_replicas);
+            current.average_value = quantity_of((*total as f64 / observed.max(1.0)).ceil() as i64);
+            let is_on_target = self.tolerance.contains(&(ratio / observed));
+            // During a rollout, the observed count includes surge pods and is no reason to scale.
+            let replicas = if is_on_target { self.desired_replicas } else { to_replicas(ratio) };
+            return Ok((replicas, current));
+        }
+        current.value = quantity_of(*total);
+        if self.tolerance.contains(&ratio) {
+            return Ok((self.desired_replicas, current));
+        }
+        if self.pods.is_empty() {
+            return Err(format!("unable to calculate ready pods: {NO_PODS}"));
+        }
+        let is_ready = |pod: &&Arc<Pod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
+        Ok((to_replicas(ratio * self.pods.iter().filter(is_ready).count() as f64), current))
+    }
+}
