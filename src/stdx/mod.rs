@@ -12,6 +12,7 @@ pub(crate) mod format;
 #[cfg(test)]
 pub(crate) mod fuzz;
 pub mod http2;
+pub(crate) mod http_sender;
 pub mod ids;
 pub mod limits;
 pub(crate) mod metrics;

@@ -26,7 +26,9 @@ pub struct RecordedRequest {
     pub path: String,
     pub query: String,
     pub headers: HeaderMap,
+    /// The body parsed as JSON, or null.
     pub body: Value,
+    pub bytes: bytes::Bytes,
     pub certificate: Option<CertificateDer<'static>>,
     /// The client's port, which identifies the connection.
     pub connection: u16,
@@ -113,6 +115,7 @@ impl Backend {
             query: parts.uri.query().unwrap_or("").to_owned(),
             headers: parts.headers,
             body: serde_json::from_slice(&body).unwrap_or_default(),
+            bytes: body,
             certificate,
             connection,
         };
