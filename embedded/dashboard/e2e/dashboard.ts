@@ -51,6 +51,11 @@ const VIEWER = `apiVersion: v1
 kind: ServiceAccount
 metadata: {name: viewer, namespace: shop}
 ---
+apiVersion: v1
+kind: Secret
+type: kubernetes.io/service-account-token
+metadata: {name: viewer, namespace: shop, annotations: {kubernetes.io/service-account.name: viewer}}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {name: viewer, namespace: shop}
@@ -188,7 +193,9 @@ async function useAsViewer(page: Page, usedLink: string): Promise<void> {
   await page.goto(usedLink);
   await seeText(page, "This link was already used");
   ctl("apply -f -", VIEWER);
-  await page.getByLabel("Token", { exact: true }).fill(ctl("create token viewer -n shop"));
+  ctl("wait secret/viewer -n shop --for=jsonpath={.data.token}");
+  const token = atob(ctl("get secret viewer -n shop -o jsonpath={.data.token}"));
+  await page.getByLabel("Token", { exact: true }).fill(token);
   await button(page, "Sign in").click();
   await page.waitForURL(/namespace=shop/);
   await seeText(page, "No problems found");

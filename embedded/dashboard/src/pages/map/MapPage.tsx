@@ -7,9 +7,27 @@ import type { Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { Link, objectPath, useNamespace, useParam } from "@/router";
 import { podStatus } from "@/status";
-import { Async, Button, Checkbox, Empty, ObjectLink, Page, SearchInput, Toolbar } from "@/ui";
+import {
+  Async,
+  Button,
+  Checkbox,
+  Empty,
+  ObjectLink,
+  Page,
+  SearchInput,
+  Status,
+  Toolbar,
+} from "@/ui";
 import { refOf } from "../shared/pods";
-import { Column, TONE_ORDER, type Vertex, assignRows, buildGraph, pathsThrough } from "./graph";
+import {
+  Column,
+  TONE_ORDER,
+  type Vertex,
+  assignRows,
+  buildGraph,
+  pathsThrough,
+  withNodesBeside,
+} from "./graph";
 import "./map.css";
 
 const m = defineMessages({
@@ -20,6 +38,7 @@ const m = defineMessages({
   services: ["Services", "Service"],
   workloads: ["Workloads and pods", "工作负载与 Pod"],
   nodes: ["Nodes", "节点"],
+  nodesOfAnchor: ["Nodes (point at a workload)", "节点（指向工作负载查看）"],
   empty: ["Nothing to map", "没有可显示的内容"],
   emptyHint: [
     "Ingresses, Services and pods appear here as they are created.",
@@ -32,8 +51,8 @@ const m = defineMessages({
 const GATEWAY_API = "gateway.networking.k8s.io/v1";
 const ROWS_SHOWN = 40;
 const PODS_SHOWN = 12;
-/** With more edges to nodes than this, only those of the highlighted path are drawn. */
-const NODE_EDGES_MAX = 150;
+/** With more edges to nodes than this, only one workload's nodes are shown at a time. */
+const NODE_EDGES_MAX = 60;
 const ROW_PIXELS = 80;
 const CARD_PIXELS = 68;
 /** The left edge and the width of each column, in percent. */
@@ -99,7 +118,9 @@ function VertexCard({
         {[object.kind, object.namespace].filter(Boolean).join(" · ")}
       </span>
       <strong className="truncate" title={object.name}>
-        <ObjectLink to={object} />
+        <Status tone={tone}>
+          <ObjectLink to={object} />
+        </Status>
       </strong>
       <span className="row map-note">
         {pods && <PodSquares pods={pods} />}
@@ -111,28 +132,30 @@ function VertexCard({
   );
 }
 
-function Edges({
-  rows,
-  highlighted,
-}: {
+interface EdgesProps {
   rows: Map<Vertex, number>;
   highlighted: Set<Vertex> | undefined;
-}) {
+  /** Whether to draw the edges from a workload to its nodes. */
+  showsNodesOf: (workload: Vertex) => boolean;
+}
+
+function Edges({ rows, highlighted, showsNodesOf }: EdgesProps) {
   const middle = (vertex: Vertex) => (rows.get(vertex) ?? 0) * ROW_PIXELS + CARD_PIXELS / 2;
-  const edges = [...rows.keys()].flatMap((source) =>
-    [...source.targets].filter((target) => rows.has(target)).map((target) => ({ source, target })),
-  );
-  const isCrowded =
-    edges.filter(({ target }) => target.column === Column.Nodes).length > NODE_EDGES_MAX;
+  const edges = [...rows.keys()]
+    .filter((source) => source.column !== Column.Workloads || showsNodesOf(source))
+    .flatMap((source) =>
+      [...source.targets]
+        .filter((target) => rows.has(target))
+        .map((target) => ({ source, target })),
+    );
   const height = (Math.max(...rows.values()) + 1) * ROW_PIXELS;
   return (
     <svg viewBox={`0 0 100 ${height}`} height={height} preserveAspectRatio="none" aria-hidden>
       {edges.map(({ source, target }) => {
-        const isHighlighted = highlighted?.has(source) && highlighted.has(target);
-        if (isCrowded && target.column === Column.Nodes && !isHighlighted) return null;
         const [[left, width], [right]] = [COLUMNS[source.column], COLUMNS[target.column]];
         const bend = (left + width + right) / 2;
         const path = `M${left + width},${middle(source)} C${bend},${middle(source)} ${bend},${middle(target)} ${right},${middle(target)}`;
+        const isHighlighted = highlighted?.has(source) && highlighted.has(target);
         const state = isHighlighted ? "map-highlighted" : highlighted && "map-dimmed";
         return <path key={`${source.key} ${target.key}`} d={path} className={state} />;
       })}
@@ -143,14 +166,30 @@ function Edges({
 function Diagram({ vertices }: { vertices: Vertex[] }) {
   const [rowsMax, setRowsMax] = useState(ROWS_SHOWN);
   const [pointedKey, setPointedKey] = useState<string>();
-  const rows = useMemo(() => assignRows(vertices, rowsMax), [vertices, rowsMax]);
+  const [anchorKey, setAnchorKey] = useState<string>();
+  const allRows = useMemo(() => assignRows(vertices, rowsMax), [vertices, rowsMax]);
+  const placed = [...allRows.keys()];
   const pointed = vertices.find(({ key }) => key === pointedKey);
   const highlighted = pointed && pathsThrough([pointed]);
+
+  const workloads = placed.filter(({ column }) => column === Column.Workloads);
+  const isCrowded = workloads.reduce((sum, { targets }) => sum + targets.size, 0) > NODE_EDGES_MAX;
+  const anchor = isCrowded
+    ? (workloads.find(({ key }) => key === anchorKey) ?? workloads[0])
+    : undefined;
+  const rows = anchor ? withNodesBeside(anchor, allRows) : allRows;
+  const point = (key?: string) => {
+    setPointedKey(key);
+    if (workloads.some((workload) => workload.key === key)) setAnchorKey(key);
+  };
+  const hiddenCount = vertices.filter(
+    (vertex) => vertex.column !== Column.Nodes && !rows.has(vertex),
+  ).length;
   const headings = [
     [Column.Routes, m.routes],
     [Column.Services, m.services],
     [Column.Workloads, m.workloads],
-    [Column.Nodes, m.nodes],
+    [Column.Nodes, anchor ? m.nodesOfAnchor : m.nodes],
   ] as const;
   return (
     <div className="map">
@@ -162,21 +201,23 @@ function Diagram({ vertices }: { vertices: Vertex[] }) {
         ))}
       </div>
       <div className="map-canvas">
-        <Edges rows={rows} highlighted={highlighted} />
+        <Edges
+          rows={rows}
+          highlighted={highlighted}
+          showsNodesOf={(workload) => !anchor || workload === anchor}
+        />
         {[...rows].map(([vertex, row]) => (
           <VertexCard
             key={vertex.key}
             vertex={vertex}
             row={row}
             isDimmed={highlighted?.has(vertex) === false}
-            onPoint={setPointedKey}
+            onPoint={point}
           />
         ))}
       </div>
-      {vertices.length > rows.size && (
-        <Button onClick={() => setRowsMax(rowsMax * 2)}>
-          {m.more(vertices.length - rows.size)}
-        </Button>
+      {hiddenCount > 0 && (
+        <Button onClick={() => setRowsMax(rowsMax * 2)}>{m.more(hiddenCount)}</Button>
       )}
     </div>
   );

@@ -58,6 +58,8 @@ function worstTone(tones: Tone[]): Tone {
   return TONE_ORDER.find((tone) => tones.includes(tone)) ?? "muted";
 }
 
+const byName = (a: Vertex, b: Vertex) => a.key.localeCompare(b.key, "en", { numeric: true });
+
 function connect(source: Vertex, target: Vertex | undefined): void {
   if (!target) return;
   source.targets.add(target);
@@ -66,7 +68,7 @@ function connect(source: Vertex, target: Vertex | undefined): void {
 
 function serviceState(service: Service, pods: Pod[]): [Tone, string] {
   const { type, externalName, ports = [] } = service.spec ?? {};
-  const note = `${type} ${externalName ?? ports.map(({ port }) => port).join(", ")}`;
+  const note = `${type} ${externalName ?? [...new Set(ports.map(({ port }) => port))].join(", ")}`;
   if (!hasSelector(service)) return ["muted", note];
   if (pods.length === 0) return ["warn", m.noPods];
   return [pods.some((pod) => hasCondition(pod, "Ready")) ? "ok" : "error", note];
@@ -174,7 +176,16 @@ export function assignRows(vertices: Vertex[], rowsMax: number): Map<Vertex, num
   const nodes = vertices.filter(
     ({ column, sources }) => column === Column.Nodes && [...sources].some((one) => rows.has(one)),
   );
-  for (const node of nodes.sort((a, b) => a.key.localeCompare(b.key, "en", { numeric: true })))
-    place(node, 0);
+  nodes.sort(byName).forEach((node, row) => rows.set(node, row));
   return rows;
+}
+
+/** Returns `rows` with only the nodes that `anchor` leads to, placed beside it. */
+export function withNodesBeside(anchor: Vertex, rows: Map<Vertex, number>): Map<Vertex, number> {
+  const nodes = [...pathsThrough([anchor])].filter(({ column }) => column === Column.Nodes);
+  const first = Math.max(0, (rows.get(anchor) ?? 0) - Math.min(2, Math.floor(nodes.length / 2)));
+  return new Map([
+    ...[...rows].filter(([{ column }]) => column !== Column.Nodes),
+    ...nodes.sort(byName).map((node, index) => [node, first + index] as const),
+  ]);
 }

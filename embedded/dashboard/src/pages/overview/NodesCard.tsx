@@ -69,7 +69,13 @@ export function NodesCard({ nodes }: { nodes: Node[] }) {
     usageColumn("memory"),
   ];
   const rank = (node: Node) => Number(hasCondition(node, "Ready"));
-  const rows = nodes.toSorted((a, b) => rank(a) - rank(b)).slice(0, NODES_SHOWN);
+  const rows = nodes
+    .toSorted(
+      (a, b) =>
+        rank(a) - rank(b) ||
+        a.metadata.name.localeCompare(b.metadata.name, "en", { numeric: true }),
+    )
+    .slice(0, NODES_SHOWN);
   return (
     <Card title={m.title} actions={<Link to={listPath(NODES)}>{m.all}</Link>} flush>
       <Table

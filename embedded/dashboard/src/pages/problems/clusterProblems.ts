@@ -47,7 +47,10 @@ function serviceProblems({ pods, services = [], workloads }: Inventory, evidence
     .map((service) => problemOf(service, [], evidence));
 }
 
-/** Returns errors before warnings, and nodes first, because they often explain the rest. */
+/**
+ * Returns errors before warnings. Within each, nodes come first, because they often explain the rest,
+ * and then what is least available.
+ */
 export function findProblems(inventory: Inventory, evidence: Evidence): Problem[] {
   const { pods, workloads, jobs, services, ingresses, others } = inventory;
   const keyOf = (object: KubeObject) => refKey(refOf(object));
@@ -67,5 +70,7 @@ export function findProblems(inventory: Inventory, evidence: Evidence): Problem[
   ];
   const rank = ({ tone, object }: Problem) =>
     (tone === "error" ? 0 : 2) + Number(object.kind !== "Node");
-  return problems.filter((problem) => problem !== undefined).sort((a, b) => rank(a) - rank(b));
+  return problems
+    .filter((problem) => problem !== undefined)
+    .sort((a, b) => rank(a) - rank(b) || (a.readyShare ?? 0) - (b.readyShare ?? 0));
 }

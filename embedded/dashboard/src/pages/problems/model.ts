@@ -25,6 +25,8 @@ export interface Problem {
   object: ObjectRef;
   tone: Severity;
   summary?: string;
+  /** The fraction of a workload's pods that are ready. */
+  readyShare?: number;
   causes: Cause[];
 }
 

@@ -62,7 +62,7 @@ const m = defineMessages({
   ],
 });
 
-type Finding = Pick<Problem, "summary" | "causes">;
+type Finding = Pick<Problem, "summary" | "readyShare" | "causes">;
 
 function conditionCause(condition: Condition | undefined, tone: Severity, text: string): Cause[] {
   return condition
@@ -118,8 +118,13 @@ function examineWorkload(workload: KubeObject, pods: Pod[], evidence: Evidence):
       ...conditionCause(conditionWith(workload, "Progressing", "False"), "error", m.deadline),
     );
   }
+  const isStuck = updated < existing && causes.some(({ reason }) => reason !== "Restarted");
   const readiness = m.ready(ready, desired);
-  return { causes, summary: updated < existing ? `${m.rollout} · ${readiness}` : readiness };
+  return {
+    causes,
+    readyShare: ready / Math.max(1, desired),
+    summary: isStuck ? `${m.rollout} · ${readiness}` : readiness,
+  };
 }
 
 function examineJob(job: KubeObject, pods: Pod[], evidence: Evidence): Finding {
@@ -222,12 +227,9 @@ function examine(object: KubeObject, pods: Pod[], evidence: Evidence): Finding {
   }
 }
 
-export function toProblem(
-  object: Problem["object"],
-  { summary, causes }: Finding,
-): Problem | undefined {
-  const tone = causes.some((cause) => cause.tone === "error") ? "error" : "warn";
-  return causes.length > 0 ? { object, tone, summary, causes } : undefined;
+export function toProblem(object: Problem["object"], finding: Finding): Problem | undefined {
+  const tone = finding.causes.some((cause) => cause.tone === "error") ? "error" : "warn";
+  return finding.causes.length > 0 ? { object, tone, ...finding } : undefined;
 }
 
 /** `pods` are those of a workload or Service. */
