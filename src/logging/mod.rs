@@ -1,8 +1,146 @@
-//! Built-in log search.
+//! Log search. Each node stores and indexes its own logs, and any master searches all nodes.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `collect`, [`own_log`] | the sources: container log files, events, and clusterd's own log |
+//! | `index` | the store: compressed blocks, their tantivy indexes, retention and scanning |
+//! | `query` | the query language |
+//! | [`api`] | the HTTP API on the masters, and its requests to the nodes |
+//! | `export` | forwarding to Elasticsearch and OTLP |
 
 pub(crate) mod api;
-pub(crate) mod collect;
-pub(crate) mod export;
-pub(crate) mod index;
+mod collect;
+mod counters;
+mod entry;
+mod export;
+mod inbox;
+mod index;
 pub(crate) mod options;
-pub(crate) mod query;
+pub(crate) mod own_log;
+mod query;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use counters::Counts;
+use inbox::Inbox;
+use index::Store;
+use jiff::Timestamp;
+use options::LoggingOptions;
+use parking_lot::Mutex;
+
+use crate::reconcile::container_logs::ContainerLogs;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The store's directory in the data directory.
+const DIRECTORY: &str = "logs";
+/// The name under which masters reach [`NodeLogs`].
+pub(crate) const NODE_SERVICE: &str = "logs";
+
+/// The logs of this node. It does nothing until it is started.
+#[derive(Clone)]
+pub(crate) struct NodeLogs(Arc<Shared>);
+
+struct Shared {
+    node_name: String,
+    directory: PathBuf,
+    options: LoggingOptions,
+    clock: SharedClock,
+    store: Store,
+    containers: OnceLock<ContainerLogs>,
+    events: Inbox,
+    /// The revision of the last event that this node has collected.
+    event_revision: AtomicU64,
+    counts: Mutex<Counts>,
+    scans: api::ScanLimits,
+}
+
+impl NodeLogs {
+    pub(crate) fn new(
+        node_name: &str,
+        data_dir: &Path,
+        options: &LoggingOptions,
+        clock: SharedClock,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            node_name: node_name.to_owned(),
+            directory: data_dir.join(DIRECTORY),
+            options: options.clone(),
+            clock,
+            store: Store::default(),
+            containers: OnceLock::new(),
+            events: Inbox::default(),
+            event_revision: AtomicU64::new(0),
+            counts: Mutex::default(),
+            scans: api::ScanLimits::default(),
+        }))
+    }
+
+    /// Opens the store and collects until `tasks` shuts down. It can then be started again.
+    pub(crate) fn start(&self, tasks: &Tasks) {
+        let logs = self.clone();
+        tasks.spawn("log collector", RESTART, move |stop| collect::run(logs.clone(), stop));
+    }
+
+    /// Adds the kubelet's containers to the sources.
+    pub(crate) fn collect_container_logs(&self, containers: ContainerLogs) {
+        self.0.containers.get_or_init(|| containers);
+        // This wakes the collector.
+        self.0.events.filled.notify_one();
+    }
+
+    pub(crate) fn write_metrics(&self, out: &mut String) {
+        let (counts, snapshot) = (*self.0.counts.lock(), self.0.store.snapshot());
+        if snapshot.is_none() && !counts.is_paused {
+            return;
+        }
+        let family =
+            |name: &str, help: &str| ScrapeTimeFamily::new(format!("clusterd_logs_{name}"), help);
+        let disk_bytes = snapshot.map_or(0, |snapshot| snapshot.disk_bytes);
+        for (name, help, value) in [
+            ("entries_total", "Log entries stored.", counts.entries),
+            (
+                "received_bytes_total",
+                "Bytes of the stored messages, before compression.",
+                counts.bytes,
+            ),
+            (
+                "gaps_total",
+                "Times that part of a container's log was removed before it was read.",
+                counts.gaps,
+            ),
+            (
+                "damage_total",
+                "Times that damaged data was found in the log store.",
+                self.0.store.damage(),
+            ),
+            ("storage_bytes", "Disk space used by the log store.", disk_bytes),
+            (
+                "paused",
+                "1 while logs cannot be stored, such as on a full disk.",
+                counts.is_paused.into(),
+            ),
+        ] {
+            family(name, help).with_sample(&[], value as f64).write(out);
+        }
+        family("dropped_entries_total", "Log entries that were not stored.")
+            .with_sample(&[("reason", "rate_limit")], counts.over_rate_limit as f64)
+            .with_sample(&[("reason", "damaged")], counts.damaged as f64)
+            .with_sample(
+                &[("reason", "queue_full")],
+                own_log::INBOX.dropped.load(Ordering::Relaxed) as f64,
+            )
+            .write(out);
+    }
+
+    fn now(&self) -> i64 {
+        unix_nanos(self.0.clock.now())
+    }
+}
+
+fn unix_nanos(time: Timestamp) -> i64 {
+    time.as_nanosecond().clamp(i64::MIN.into(), i64::MAX.into()) as i64
+}

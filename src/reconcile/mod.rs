@@ -7,6 +7,7 @@
 //! replaces upstream's controller expectations.
 
 pub mod change;
+pub(crate) mod container_logs;
 pub mod driver;
 pub(crate) mod errors;
 pub mod informer;

@@ -19,7 +19,7 @@ use tracing::Instrument;
 use super::engine::{Container, EngineError, EngineEvent, SharedEngine};
 use super::images::Images;
 use super::images::embedded;
-use super::node::log_links::LogLinks;
+use super::node::log_links::{self, LogLinks};
 use super::pod::config_cache::ConfigCache;
 use super::server::listener::{self, Listener};
 use super::static_pods::{self, ManifestSource};
@@ -30,6 +30,7 @@ use super::{orphan_span, pod_span};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::{Status, Value, meta};
+use crate::reconcile::container_logs::ContainerLogs;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
 use crate::stdx::backoff::Backoff;
@@ -63,6 +64,7 @@ pub struct Node {
     /// The pods that the API binds to this node, including mirror pods.
     api_pods: Informer<core::Pod>,
     log_links: Option<LogLinks>,
+    container_logs: ContainerLogs,
     manifests: Option<ManifestSource>,
 }
 
@@ -113,7 +115,8 @@ impl Node {
             machine,
         };
         static_pods::merge_pod_sources(&host, &api_pods);
-        Ok(Self { host: Arc::new(host), workers, api_pods, log_links: None, manifests: None })
+        let (container_logs, host) = (ContainerLogs::new(host.pods.clone()), Arc::new(host));
+        Ok(Self { host, workers, api_pods, log_links: None, container_logs, manifests: None })
     }
 
     /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
@@ -136,6 +139,16 @@ impl Node {
         Self { log_links: Some(links), ..self }
     }
 
+    /// Returns the containers' log files. They are published only with [`Node::with_log_links`].
+    pub(crate) fn container_logs(&self) -> ContainerLogs {
+        self.container_logs.clone()
+    }
+
+    /// Returns the pods of this node, with static pods in place of their mirror pods.
+    pub(crate) fn pods(&self) -> Informer<core::Pod> {
+        self.host.pods.clone()
+    }
+
     /// Delays shutdowns of the host until the pods have stopped. Call it after [`Node::set_options`].
     pub(crate) fn enable_graceful_shutdown(&self) {
         super::shutdown::start(&self.host);
@@ -152,7 +165,8 @@ impl Node {
         let (health_sender, health) =
             watch::channel(Err("container runtime status check may not have completed yet".into()));
         let (sender, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
-        let (health_sender, links) = (Arc::new(health_sender), self.log_links);
+        let health_sender = Arc::new(health_sender);
+        let links = self.log_links.map(|links| (links, self.container_logs));
         tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
             let (host, health_sender, sender) =
                 (host.clone(), health_sender.clone(), sender.clone());
@@ -192,10 +206,10 @@ async fn watch_engine(
     host: &Host,
     health_sender: &watch::Sender<Result<(), String>>,
     sender: &mpsc::Sender<EngineUpdate>,
-    links: Option<&LogLinks>,
+    links: Option<&(LogLinks, ContainerLogs)>,
 ) -> anyhow::Result<()> {
     let forward = |message| async move {
-        anyhow::Ok(sender.send(update_log_symlinks(host, links, message).await?).await?)
+        anyhow::Ok(sender.send(publish_log_files(host, links, message).await?).await?)
     };
     let result = async {
         let info = host.engine.info().await?;
@@ -231,19 +245,26 @@ async fn watch_engine(
     end
 }
 
-/// Updates the container log symlinks under `/var/log` for a container event or relist, and passes the
-/// update on.
-async fn update_log_symlinks(
+/// Updates the container log symlinks under `/var/log` and informs the log collector, before a container
+/// event or relist is passed on and can lead to a container's removal.
+async fn publish_log_files(
     host: &Host,
-    links: Option<&LogLinks>,
+    links: Option<&(LogLinks, ContainerLogs)>,
     message: EngineUpdate,
 ) -> anyhow::Result<EngineUpdate> {
-    let Some(links) = links.cloned() else { return Ok(message) };
+    let Some((links, logs)) = links.cloned() else { return Ok(message) };
     let docker = host.engine_info.read().root.clone();
     let update = move || {
+        let docker = Path::new(&docker);
         match &message {
-            EngineUpdate::Listed(all) => links.sync(Path::new(&docker), all),
-            EngineUpdate::Event(event) => links.apply_container_event(Path::new(&docker), event),
+            EngineUpdate::Listed(all) => {
+                links.sync(docker, all);
+                log_links::publish_containers(&logs, docker, all);
+            }
+            EngineUpdate::Event(event) => {
+                links.apply_container_event(docker, event);
+                log_links::publish_container_event(&logs, docker, event);
+            }
         }
         message
     };

@@ -29,6 +29,7 @@ mod port_forward;
 mod rollout;
 mod run;
 mod scale;
+mod search;
 mod set;
 mod taint;
 mod top;
@@ -81,6 +82,8 @@ commands! {
     Rollout(rollout::Rollout),
     /// Print container logs
     Logs(logs::Logs),
+    /// Search the stored logs and events of all nodes, also of deleted pods
+    Search(search::Search),
     /// Run a command in a container
     Exec(exec::Exec),
     /// Attach to a running container

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use crate::reconcile::container_logs::{ContainerChange, ContainerLog, ContainerLogs};
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::labels;
 
@@ -40,14 +41,8 @@ impl LogLinks {
         for id in self.linked_container_ids().iter().filter(|id| !present.contains(id.as_str())) {
             self.warn_on_error(self.remove(id));
         }
-        for container in containers {
-            if !matches!(container.state, State::Created | State::Exited { started_at: None, .. }) {
-                self.warn_on_error(self.add_container_links(
-                    docker,
-                    &container.id,
-                    &container.labels,
-                ));
-            }
+        for container in containers.iter().filter(|container| has_started(container)) {
+            self.warn_on_error(self.add_container_links(docker, &container.id, &container.labels));
         }
     }
 
@@ -106,7 +101,7 @@ impl LogLinks {
             fs::write(record, text)?;
         }
         let [in_pods, in_containers] = paths.map(|path| self.root.join(path));
-        ensure_symlink(&docker.join(format!("containers/{id}/{id}-json.log")), &in_pods)?;
+        ensure_symlink(&docker_log_path(docker, id), &in_pods)?;
         ensure_symlink(&in_pods, &in_containers)
     }
 
@@ -130,6 +125,54 @@ impl LogLinks {
         }
         fs::remove_file(record)
     }
+}
+
+fn has_started(container: &Container) -> bool {
+    !matches!(container.state, State::Created | State::Exited { started_at: None, .. })
+}
+
+fn docker_log_path(docker: &Path, id: &str) -> PathBuf {
+    docker.join(format!("containers/{id}/{id}-json.log"))
+}
+
+/// Tells the built-in log collector about all of the node's containers.
+pub(in crate::runtime) fn publish_containers(
+    logs: &ContainerLogs,
+    docker: &Path,
+    all: &[Container],
+) {
+    let started = all.iter().filter(|container| has_started(container));
+    let listed =
+        started.filter_map(|container| container_log(docker, &container.id, &container.labels));
+    logs.publish(ContainerChange::Listed(listed.collect()));
+}
+
+/// Tells the built-in log collector that a container has started or was removed.
+pub(in crate::runtime) fn publish_container_event(
+    logs: &ContainerLogs,
+    docker: &Path,
+    event: &EngineEvent,
+) {
+    match (event.kind, container_log(docker, &event.id, &event.labels)) {
+        (EventKind::Started, Some(log)) => logs.publish(ContainerChange::Started(log)),
+        (EventKind::Removed, Some(log)) => logs.publish(ContainerChange::Removed(log.id)),
+        _ => {}
+    }
+}
+
+/// Describes a container's log; `None` for a sandbox.
+fn container_log(docker: &Path, id: &str, all: &BTreeMap<String, String>) -> Option<ContainerLog> {
+    let label = |name: &str| all.get(name).cloned();
+    Some(ContainerLog {
+        id: id.to_owned(),
+        namespace: label(labels::POD_NAMESPACE)?,
+        pod: label(labels::POD_NAME)?,
+        pod_uid: label(labels::POD_UID)?,
+        container: label(labels::CONTAINER).filter(|name| name != labels::SANDBOX_NAME)?,
+        restart: label(labels::ATTEMPT)?,
+        path: docker_log_path(docker, id),
+        file: None,
+    })
 }
 
 /// Returns a container's symlink paths under `/var/log/pods` and `/var/log/containers`, named as

@@ -1,0 +1,196 @@
+"""Measures log collection and search, beside ripgrep on the same lines.
+
+Run it with `scripts/bench logs`, which provides an empty network namespace. See README.md for the
+method.
+"""
+
+import argparse
+import base64
+import http.client
+import json
+import os
+import random
+import re
+import socket
+import ssl
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from apiserver import Server, retry, spawn
+from dns import NODE, prepare_namespace, print_result
+
+NODE_NAME = "bench-logs"
+LINES_PER_CHUNK = 5000
+# The number of different rare words. Each occurs in five lines.
+RARE_WORDS = 11
+PATHS = [f"/api/v1/{name}" for name in ("orders", "users", "carts", "items", "search", "login")]
+MESSAGES = [
+    *(("info", text) for text in ("request completed", "cache hit", "query executed") * 10),
+    *(("debug", text) for text in ("acquired connection from pool", "session refreshed") * 3),
+    ("info", "订单已创建"),
+    ("warn", "slow response from upstream, retrying"),
+    ("error", "connection refused by payment gateway"),
+]
+STATUSES = [200] * 20 + [201, 204, 304, 400, 404, 500]
+
+
+@dataclass
+class Cluster:
+    """A server with one pod, which prints what is sent to it."""
+
+    server: Server
+    client: http.client.HTTPSConnection
+    pod: socket.socket
+
+    def get(self, operation: str, **parameters: str) -> Any:  # noqa: ANN401
+        """Calls the log API on a connection that stays open."""
+        self.client.request("GET", f"/clusterd/v1/logs/{operation}?{urlencode(parameters)}")
+        response = self.client.getresponse()
+        result = json.loads(response.read())
+        if response.status != http.HTTPStatus.OK or result["partial"]:
+            raise OSError(f"{operation} {parameters}: {response.status} {result}")
+        return result
+
+    def seconds_until_found(self, word: str) -> float:
+        """Lets the pod print a word, and waits until a search finds it."""
+        start = time.monotonic()
+        self.pod.sendall(f"{word}\n".encode())
+        while not self.get("search", query=word)["entries"]:
+            if time.monotonic() > start + 60:
+                raise TimeoutError(f"{word} was not found")
+            time.sleep(0.02)
+        return time.monotonic() - start
+
+
+def generate_chunks() -> Iterator[bytes]:
+    """Yields JSON lines of about 210 bytes, each with a random 64-bit request ID."""
+    generator = random.Random(1)
+    bits, count = generator.getrandbits, LINES_PER_CHUNK
+    milliseconds = 1_800_000_000_000
+    while True:
+        lines = []
+        for (level, message), path, status in zip(
+            generator.choices(MESSAGES, k=count),
+            generator.choices(PATHS, k=count),
+            generator.choices(STATUSES, k=count),
+            strict=True,
+        ):
+            milliseconds += bits(2)
+            lines.append(
+                f'{{"ts":{milliseconds},"level":"{level}","msg":"{message}","method":"GET",'
+                f'"path":"{path}/{bits(14)}","status":{status},"duration_ms":{bits(9)},'
+                f'"client":"10.4.{bits(4)}.{bits(8)}","user":"u{bits(13)}",'
+                f'"request_id":"{bits(64):016x}"}}\n'
+            )
+        yield "".join(lines).encode()
+
+
+def start_cluster(stack: ExitStack, work: Path, program: str) -> Cluster:
+    """Starts a server without limits on logs, and the pod."""
+    kubeconfig = work / "kubeconfig"
+    (work / "config.yaml").touch()
+    host = [f"--node-name={NODE_NAME}", f"--data-dir={work}/data"]
+    host.append(f"--write-kubeconfig={kubeconfig}")
+    stack.callback(subprocess.run, [program, "uninstall", "--yes", *host], capture_output=True)
+    command = [program, "server", *host, f"--node-ip={NODE}", f"--config={work}/config.yaml"]
+    command += ["--logging-rate-limit=0", "--logging-max-size=100Gi"]
+    process = spawn(stack, work / "clusterd.log", command)
+    retry(process, kubeconfig.stat)
+    identity = re.findall(r"client-(?:certificate|key)-data: (\S+)", kubeconfig.read_text())
+    (work / "admin.pem").write_bytes(b"\n".join(map(base64.b64decode, identity)))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(work / "data/pki/ca.crt")
+    tls.load_cert_chain(work / "admin.pem")
+    server = Server("clusterd", process, 6443, tls, kubeconfig)
+    server.wait_for("/api/v1/namespaces/default/serviceaccounts/default")
+    with socket.create_server((NODE, 0)) as listener:
+        listener.settimeout(120)
+        url = f"http://{NODE}:{listener.getsockname()[1]}/"
+        container = {"name": "main", "image": "clusterd/sample:v1"}
+        spec = {"containers": [container | {"command": ["/sample", "get", url]}]}
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "printer"}, "spec": spec}
+        server.request("/api/v1/namespaces/default/pods", pod, expect=201)
+        connection = stack.enter_context(listener.accept()[0])
+    connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+    return Cluster(server, http.client.HTTPSConnection("127.0.0.1", 6443, context=tls), connection)
+
+
+def measure_collection(cluster: Cluster, raw: Path, size: int, logs: Path) -> None:
+    """Sends `size` bytes through the pod and into the file `raw`."""
+    quiet = [cluster.seconds_until_found(f"quiet{number}") for number in range(5)]
+    busy: list[float] = []
+    written, lines, rare = 0, 0, 0
+    cpu_before, start = cluster.server.cpu_seconds(), time.monotonic()
+    with raw.open("wb") as file:
+        for generated in generate_chunks():
+            chunk = generated
+            while rare < 5 * RARE_WORDS * (written + len(generated)) // size:
+                chunk += f"unexpected token zebra{rare % RARE_WORDS}q\n".encode()
+                rare += 1
+            cluster.pod.sendall(chunk)
+            written, lines = written + file.write(chunk), lines + chunk.count(b"\n")
+            if written * 10 >= size * (len(busy) + 1):
+                busy.append(cluster.seconds_until_found(f"busy{len(busy)}"))
+            if written >= size:
+                break
+    cpu_seconds = cluster.server.cpu_seconds() - cpu_before
+    print(f"{written / 1e6:.0f} MB in {time.monotonic() - start:.0f} s, as fast as Docker allows")
+    counted = cluster.get("histogram", query="pod:printer", start="1d")["total"]
+    if counted != lines + len(quiet) + len(busy):
+        raise OSError(f"{counted} lines are stored, not {lines + len(quiet) + len(busy)}")
+    disk_bytes = sum(path.stat().st_blocks * 512 for path in logs.iterdir())
+    print_result("collected MB per CPU second", [written / 1e6 / cpu_seconds], 1)
+    print_result("seconds until searchable, quiet", quiet, 2)
+    print_result("seconds until searchable, under load", busy, 2)
+    print_result("disk / raw", [disk_bytes / written], 3)
+    print_result("peak RSS of the server, MB", [cluster.server.megabytes("VmHWM")], 1)
+
+
+def measure_search(cluster: Cluster, raw: Path) -> None:
+    """Searches for each rare word with both programs in turn. The first round is a warm-up."""
+    ours, theirs = [], []
+    for number in range(RARE_WORDS):
+        word = f"zebra{number}q"
+        start = time.monotonic()
+        found = subprocess.run(["rg", "-N", "-F", word, raw], check=True, capture_output=True)
+        theirs.append(1000 * (time.monotonic() - start))
+        start = time.monotonic()
+        entries = cluster.get("search", query=word)["entries"]
+        ours.append(1000 * (time.monotonic() - start))
+        if [entry["message"] for entry in entries] != found.stdout.decode().splitlines():
+            raise OSError(f"clusterd and ripgrep disagree on {word}")
+    print_result("rare word, clusterd's first search, ms", ours[:1], 1)
+    print_result("rare word, clusterd, ms", ours[1:], 1)
+    print_result("rare word, ripgrep, ms", theirs[1:], 0)
+    ratios = [slow / fast for slow, fast in zip(theirs[1:], ours[1:], strict=True)]
+    print_result("rare word, ripgrep / clusterd", ratios, 0)
+    for label, query in (("a common word", "gateway"), ("a JSON field", "status:500 user:u77")):
+        start = time.monotonic()
+        cluster.get("search", query=query)
+        print_result(f"newest 100 with {label}, ms", [1000 * (time.monotonic() - start)], 1)
+
+
+def main() -> None:
+    """Collects the lines, checks that none is lost, and searches them."""
+    parser = argparse.ArgumentParser(prog="scripts/bench logs")
+    parser.add_argument("executable", help=argparse.SUPPRESS)
+    parser.add_argument("--megabytes", type=int, default=5000)
+    options = parser.parse_args()
+    prepare_namespace()
+    with ExitStack() as stack:
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="clusterd-bench-")))
+        cluster = start_cluster(stack, work, options.executable)
+        measure_collection(cluster, work / "raw", options.megabytes * 10**6, work / "data/logs")
+        measure_search(cluster, work / "raw")
+    print(f"load average: {os.getloadavg()[0]:.2f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,145 @@
+//! What masters ask of nodes, as JSON. Releases must keep understanding each other's messages.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::client::fan_out::NodeCall;
+use crate::client::service::{Caller, Namespaces, Permission};
+use crate::logging::NODE_SERVICE;
+use crate::logging::entry::{Entry, source};
+use crate::logging::query::Query;
+use crate::object::status::{Result, Status};
+
+pub(super) const PATH: &str = "/v1";
+/// How long a node scans before it returns what it has found.
+pub(super) const SCAN_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a request waits on a node: for its turn, or for new entries.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Maximum size of the responses of all nodes together.
+const RESPONSES_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The logs that a user may read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Access {
+    pub containers: Namespaces,
+    pub events: Namespaces,
+    pub clusterd: bool,
+}
+
+impl Access {
+    /// Fails if the caller may read no logs at all.
+    pub(super) fn of(caller: &Caller) -> Result<Self> {
+        let containers = caller.namespaces(Permission::GET_POD_LOGS);
+        let events = caller.namespaces(Permission::LIST_EVENTS);
+        let clusterd = caller.namespaces(Permission::GET_NODE_LOGS).is_all();
+        if containers.is_empty() && events.is_empty() && !clusterd {
+            return Err(Permission::GET_POD_LOGS.forbidden(&caller.user));
+        }
+        Ok(Self { containers, events, clusterd })
+    }
+
+    /// Returns the query for everything that the user may read.
+    pub(super) fn query(&self) -> Query {
+        if self.containers.is_all() && self.events.is_all() && self.clusterd {
+            return Query::everything();
+        }
+        let in_namespaces = |source: &str, namespaces: &Namespaces| {
+            Query::field_is("source", source).and(match namespaces {
+                Namespaces::All => Query::everything(),
+                Namespaces::Only(names) => Query::field_in("namespace", names.clone()),
+            })
+        };
+        let own = BTreeSet::from_iter(self.clusterd.then(|| source::CLUSTERD.to_owned()));
+        in_namespaces(source::CONTAINER, &self.containers)
+            .or(in_namespaces(source::EVENT, &self.events))
+            .or(Query::field_in("source", own))
+    }
+}
+
+/// The entries that a request is about.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Selection {
+    pub query: String,
+    pub access: Access,
+    /// Unix nanoseconds. `end` is exclusive.
+    pub start: i64,
+    pub end: i64,
+}
+
+/// The place of an entry in the order of all nodes' entries.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Cursor {
+    pub time: i64,
+    pub node: String,
+    pub sequence: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Operation {
+    Search {
+        is_forward: bool,
+        after: Option<Cursor>,
+        entries_max: usize,
+        bytes_max: usize,
+    },
+    Histogram {
+        origin: i64,
+        step: i64,
+        buckets: usize,
+    },
+    Values {
+        field: String,
+        count_max: usize,
+    },
+    Context {
+        sequence: u64,
+        before: usize,
+        after: usize,
+    },
+    /// Waits for matches from a sequence number on, or from now.
+    Follow {
+        sequence: Option<u64>,
+        bytes_max: usize,
+    },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    Read(Selection, Operation),
+    EventRevision,
+}
+
+impl Request {
+    pub(super) fn to_call(&self) -> Result<NodeCall> {
+        let timeout = match self {
+            Self::Read(..) => SCAN_TIME_MAX + 2 * WAIT_MAX,
+            Self::EventRevision => WAIT_MAX,
+        };
+        let body = serde_json::to_vec(self).map_err(Status::internal)?.into();
+        Ok(NodeCall {
+            service: NODE_SERVICE,
+            path: PATH,
+            body,
+            timeout,
+            bytes_max: RESPONSES_BYTES_MAX,
+        })
+    }
+}
+
+/// A node's response. Each operation fills only its own members.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Reply {
+    pub entries: Vec<Entry>,
+    pub has_more: bool,
+    /// Where following continues.
+    pub next_sequence: u64,
+    pub counts: Vec<u64>,
+    pub errors: Vec<u64>,
+    pub values: BTreeSet<String>,
+    pub event_revision: u64,
+    /// Why the result is incomplete.
+    pub warnings: Vec<String>,
+}

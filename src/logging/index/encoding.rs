@@ -1,0 +1,88 @@
+//! Variable-length integers and byte strings, of which the stored formats consist.
+
+use std::io;
+
+/// The error for stored data that fails its checksum or cannot be decoded.
+pub(super) fn damaged() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the data is damaged")
+}
+
+pub(super) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+/// Writes a number whose small negative values are short too.
+pub(super) fn put_signed(out: &mut Vec<u8>, number: i64) {
+    put_number(out, ((number << 1) ^ (number >> 63)) as u64);
+}
+
+pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Reads values from the bytes that remain.
+pub(super) struct Decoder<'a>(pub &'a [u8]);
+
+impl<'a> Decoder<'a> {
+    pub(super) fn number(&mut self) -> io::Result<u64> {
+        let mut number = 0;
+        for (index, byte) in self.0.iter().take(10).enumerate() {
+            number |= u64::from(byte & 0x7f) << (7 * index);
+            if *byte < 0x80 {
+                self.0 = &self.0[index + 1..];
+                return Ok(number);
+            }
+        }
+        Err(damaged())
+    }
+
+    pub(super) fn signed(&mut self) -> io::Result<i64> {
+        let number = self.number()?;
+        Ok((number >> 1) as i64 ^ -((number & 1) as i64))
+    }
+
+    pub(super) fn bytes(&mut self) -> io::Result<&'a [u8]> {
+        let length = self.number()? as usize;
+        self.take(length)
+    }
+
+    pub(super) fn text(&mut self) -> io::Result<&'a str> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| damaged())
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> io::Result<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or_else(damaged)?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(|_| damaged())
+    }
+}
+
+/// Appends `payload` after its length and checksum.
+pub(super) fn put_frame(out: &mut Vec<u8>, payload: &[u8]) {
+    out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
+    out.extend_from_slice(&crc32fast::hash(payload).to_le_bytes());
+    out.extend_from_slice(payload);
+}
+
+impl<'a> Decoder<'a> {
+    /// Reads what [`put_frame`] wrote. An empty frame is refused, because zeros would pass as one.
+    pub(super) fn frame(&mut self) -> io::Result<&'a [u8]> {
+        let length = u32::from_le_bytes(self.array()?);
+        let checksum = u32::from_le_bytes(self.array()?);
+        let payload = self.take(length as usize)?;
+        if length > 0 && crc32fast::hash(payload) == checksum {
+            Ok(payload)
+        } else {
+            Err(damaged())
+        }
+    }
+}

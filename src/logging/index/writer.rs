@@ -1,0 +1,313 @@
+//! The only writer of a store: appends entries, builds the indexes and enforces the limits.
+//!
+//! All methods block. After an error nothing is lost, and the call can be repeated.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::block::{Block, Extent};
+use super::journal::{Journal, Positions};
+use super::segment::{BLOCKS_EXTENSION, Segment, SegmentIndex};
+use super::{Snapshot, Store, recovery};
+use crate::logging::entry::{Fields, Level, SECOND};
+
+/// The size before compression at which a block is written.
+const BLOCK_BYTES: usize = 256 * 1024;
+/// The size before compression at which a segment is closed.
+const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
+/// The number of terms at which a segment is closed. It limits the memory for them and for the indexing.
+const SEGMENT_TERMS: usize = 1_000_000;
+/// Data is removed in whole segments, so a segment has at most this share of the size and age limits.
+const SEGMENTS_MIN: u64 = 8;
+/// The growth at which the journal is rewritten.
+const JOURNAL_BYTES: u64 = 2 * 1024 * 1024;
+/// The space that is left free for others, or a tenth of a smaller file system.
+const FREE_BYTES_MIN: u64 = 256 * 1024 * 1024;
+const FREE_SPACE_INTERVAL: i64 = 5 * SECOND;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub bytes: u64,
+    /// The maximum age of an entry, in nanoseconds.
+    pub age: i64,
+}
+
+pub(crate) struct Writer {
+    store: Store,
+    directory: PathBuf,
+    limits: Limits,
+    segments: Vec<Arc<Segment>>,
+    /// The file of the last segment, while blocks are added to it.
+    open_file: Option<File>,
+    /// When the oldest entry arrived that is not in a closed segment.
+    open_since: Option<i64>,
+    /// The entries that do not fill a block yet.
+    head: Block,
+    stream_numbers: HashMap<Arc<Fields>, u32>,
+    stream_bytes: usize,
+    last_stream: Option<(Arc<Fields>, u32)>,
+    journal: Journal,
+    /// How much of the head is in the journal.
+    saved: Extent,
+    positions: Positions,
+    changed_positions: BTreeSet<String>,
+    has_changes: bool,
+    stored_until: Option<i64>,
+    has_free_space: bool,
+    free_space_checked: Option<i64>,
+}
+
+impl Writer {
+    /// Opens or creates a store. It becomes readable with the first [`Self::publish`].
+    pub(crate) fn open(
+        store: Store,
+        directory: &Path,
+        limits: Limits,
+        now: i64,
+    ) -> io::Result<Self> {
+        let found = recovery::recover(directory, now)?;
+        if found.damaged_files > 0 {
+            store.count_damage(found.damaged_files);
+            let (directory, files) = (directory.display(), found.damaged_files);
+            tracing::warn!(%directory, files, "stored logs are damaged; some entries may be missing");
+        }
+        let open = found
+            .segments
+            .last()
+            .filter(|last| matches!(last.index, SegmentIndex::Missing) && found.damaged_files == 0);
+        let oldest_block = open.and_then(|segment| segment.blocks.first()).map(|it| it.oldest);
+        let numbered = found.head.streams.iter().cloned().zip(0..);
+        Ok(Self {
+            store,
+            directory: directory.to_owned(),
+            limits,
+            open_file: open.map(|last| File::options().write(true).open(&last.path)).transpose()?,
+            open_since: oldest_block.or(found.head.rows.first().map(|row| row.time)),
+            segments: found.segments.into_iter().map(Arc::new).collect(),
+            stream_numbers: numbered.collect(),
+            stream_bytes: found.head.streams.iter().map(|fields| fields.as_str().len()).sum(),
+            last_stream: None,
+            journal: found.journal,
+            saved: found.head.extent(),
+            head: found.head,
+            positions: found.positions,
+            changed_positions: BTreeSet::new(),
+            has_changes: false,
+            stored_until: found.stored_until,
+            has_free_space: true,
+            free_space_checked: None,
+        })
+    }
+
+    /// Returns the time of the newest stored entry if the read positions were lost. Sources then skip
+    /// older entries.
+    pub(crate) fn stored_until(&self) -> Option<i64> {
+        self.stored_until
+    }
+
+    pub(crate) fn positions(&self) -> &Positions {
+        &self.positions
+    }
+
+    /// Sets how far a source has been read, or removes the position if it is empty. It is saved together
+    /// with the entries that were appended before.
+    pub(crate) fn set_position(&mut self, source: &str, position: String) {
+        match position.is_empty() {
+            true => self.positions.remove(source),
+            false => self.positions.insert(source.to_owned(), position),
+        };
+        self.changed_positions.insert(source.to_owned());
+        self.has_changes = true;
+    }
+
+    /// Adds an entry, which the next commit saves.
+    pub(crate) fn append(&mut self, fields: &Arc<Fields>, time: i64, level: Level, message: &str) {
+        let stream = match &self.last_stream {
+            Some((last, number)) if Arc::ptr_eq(last, fields) => *number,
+            _ => {
+                let number = *self.stream_numbers.entry(fields.clone()).or_insert_with(|| {
+                    self.stream_bytes += fields.as_str().len();
+                    self.head.streams.push(fields.clone());
+                    self.head.streams.len() as u32 - 1
+                });
+                self.last_stream = Some((fields.clone(), number));
+                number
+            }
+        };
+        self.head.push(stream, time, level, message);
+        self.has_changes = true;
+    }
+
+    /// Whether the caller should commit before it appends more.
+    pub(crate) fn has_full_block(&self) -> bool {
+        self.head.messages.len() + self.stream_bytes + 16 * self.head.rows.len() >= BLOCK_BYTES
+    }
+
+    /// Whether the file system had enough free space at the last check.
+    pub(crate) fn has_free_space(&self) -> bool {
+        self.has_free_space
+    }
+
+    /// Saves the appended entries and the positions, and makes the entries searchable.
+    pub(crate) fn commit(&mut self) -> io::Result<()> {
+        if !self.has_changes {
+            return Ok(());
+        }
+        if self.has_full_block() {
+            self.write_block()?;
+        }
+        let changed = self
+            .changed_positions
+            .iter()
+            .map(|source| (source.as_str(), self.positions.get(source).map_or("", String::as_str)));
+        let is_long = self.journal.bytes > 2 * self.journal.initial_bytes + JOURNAL_BYTES;
+        let is_appended = self.journal.append(&self.head, self.saved, changed)?;
+        self.saved = self.head.extent();
+        if is_long || !is_appended {
+            self.rewrite_journal()?;
+        }
+        self.changed_positions.clear();
+        self.has_changes = false;
+        self.publish();
+        Ok(())
+    }
+
+    pub(crate) fn publish(&self) {
+        let segments = self.segments.clone();
+        let disk_bytes = self.disk_bytes();
+        self.store.publish(Some(Snapshot { segments, head: self.head.clone(), disk_bytes }));
+    }
+
+    fn write_block(&mut self) -> io::Result<()> {
+        if self.open_file.is_none() {
+            let name = format!("{:020}.{BLOCKS_EXTENSION}", self.head.first_sequence);
+            let path = self.directory.join(name);
+            let mut options = File::options();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            self.open_file = Some(options.open(&path)?);
+            let segment = Segment::new(path, Vec::new(), SegmentIndex::Memory(Vec::new()));
+            self.segments.push(Arc::new(segment));
+        }
+        if let (Some(file), Some(segment)) = (&self.open_file, self.segments.last_mut()) {
+            Arc::make_mut(segment).append(file, &self.head)?;
+        }
+        self.head = Block::starting_at(self.head.end_sequence());
+        self.stream_numbers.clear();
+        (self.saved, self.stream_bytes, self.last_stream) = (Extent::default(), 0, None);
+        (self.has_changes, self.free_space_checked) = (true, None);
+        Ok(())
+    }
+
+    fn rewrite_journal(&mut self) -> io::Result<()> {
+        self.open_file.as_ref().map_or(Ok(()), File::sync_data)?;
+        self.journal.rewrite(&self.head, &self.positions)
+    }
+
+    /// Commits, removes what exceeds the limits, and builds at most one index. Returns whether it has
+    /// built one, so that there may be more to do. `now` is the Unix time in nanoseconds.
+    pub(crate) fn maintain(&mut self, now: i64) -> io::Result<bool> {
+        // Removal comes first, because it makes room for the writes.
+        self.remove_excess_segments(now)?;
+        self.commit()?;
+        if !self.has_free_space {
+            return Ok(false);
+        }
+        self.close_segment_if_due(now)?;
+        self.build_missing_index()
+    }
+
+    fn close_segment_if_due(&mut self, now: i64) -> io::Result<()> {
+        if self.open_file.is_none() && self.head.rows.is_empty() {
+            return Ok(());
+        }
+        let age = now - *self.open_since.get_or_insert(now);
+        let is_old = age > self.limits.age / SEGMENTS_MIN as i64;
+        if is_old && !self.head.rows.is_empty() {
+            self.write_block()?;
+            self.commit()?;
+        }
+        let Some(open) = self.segments.last().filter(|_| self.open_file.is_some()) else {
+            return Ok(());
+        };
+        let terms = match &open.index {
+            SegmentIndex::Memory(blocks) => blocks.iter().map(|terms| terms.len()).sum(),
+            _ => 0,
+        };
+        let is_full = terms >= SEGMENT_TERMS
+            || open.raw_bytes() >= SEGMENT_BYTES
+            || open.end_offset() >= (self.limits.bytes / SEGMENTS_MIN).min(SEGMENT_BYTES);
+        if is_old || is_full {
+            // Afterwards the journal no longer depends on the segment, which can then be removed.
+            self.rewrite_journal()?;
+            (self.open_file, self.open_since) = (None, None);
+        }
+        Ok(())
+    }
+
+    fn closed_segments(&self) -> usize {
+        self.segments.len() - usize::from(self.open_file.is_some())
+    }
+
+    fn build_missing_index(&mut self) -> io::Result<bool> {
+        let closed = self.closed_segments();
+        let needs_index = |(number, segment): &(usize, &mut Arc<Segment>)| match &segment.index {
+            SegmentIndex::Missing => true,
+            SegmentIndex::Memory(_) => *number < closed,
+            SegmentIndex::File(index) => index.is_damaged(),
+        };
+        let Some((number, segment)) = self.segments.iter_mut().enumerate().rfind(needs_index)
+        else {
+            return Ok(false);
+        };
+        let terms = match &segment.index {
+            SegmentIndex::Memory(terms) => terms.clone(),
+            _ => segment.read_terms()?,
+        };
+        let index = match number < closed {
+            true => SegmentIndex::File(Arc::new(segment.write_index(&terms)?)),
+            false => SegmentIndex::Memory(terms),
+        };
+        if let SegmentIndex::File(_) = std::mem::replace(&mut Arc::make_mut(segment).index, index) {
+            self.store.count_damage(1);
+            tracing::warn!(path = %segment.path.display(), "rebuilt a damaged log index");
+        }
+        self.publish();
+        Ok(true)
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.journal.bytes + self.segments.iter().map(|segment| segment.disk_bytes()).sum::<u64>()
+    }
+
+    fn remove_excess_segments(&mut self, now: i64) -> io::Result<()> {
+        loop {
+            if self.free_space_checked.is_none_or(|at| (now - at).abs() >= FREE_SPACE_INTERVAL) {
+                let space = rustix::fs::statvfs(&self.directory)?;
+                let reserve = FREE_BYTES_MIN.min(space.f_blocks * space.f_frsize / 10);
+                self.has_free_space = space.f_bavail * space.f_frsize >= reserve;
+                self.free_space_checked = Some(now);
+            }
+            let is_too_large = !self.has_free_space || self.disk_bytes() > self.limits.bytes;
+            let is_excess = |it: &Arc<Segment>| is_too_large || it.newest < now - self.limits.age;
+            let closed = &self.segments[..self.closed_segments()];
+            let Some(number) = closed.iter().position(is_excess) else { return Ok(()) };
+            self.segments[number].remove_files()?;
+            self.segments.remove(number);
+            self.free_space_checked = None;
+            // Entries that are not saved yet must stay invisible.
+            if !self.has_changes {
+                self.publish();
+            }
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.store.publish(None);
+    }
+}

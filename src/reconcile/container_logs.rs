@@ -1,0 +1,104 @@
+//! The log files of a node's containers. The kubelet publishes them, and the log collector subscribes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::Informer;
+
+/// The capacity of the channel. The kubelet's next list makes up for changes beyond it.
+const CHANGES_MAX: usize = 1024;
+
+/// The log of one run of a container.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ContainerLog {
+    pub id: String,
+    pub namespace: String,
+    pub pod: String,
+    pub pod_uid: String,
+    pub container: String,
+    /// The number of earlier runs.
+    pub restart: String,
+    /// The current file of Docker's `json-file` log driver.
+    pub path: PathBuf,
+    /// The file, opened for the subscriber before the kubelet could remove the container.
+    pub file: Option<Arc<File>>,
+}
+
+#[derive(Debug)]
+pub(crate) enum ContainerChange {
+    /// All containers that have started and are not removed.
+    Listed(Vec<ContainerLog>),
+    Started(ContainerLog),
+    /// Holds the container's ID.
+    Removed(String),
+}
+
+#[derive(Clone)]
+pub(crate) struct ContainerLogs {
+    /// The node's pods, including static ones.
+    pub pods: Informer<Pod>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` until the containers have been listed.
+    containers: Option<BTreeMap<String, ContainerLog>>,
+    subscriber: Option<mpsc::Sender<ContainerChange>>,
+}
+
+impl State {
+    fn send(&self, mut change: ContainerChange) {
+        let Some(Ok(permit)) = self.subscriber.as_ref().map(mpsc::Sender::try_reserve) else {
+            return;
+        };
+        let logs = match &mut change {
+            ContainerChange::Listed(logs) => logs.as_mut_slice(),
+            ContainerChange::Started(log) => std::slice::from_mut(log),
+            ContainerChange::Removed(_) => &mut [],
+        };
+        for log in logs {
+            log.file = File::open(&log.path).ok().map(Arc::new);
+        }
+        permit.send(change);
+    }
+}
+
+impl ContainerLogs {
+    pub(crate) fn new(pods: Informer<Pod>) -> Self {
+        Self { pods, state: Arc::default() }
+    }
+
+    /// Records a change. It blocks to open files if there is a subscriber.
+    pub(crate) fn publish(&self, change: ContainerChange) {
+        let mut state = self.state.lock();
+        match (&change, &mut state.containers) {
+            (ContainerChange::Listed(logs), all) => {
+                *all = Some(logs.iter().map(|log| (log.id.clone(), log.clone())).collect());
+            }
+            (ContainerChange::Started(log), Some(all)) => {
+                drop(all.insert(log.id.clone(), log.clone()))
+            }
+            (ContainerChange::Removed(id), Some(all)) => drop(all.remove(id)),
+            (_, None) => {}
+        }
+        state.send(change);
+    }
+
+    /// Replaces the subscriber. The first change lists the containers.
+    pub(crate) fn subscribe(&self) -> mpsc::Receiver<ContainerChange> {
+        let (sender, receiver) = mpsc::channel(CHANGES_MAX);
+        let mut state = self.state.lock();
+        state.subscriber = Some(sender);
+        if let Some(all) = &state.containers {
+            state.send(ContainerChange::Listed(all.values().cloned().collect()));
+        }
+        receiver
+    }
+}
