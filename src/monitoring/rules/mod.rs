@@ -1,1 +1,142 @@
-//! Recording and alerting rules.
+//! Recording and alerting rules in Prometheus' format. They run on the leader.
+//!
+//! - [`sources`] reads the built-in rules, PrometheusRules and ConfigMaps into [`definition`]s.
+//! - [`group`] evaluates one group at its interval, with [`alerts`] and [`template`].
+//! - Each group publishes its state in [`status`]. From there [`delivery`] sends alerts to receivers, and
+//!   [`saved_alerts`] keeps them for the next leader.
+
+mod alerts;
+mod definition;
+mod delivery;
+mod group;
+mod options;
+mod receiver;
+mod saved_alerts;
+mod sources;
+mod status;
+mod template;
+mod template_functions;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use self::group::Group;
+pub(crate) use self::options::RuleOptions;
+use self::sources::Sources;
+use self::status::Reports;
+pub(crate) use self::status::RuleStatus;
+use super::promql::{Query, Value};
+use super::storage::{Storage, Visibility};
+use crate::client::SharedClient;
+use crate::reconcile::Informers;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The user that reads rules, reports their errors and saves alerts.
+pub(crate) const USER: &str = "system:clusterd:rule-evaluator";
+
+/// Runs queries over all nodes.
+#[async_trait]
+pub(crate) trait Querier: Send + Sync + 'static {
+    /// Evaluates a query at one time. Also returns whether some nodes are missing from the result.
+    async fn instant(
+        &self,
+        query: Arc<Query>,
+        time: i64,
+        visibility: &Visibility,
+    ) -> Result<(Value, bool), String>;
+}
+
+#[derive(Clone)]
+pub(crate) struct RuleContext {
+    pub(crate) querier: Arc<dyn Querier>,
+    /// This master's storage, which gets the results.
+    pub(crate) storage: Storage,
+    /// The namespaces whose rules see the series of all namespaces.
+    pub(crate) trusted_namespaces: Vec<String>,
+    pub(crate) informers: Informers,
+    /// A client for [`USER`].
+    pub(crate) client: SharedClient,
+    pub(crate) clock: SharedClock,
+    pub(crate) options: RuleOptions,
+    pub(crate) status: Arc<RuleStatus>,
+}
+
+/// What the groups and receivers of one leader share.
+struct Shared {
+    context: RuleContext,
+    reports: Arc<Reports>,
+    stop: CancellationToken,
+    /// One trusted and one untrusted rule are evaluated at a time, so that slow rules of a namespace delay
+    /// neither the cluster's alerts nor users' queries.
+    trusted_turn: Semaphore,
+    untrusted_turn: Semaphore,
+}
+
+impl Shared {
+    /// Returns the time in Unix milliseconds.
+    fn now(&self) -> i64 {
+        self.context.clock.now().as_millisecond()
+    }
+}
+
+/// Evaluates rules and delivers alerts until `tasks` stop.
+pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
+    let (sources, stop) = (Sources::start(&context, tasks), tasks.stop_token());
+    tasks.spawn_loop("rules", RESTART, move || {
+        let shared = Shared {
+            context: context.clone(),
+            reports: Arc::new(Reports::new(&context.options)),
+            stop: stop.clone(),
+            trusted_turn: Semaphore::new(1),
+            untrusted_turn: Semaphore::new(1),
+        };
+        run(Arc::new(shared), sources.clone())
+    });
+}
+
+async fn run(shared: Arc<Shared>, mut sources: Sources) -> anyhow::Result<()> {
+    let mut saved = saved_alerts::load(&shared.context.client, shared.now()).await?;
+    let mut saver = std::pin::pin!(saved_alerts::keep_saved(&shared, saved.clone()));
+    let receivers = shared.context.options.receivers().into_iter();
+    let deliveries = join_all(receivers.map(|receiver| delivery::run(&shared, receiver)));
+    let mut deliveries = std::pin::pin!(async {
+        deliveries.await;
+        std::future::pending::<()>().await;
+    });
+    let (mut running, mut updates) = (FuturesUnordered::new(), BTreeMap::new());
+    sources.synced().await;
+    loop {
+        let definitions = sources.load().await?;
+        updates.retain(|key, _| definitions.contains_key(key));
+        shared.reports.retain(|key| definitions.contains_key(key));
+        for (key, definition) in definitions {
+            let update = updates.entry(key).or_insert_with_key(|key| {
+                let (update, updated) = watch::channel(definition.clone());
+                let restored = saved.take_group(key);
+                running.push(Group::new(shared.clone(), definition.clone(), restored).run(updated));
+                update
+            });
+            update.send_if_modified(|old| !Arc::ptr_eq(&std::mem::replace(old, definition), old));
+        }
+        shared.context.status.publish(&shared.reports);
+        let mut changed = std::pin::pin!(sources.changed());
+        loop {
+            tokio::select! {
+                () = &mut changed => break,
+                Some(()) = running.next() => {}
+                () = &mut saver => {}
+                () = &mut deliveries => {}
+            }
+        }
+    }
+}

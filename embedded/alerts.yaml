@@ -1,0 +1,202 @@
+# The built-in alerts. Names that kube-prometheus also has mean the same, so that routes and runbooks apply.
+#
+# Selectors for nodes and masters require an empty namespace, which no pod or namespaced rule can produce.
+groups:
+- name: clusterd
+  rules:
+  - alert: KubePodCrashLooping
+    expr: >-
+      max by (namespace, pod, container)
+      (max_over_time(kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}[5m])) >= 1
+      and on (namespace, pod, container) kube_pod_container_status_restarts_total >= 3
+    labels: {severity: warning}
+    annotations:
+      summary: A container keeps exiting.
+      description: >-
+        Container {{ $labels.container }} of pod {{ $labels.namespace }}/{{ $labels.pod }} is in CrashLoopBackOff.
+        See why with: clusterd ctl logs -n {{ $labels.namespace }} {{ $labels.pod }} -c {{ $labels.container }} --previous
+  - alert: KubeContainerWaiting
+    expr: >-
+      max by (namespace, pod, container)
+      (kube_pod_container_status_waiting_reason{reason=~"ErrImage.*|ImagePullBackOff|InvalidImageName|Create.*Error"}) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: A container cannot start because of its image or configuration.
+      description: >-
+        Container {{ $labels.container }} of pod {{ $labels.namespace }}/{{ $labels.pod }} cannot be created.
+        See why with: clusterd ctl describe pod -n {{ $labels.namespace }} {{ $labels.pod }}
+  - alert: KubeContainerOOMKilled
+    expr: >-
+      max by (namespace, pod, container) (kube_pod_container_status_last_terminated_reason{reason="OOMKilled"}) > 0
+      and on (namespace, pod, container) changes(kube_pod_container_status_restarts_total[10m]) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: A container ran out of memory.
+      description: >-
+        Container {{ $labels.container }} of pod {{ $labels.namespace }}/{{ $labels.pod }} was killed for lack of memory
+        in the last 10 minutes. Check its memory limit.
+  - alert: KubePodNotReady
+    expr: max by (namespace, pod) (kube_pod_status_phase{phase=~"Pending|Unknown"}) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A pod has not started for 15 minutes.
+      description: >-
+        Pod {{ $labels.namespace }}/{{ $labels.pod }} is not running.
+        See why with: clusterd ctl describe pod -n {{ $labels.namespace }} {{ $labels.pod }}
+  - alert: KubeDeploymentReplicasMismatch
+    expr: >-
+      max by (namespace, deployment) (kube_deployment_spec_replicas)
+      - max by (namespace, deployment) (kube_deployment_status_replicas_available) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A Deployment has lacked replicas for 15 minutes.
+      description: Deployment {{ $labels.namespace }}/{{ $labels.deployment }} lacks {{ $value }} of its replicas.
+  - alert: KubeDeploymentRolloutStuck
+    expr: max by (namespace, deployment) (kube_deployment_status_condition{condition="Progressing", status="false"}) > 0
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A rollout is past its progress deadline.
+      description: >-
+        The rollout of Deployment {{ $labels.namespace }}/{{ $labels.deployment }} makes no progress.
+        Go back with: clusterd ctl rollout undo -n {{ $labels.namespace }} deployment/{{ $labels.deployment }}
+  - alert: KubeStatefulSetReplicasMismatch
+    expr: >-
+      max by (namespace, statefulset) (kube_statefulset_replicas)
+      - max by (namespace, statefulset) (kube_statefulset_status_replicas_ready) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A StatefulSet has lacked replicas for 15 minutes.
+      description: StatefulSet {{ $labels.namespace }}/{{ $labels.statefulset }} lacks {{ $value }} of its replicas.
+  - alert: KubeDaemonSetRolloutStuck
+    expr: >-
+      max by (namespace, daemonset) (kube_daemonset_status_desired_number_scheduled)
+      - max by (namespace, daemonset) (kube_daemonset_status_number_available) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A DaemonSet has lacked pods for 15 minutes.
+      description: DaemonSet {{ $labels.namespace }}/{{ $labels.daemonset }} is not available on {{ $value }} of its nodes.
+  - alert: KubeJobFailed
+    expr: max by (namespace, job_name) (kube_job_failed{condition="true"}) > 0
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A Job has failed.
+      description: Job {{ $labels.namespace }}/{{ $labels.job_name }} has failed. Deleting it ends this alert.
+  - alert: KubeHpaMaxedOut
+    expr: >-
+      max by (namespace, horizontalpodautoscaler) (kube_horizontalpodautoscaler_status_current_replicas)
+      >= max by (namespace, horizontalpodautoscaler) (kube_horizontalpodautoscaler_spec_max_replicas)
+      > max by (namespace, horizontalpodautoscaler) (kube_horizontalpodautoscaler_spec_min_replicas)
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: An autoscaler has been at its maximum for 15 minutes.
+      description: >-
+        HorizontalPodAutoscaler {{ $labels.namespace }}/{{ $labels.horizontalpodautoscaler }} cannot go beyond
+        {{ $value }} replicas.
+  - alert: KubePersistentVolumeFillingUp
+    expr: >-
+      min by (namespace, persistentvolumeclaim)
+      (kubelet_volume_stats_available_bytes / kubelet_volume_stats_capacity_bytes) < 0.05
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: A volume is almost full.
+      description: >-
+        The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has
+        {{ $value | humanizePercentage }} free.
+  - alert: KubeNodeNotReady
+    expr: max by (node) (kube_node_status_condition{namespace="", condition="Ready", status="true"}) == 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: A node has not been ready for 5 minutes.
+      description: "Node {{ $labels.node }} is not ready. See why with: clusterd ctl describe node {{ $labels.node }}"
+  - alert: KubeNodePressure
+    expr: max by (node, condition) (kube_node_status_condition{namespace="", condition=~".+Pressure", status="true"}) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: A node is short of memory, disk space or process IDs.
+      description: Node {{ $labels.node }} has {{ $labels.condition }}, and may evict pods.
+  - alert: NodeFilesystemAlmostOutOfSpace
+    expr: >-
+      min by (node, mountpoint) (node_filesystem_avail_bytes{namespace=""} / node_filesystem_size_bytes{namespace=""}
+      unless node_filesystem_readonly{namespace=""} == 1) < 0.05
+    for: 10m
+    labels: {severity: critical}
+    annotations:
+      summary: A file system is almost full.
+      description: "{{ $labels.mountpoint }} on node {{ $labels.node }} has {{ $value | humanizePercentage }} free."
+  - alert: NodeMemoryHighUtilization
+    expr: >-
+      max by (node) (1 - node_memory_MemAvailable_bytes{namespace=""} / node_memory_MemTotal_bytes{namespace=""}) > 0.9
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A node is running out of memory.
+      description: Node {{ $labels.node }} uses {{ $value | humanizePercentage }} of its memory.
+  - alert: KubeAPIErrorsHigh
+    expr: >-
+      sum by (node) (rate(apiserver_request_total{namespace="", code=~"5.."}[5m]))
+      / sum by (node) (rate(apiserver_request_total{namespace=""}[5m])) > 0.05
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: A master fails many requests.
+      description: Master {{ $labels.node }} answers {{ $value | humanizePercentage }} of its requests with a server error.
+  - alert: etcdHighNumberOfLeaderChanges
+    expr: max(increase(etcd_server_leader_changes_seen_total{namespace=""}[15m])) >= 5
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: The masters change their leader often.
+      description: >-
+        The leader has changed about {{ $value | printf "%.0f" }} times in 15 minutes. Check the masters' disks and network.
+  - alert: etcdAlarm
+    expr: max by (node, alarm_type) (etcd_debugging_server_alarms{namespace=""}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: The store of a master has raised an alarm.
+      description: Master {{ $labels.node }} reports {{ $labels.alarm_type }}. Its log has the details.
+  - alert: TargetDown
+    expr: count by (namespace, job, service) (up == 0) / count by (namespace, job, service) (up) > 0.1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: Metrics cannot be scraped.
+      description: "{{ $value | humanizePercentage }} of the targets of job {{ $labels.job }} are down."
+  - alert: PrometheusRuleFailures
+    expr: max by (namespace, rule_group) (increase(prometheus_rule_evaluation_failures_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: Rules cannot be evaluated.
+      description: A rule of the group {{ $labels.rule_group }} is invalid or fails. The dashboard's alerts page shows the error.
+  - alert: PrometheusErrorSendingAlerts
+    expr: max by (alertmanager) (increase(prometheus_notifications_errors_total{namespace=""}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: Alerts cannot be delivered.
+      description: Requests to {{ $labels.alertmanager }} fail. The leader's log has the error.
+  - alert: RemoteWriteFailing
+    expr: max by (instance, url) (clusterd_remote_write_failing{namespace=""}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: Samples cannot be sent to remote storage.
+      description: Node {{ $labels.instance }} cannot write to {{ $labels.url }}. Its log has the error.
+  - alert: LogExportFailing
+    expr: max by (instance, url) (clusterd_log_export_failing{namespace=""}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: Logs cannot be exported.
+      description: Node {{ $labels.instance }} cannot send logs to {{ $labels.url }}. Its log has the error.

@@ -1,0 +1,258 @@
+//! The latest state of all groups, and its form in Prometheus' `/rules` and `/alerts`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::RuleOptions;
+use super::alerts::Alert;
+use super::definition::{GroupDefinition, Rule};
+use crate::monitoring::promql::format_with_exponent;
+use crate::monitoring::storage::NAMESPACE;
+use crate::object::Value;
+
+/// Go's zero time, which stands for "never".
+pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
+
+/// Tells whether the caller may see a namespace, or with `None`, the whole cluster.
+type Visible<'a> = &'a dyn Fn(Option<&str>) -> bool;
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Evaluation {
+    pub(super) time: Option<i64>,
+    pub(super) duration: Duration,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct RuleReport {
+    pub(super) alerts: Arc<[Alert]>,
+    pub(super) error: Option<String>,
+    pub(super) last_evaluation: Evaluation,
+}
+
+pub(super) struct GroupReport {
+    pub(super) definition: Arc<GroupDefinition>,
+    /// The state of each rule of `definition`.
+    pub(super) rules: Vec<RuleReport>,
+    pub(super) last_evaluation: Evaluation,
+}
+
+impl GroupReport {
+    pub(super) fn alerts(&self) -> impl Iterator<Item = (&Arc<Rule>, &Alert)> {
+        let rules = self.definition.rules.iter().zip(&self.rules);
+        rules.flat_map(|(rule, report)| report.alerts.iter().map(move |alert| (rule, alert)))
+    }
+
+    fn has_alerts(&self) -> bool {
+        self.alerts().next().is_some()
+    }
+}
+
+/// The reports of the groups by key. Subscribers are woken when alerts may have changed.
+pub(super) struct Reports {
+    groups: watch::Sender<BTreeMap<String, Arc<GroupReport>>>,
+    alertmanagers: Vec<String>,
+}
+
+impl Reports {
+    pub(super) fn new(options: &RuleOptions) -> Self {
+        let alertmanagers = options.alertmanager_endpoints().map(String::from).collect();
+        Self { groups: watch::Sender::default(), alertmanagers }
+    }
+
+    pub(super) fn insert(&self, report: GroupReport) {
+        self.groups.send_if_modified(|groups| {
+            let has_alerts = report.has_alerts();
+            let old = groups.insert(report.definition.key(), Arc::new(report));
+            has_alerts || old.is_some_and(|old| old.has_alerts())
+        });
+    }
+
+    pub(super) fn retain(&self, keep: impl Fn(&String) -> bool) {
+        self.groups.send_modify(|groups| groups.retain(|key, _| keep(key)));
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<GroupReport>> {
+        self.groups.borrow().values().cloned().collect()
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, Arc<GroupReport>>> {
+        self.groups.subscribe()
+    }
+}
+
+/// Gives the HTTP API the state of the rules while they run in this process.
+#[derive(Default)]
+pub(crate) struct RuleStatus {
+    reports: Mutex<Weak<Reports>>,
+}
+
+/// Formats Unix milliseconds as RFC 3339.
+pub(super) fn format_time(millis: i64) -> String {
+    Timestamp::from_millisecond(millis).unwrap_or_default().to_string()
+}
+
+fn alert_json(alert: &Alert) -> Value {
+    let mut json = json!({
+        "labels": alert.labels,
+        "annotations": alert.annotations,
+        "state": alert.state(),
+        "activeAt": format_time(alert.active_at),
+        "value": format_with_exponent(alert.value),
+    });
+    if let Some(since) = alert.absent_since {
+        json["keepFiringSince"] = format_time(since).into();
+    }
+    json
+}
+
+fn with_evaluation(mut json: Value, evaluation: Evaluation) -> Value {
+    json["evaluationTime"] = evaluation.duration.as_secs_f64().into();
+    json["lastEvaluation"] = evaluation.time.map_or_else(|| NEVER.to_owned(), format_time).into();
+    json
+}
+
+/// The parameters of `/rules`, and what its caller may see.
+struct RuleFilter<'a> {
+    parameters: &'a [(String, String)],
+    kind: String,
+    excludes_alerts: bool,
+    visible: Visible<'a>,
+}
+
+impl RuleFilter<'_> {
+    /// Whether a list parameter is absent or contains `value`.
+    fn allows(&self, parameter: &str, value: &str) -> bool {
+        let mut wanted = self.parameters.iter().filter(|(name, _)| name == parameter).peekable();
+        wanted.peek().is_none() || wanted.any(|(_, wanted)| wanted == value)
+    }
+
+    fn group_json(&self, report: &GroupReport) -> Option<Value> {
+        let group = &report.definition;
+        let is_visible =
+            group.origin.namespace.as_deref().is_none_or(|own| (self.visible)(Some(own)));
+        if !(is_visible
+            && self.allows("rule_group[]", &group.name)
+            && self.allows("file[]", &group.origin.file))
+        {
+            return None;
+        }
+        let rules: Vec<Value> = (group.rules.iter().zip(&report.rules))
+            .filter(|(rule, _)| self.allows("rule_name[]", &rule.name))
+            .filter(|(rule, _)| self.kind != if rule.is_alert { "record" } else { "alert" })
+            .map(|(rule, report)| self.rule_json(group, rule, report))
+            .collect();
+        let json = json!({
+            "name": group.name,
+            "file": group.origin.file,
+            "interval": group.interval as f64 / 1000.0,
+            "limit": group.limit,
+            "rules": rules,
+        });
+        (!rules.is_empty()).then(|| with_evaluation(json, report.last_evaluation))
+    }
+
+    fn rule_json(&self, group: &GroupDefinition, rule: &Rule, report: &RuleReport) -> Value {
+        let error = rule.compiled.as_ref().err().or(report.error.as_ref());
+        let health = match (error, report.last_evaluation.time) {
+            (Some(_), _) => "err",
+            (None, Some(_)) => "ok",
+            (None, None) => "unknown",
+        };
+        let mut json = json!({
+            "type": if rule.is_alert { "alerting" } else { "recording" },
+            "name": rule.name,
+            "query": rule.expression,
+            "labels": rule.labels,
+            "health": health,
+        });
+        // An error may quote any series that the rule can read.
+        if let Some(error) = error.filter(|_| (self.visible)(group.origin.confinement())) {
+            json["lastError"] = error.as_str().into();
+        }
+        if rule.is_alert {
+            let all = report.alerts.iter();
+            let alerts: Vec<&Alert> = all.filter(|alert| is_visible(alert, self.visible)).collect();
+            let state = ["firing", "pending"]
+                .into_iter()
+                .find(|state| alerts.iter().any(|alert| alert.state() == *state));
+            let durations =
+                rule.compiled.as_ref().map(|rule| (rule.pending_for, rule.keep_firing_for));
+            let (pending_for, keep_firing_for) = durations.unwrap_or_default();
+            json["state"] = state.unwrap_or("inactive").into();
+            json["duration"] = (pending_for as f64 / 1000.0).into();
+            json["keepFiringFor"] = (keep_firing_for as f64 / 1000.0).into();
+            json["annotations"] = json!(rule.annotations);
+            json["alerts"] =
+                alerts.into_iter().filter(|_| !self.excludes_alerts).map(alert_json).collect();
+        }
+        with_evaluation(json, report.last_evaluation)
+    }
+}
+
+fn is_visible(alert: &Alert, visible: Visible<'_>) -> bool {
+    visible(alert.labels.get(NAMESPACE))
+}
+
+impl RuleStatus {
+    pub(super) fn publish(&self, reports: &Arc<Reports>) {
+        *self.reports.lock() = Arc::downgrade(reports);
+    }
+
+    /// Whether rules run in this process, and have been loaded.
+    pub(crate) fn is_active(&self) -> bool {
+        self.reports.lock().strong_count() > 0
+    }
+
+    fn groups(&self) -> Vec<Arc<GroupReport>> {
+        self.reports.lock().upgrade().map(|reports| reports.all()).unwrap_or_default()
+    }
+
+    /// Returns the `data` of `/rules`, or why a parameter is invalid.
+    pub(crate) fn rules(
+        &self,
+        parameters: &[(String, String)],
+        visible: Visible<'_>,
+    ) -> Result<Value, String> {
+        let value = |wanted: &str| {
+            let pair = parameters.iter().find(|(name, _)| name == wanted);
+            pair.map(|(_, value)| value.to_lowercase()).unwrap_or_default()
+        };
+        let kind = value("type");
+        if !["", "alert", "record"].contains(&kind.as_str()) {
+            return Err(format!(
+                "invalid parameter \"type\": {kind:?} is neither alert nor record"
+            ));
+        }
+        if !value("match[]").is_empty() {
+            return Err("the parameter \"match[]\" is not supported for rules".to_owned());
+        }
+        let excludes_alerts = ["true", "t", "1"].contains(&value("exclude_alerts").as_str());
+        let filter = RuleFilter { parameters, kind, excludes_alerts, visible };
+        let groups: Value =
+            self.groups().iter().filter_map(|group| filter.group_json(group)).collect();
+        Ok(json!({"groups": groups}))
+    }
+
+    /// Returns the `data` of `/alerts`.
+    pub(crate) fn alerts(&self, visible: Visible<'_>) -> Value {
+        let groups = self.groups();
+        let all = groups.iter().flat_map(|group| group.alerts()).map(|(_, alert)| alert);
+        let alerts: Value =
+            all.filter(|alert| is_visible(alert, visible)).map(alert_json).collect();
+        json!({"alerts": alerts})
+    }
+
+    /// Returns the `data` of `/alertmanagers`.
+    pub(crate) fn alertmanagers(&self) -> Value {
+        let reports = self.reports.lock().upgrade();
+        let urls = reports.iter().flat_map(|reports| &reports.alertmanagers);
+        let active: Value = urls.map(|url| json!({"url": url})).collect();
+        json!({"activeAlertmanagers": active, "droppedAlertmanagers": []})
+    }
+}

@@ -1,0 +1,257 @@
+//! Prometheus' template functions, and versions of Go's that cannot create long strings.
+
+use std::net::IpAddr;
+
+use gotmpl::Value as Go;
+use jiff::Timestamp;
+use regex::{Regex, RegexBuilder};
+
+use crate::monitoring::promql::{format_value, parse_duration};
+
+/// Maximum length of a template, of its output and of every string in between.
+pub(super) const TEXT_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of arguments and of verbs in one `printf`. Each verb can be padded to 64 KiB.
+const PRINT_ARGUMENTS_MAX: usize = 64;
+const REGEX_BYTES_MAX: usize = 256 << 10;
+/// The replacement of the built-in `index`, which gives "" for a label that is missing.
+pub(super) const INDEX: &str = "indexOrEmpty";
+
+type Result<T> = std::result::Result<T, String>;
+type Function = fn(&[Go]) -> Result<Go>;
+
+pub(super) const ALL: [(&str, Function); 29] = [
+    ("first", |all| {
+        list(all, 0)?
+            .first()
+            .cloned()
+            .ok_or_else(|| "first() called on vector with no elements".to_owned())
+    }),
+    ("label", |all| Ok(label(all.get(1), texts::<1>(all.get(..1).unwrap_or(all))?[0]))),
+    ("value", |all| {
+        Ok(all.first().and_then(|one| one.field("Value")).ok_or("expected a sample")?.clone())
+    }),
+    ("sortByLabel", sort_by_label),
+    ("humanize", |all| Ok(text(humanize(number(all)?)))),
+    ("humanize1024", |all| Ok(text(scale_down(number(all)?, 1024.0, "i")))),
+    ("humanizeDuration", |all| Ok(text(humanize_duration(number(all)?)))),
+    ("humanizePercentage", |all| Ok(text(four_digits(number(all)? * 100.0) + "%"))),
+    ("humanizeTimestamp", |all| humanize_timestamp(number(all)?).map(text)),
+    ("parseDuration", |all| Ok(Go::Float(signed_seconds(texts::<1>(all)?[0])?))),
+    ("title", |all| map_text(all, title)),
+    ("toUpper", |all| map_text(all, str::to_uppercase)),
+    ("toLower", |all| map_text(all, str::to_lowercase)),
+    ("safeHtml", |all| map_text(all, str::to_owned)),
+    ("stripPort", |all| map_text(all, |address| split_port(address).0.to_owned())),
+    ("stripDomain", |all| map_text(all, strip_domain)),
+    ("urlQueryEscape", |all| map_text(all, gotmpl::url_encode)),
+    ("graphLink", |all| map_text(all, graph_link)),
+    ("tableLink", |all| map_text(all, graph_link)),
+    ("match", |all| {
+        texts(all).and_then(|[pattern, text]| Ok(Go::Bool(regex(pattern)?.is_match(text))))
+    }),
+    ("reReplaceAll", replace_all),
+    ("print", |all| call_built_in("print", all)),
+    ("println", |all| call_built_in("println", all)),
+    ("printf", |all| call_built_in("printf", all)),
+    ("html", |all| call_built_in("html", all)),
+    ("js", |all| call_built_in("js", all)),
+    ("urlquery", |all| call_built_in("urlquery", all)),
+    ("strvalue", |all| Ok(label(all.first(), "__value__"))),
+    (INDEX, index),
+];
+
+pub(super) fn too_long() -> String {
+    format!("the text is longer than {} KiB", TEXT_BYTES_MAX >> 10)
+}
+
+pub(super) fn check_length(value: Go) -> Result<Go> {
+    match value.as_str().is_some_and(|text| text.len() > TEXT_BYTES_MAX) {
+        true => Err(too_long()),
+        false => Ok(value),
+    }
+}
+
+/// Returns the path of the dashboard's page for a query.
+pub(super) fn graph_link(query: &str) -> String {
+    format!("/ui/metrics?q={}", gotmpl::url_encode(query))
+}
+
+pub(super) fn or_empty(value: &Go) -> Go {
+    if matches!(value, Go::Nil) { text(String::new()) } else { value.clone() }
+}
+
+/// Returns exactly `N` string arguments.
+pub(super) fn texts<const N: usize>(arguments: &[Go]) -> Result<[&str; N]> {
+    let texts: Option<Vec<&str>> = arguments.iter().map(Go::as_str).collect();
+    texts.and_then(|texts| texts.try_into().ok()).ok_or_else(|| format!("expected {N} string(s)"))
+}
+
+fn text(text: String) -> Go {
+    Go::String(text.into())
+}
+
+fn map_text(arguments: &[Go], change: impl Fn(&str) -> String) -> Result<Go> {
+    Ok(text(change(texts::<1>(arguments)?[0])))
+}
+
+fn number(arguments: &[Go]) -> Result<f64> {
+    match arguments {
+        [Go::String(text)] => text.parse().map_err(|_| format!("{text:?} is not a number")),
+        [other] => other.as_float().ok_or_else(|| format!("{} is not a number", other.type_name())),
+        _ => Err("expected one number".to_owned()),
+    }
+}
+
+fn list(arguments: &[Go], index: usize) -> Result<&[Go]> {
+    match arguments.get(index) {
+        Some(Go::List(items)) => Ok(items),
+        _ => Err("expected the result of a query".to_owned()),
+    }
+}
+
+fn label(sample: Option<&Go>, name: &str) -> Go {
+    or_empty(sample.and_then(|sample| sample.field("Labels")?.field(name)).unwrap_or(&Go::Nil))
+}
+
+fn index(arguments: &[Go]) -> Result<Go> {
+    let (root, keys) = arguments.split_first().ok_or("index needs arguments")?;
+    let found = keys.iter().try_fold(root.clone(), |value, key| value.index(key));
+    found.map(|value| or_empty(&value)).map_err(|error| error.to_string())
+}
+
+fn sort_by_label(arguments: &[Go]) -> Result<Go> {
+    let mut samples = list(arguments, 1)?.to_vec();
+    let [name] = texts(&arguments[..1])?;
+    samples.sort_by_cached_key(|sample| label(Some(sample), name).to_string());
+    Ok(Go::List(samples.into()))
+}
+
+/// Calls a function that `gotmpl` only offers inside templates.
+fn call_built_in(name: &str, arguments: &[Go]) -> Result<Go> {
+    let format = arguments.first().and_then(Go::as_str).filter(|_| name == "printf").unwrap_or("");
+    if arguments.len().max(format.matches('%').count()) > PRINT_ARGUMENTS_MAX {
+        return Err(format!("{name} takes at most {PRINT_ARGUMENTS_MAX} arguments"));
+    }
+    if arguments.iter().any(|one| {
+        matches!(one, Go::List(_) | Go::Map(_)) && one.to_string().len() > TEXT_BYTES_MAX
+    }) {
+        return Err(too_long());
+    }
+    let indexes: String = (0..arguments.len()).map(|index| format!(" (index . {index})")).collect();
+    let result = gotmpl::execute(&format!("{{{{{name}{indexes}}}}}"), &Go::List(arguments.into()));
+    result.map(text).map_err(|error| error.to_string())
+}
+
+fn regex(pattern: &str) -> Result<Regex> {
+    let regex = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
+    regex.map_err(|_| format!("invalid or too large regular expression {pattern:?}"))
+}
+
+fn replace_all(arguments: &[Go]) -> Result<Go> {
+    let [pattern, replacement, input] = texts(arguments)?;
+    let (mut output, mut copied) = (String::new(), 0);
+    for captures in regex(pattern)?.captures_iter(input) {
+        let Some(found) = captures.get(0) else { continue };
+        if output.len().max(replacement.matches('$').count() * found.len() / 8) > TEXT_BYTES_MAX {
+            return Err(too_long());
+        }
+        output.push_str(&input[copied..found.start()]);
+        captures.expand(replacement, &mut output);
+        copied = found.end();
+    }
+    Ok(text(output + &input[copied..]))
+}
+
+fn title(input: &str) -> String {
+    let (mut output, mut is_in_word) = (String::new(), false);
+    for character in input.chars() {
+        match is_in_word {
+            true => output.push(character),
+            false => output.extend(character.to_uppercase()),
+        }
+        is_in_word = character.is_alphanumeric() || is_in_word && "_'.".contains(character);
+    }
+    output
+}
+
+/// Splits an address into its host and its port, which may be missing.
+fn split_port(address: &str) -> (&str, Option<&str>) {
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') => (host, Some(port)),
+        Some((host, port)) if host.starts_with('[') && host.ends_with(']') => {
+            (&host[1..host.len() - 1], Some(port))
+        }
+        _ => (address, None),
+    }
+}
+
+fn strip_domain(address: &str) -> String {
+    let (host, port) = split_port(address);
+    match (host.split_once('.').filter(|_| host.parse::<IpAddr>().is_err()), port) {
+        (Some((name, _)), Some(port)) => format!("{name}:{port}"),
+        (Some((name, _)), None) => name.to_owned(),
+        (None, _) => address.to_owned(),
+    }
+}
+
+fn signed_seconds(duration: &str) -> Result<f64> {
+    let (sign, unsigned) = duration.strip_prefix('-').map_or((1.0, duration), |rest| (-1.0, rest));
+    Ok(sign * parse_duration(unsigned)? as f64 / 1000.0)
+}
+
+/// Formats a number as Go's `%.4g` does.
+fn four_digits(value: f64) -> String {
+    let rounded = format!("{value:.3e}");
+    let Some((digits, exponent)) = rounded.split_once('e') else { return format_value(value) };
+    match exponent.parse().unwrap_or(0) {
+        -4..4 => rounded.parse().unwrap_or(value).to_string(),
+        exponent => {
+            format!("{}e{exponent:+03}", digits.trim_end_matches('0').trim_end_matches('.'))
+        }
+    }
+}
+
+fn scale_down(mut value: f64, base: f64, suffix: &str) -> String {
+    let mut unit = String::new();
+    for prefix in "kMGTPEZY".chars() {
+        if value.is_finite() && value.abs() >= base {
+            (value, unit) = (value / base, format!("{prefix}{suffix}"));
+        }
+    }
+    four_digits(value) + &unit
+}
+
+fn humanize(mut value: f64) -> String {
+    if value == 0.0 || value.abs() >= 1.0 {
+        return scale_down(value, 1000.0, "");
+    }
+    let mut unit = String::new();
+    for prefix in "munpfazy".chars() {
+        if value.abs() < 1.0 {
+            (value, unit) = (value * 1000.0, prefix.to_string());
+        }
+    }
+    four_digits(value) + &unit
+}
+
+fn humanize_duration(seconds: f64) -> String {
+    if !seconds.is_finite() {
+        return format_value(seconds);
+    }
+    let (sign, whole) = (if seconds < 0.0 { "-" } else { "" }, seconds.abs() as u64);
+    match (whole / 86_400, whole / 3600 % 24, whole / 60 % 60, whole % 60) {
+        (0, 0, 0, _) => humanize(seconds) + "s",
+        (0, 0, minutes, rest) => format!("{sign}{minutes}m {rest}s"),
+        (0, hours, minutes, rest) => format!("{sign}{hours}h {minutes}m {rest}s"),
+        (days, hours, minutes, rest) => format!("{sign}{days}d {hours}h {minutes}m {rest}s"),
+    }
+}
+
+fn humanize_timestamp(seconds: f64) -> Result<String> {
+    if !seconds.is_finite() {
+        return Ok(format_value(seconds));
+    }
+    let time = Timestamp::from_millisecond((seconds * 1000.0).round() as i64);
+    let time = time.map_err(|_| format!("{seconds} is out of range for a time"))?;
+    Ok(time.to_string().replace('T', " ").replace('Z', " +0000 UTC"))
+}
