@@ -1,1 +1,124 @@
-//! The dashboard.
+//! The web dashboard at `/ui/`: its embedded files, and signing in.
+//!
+//! The application in `embedded/dashboard` calls the ordinary API with a session token, so it has exactly
+//! its user's rights. The token is sent as a bearer token and never as a cookie: browsers also send a
+//! host's cookies to its other ports, where the ingress and NodePorts would pass them to pods. Without a
+//! cookie, another site cannot make the browser send an authenticated request either.
+
+mod assets;
+mod sessions;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use serde_json::json;
+
+use self::sessions::{Grant, GrantStore};
+use crate::client::SharedClient;
+use crate::client::node::NodeBody;
+use crate::client::service::{HttpService, ServiceRequest, json_response};
+use crate::client::session::{SESSION_TOKEN_PREFIX, Session, Sessions};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta, time};
+use crate::stdx::aead::Secret;
+use crate::stdx::clock::SharedClock;
+
+/// Serves `/ui/` and resolves its session tokens.
+pub(crate) struct Dashboard {
+    grants: GrantStore,
+}
+
+impl Dashboard {
+    /// `client` must be allowed to manage the Secrets of `kube-system`. `key` must be secret, and equal
+    /// on all masters.
+    pub(crate) fn new(client: SharedClient, key: Secret, clock: SharedClock) -> Arc<Self> {
+        Arc::new(Self { grants: GrantStore::new(client, key, clock) })
+    }
+
+    async fn handle_auth(&self, endpoint: &str, request: &ServiceRequest) -> Result<Value> {
+        check_same_origin(&request.headers)?;
+        let issued = match (request.method.as_str(), endpoint) {
+            ("POST", "links") => self.grants.issue(Grant::Link, session_for(request)?).await?,
+            ("POST", "session") => self.grants.issue(Grant::Session, session_for(request)?).await?,
+            ("POST", "redeem") => {
+                let body: Value = serde_json::from_slice(&request.body).map_err(|_| {
+                    Status::bad_request("the request body must be a JSON object with a code")
+                })?;
+                self.grants.redeem(meta::text(&body, &["code"])).await?
+            }
+            ("DELETE", "session") => {
+                self.grants
+                    .revoke(session_token(request).ok_or_else(Status::unauthorized)?)
+                    .await?;
+                return Ok(json!({}));
+            }
+            _ => return Err(Status::no_such_path()),
+        };
+        let field = if endpoint == "links" { "code" } else { "token" };
+        Ok(json!({ field: issued.token, "expires": time::seconds(issued.expires) }))
+    }
+}
+
+#[async_trait]
+impl HttpService for Dashboard {
+    fn prefix(&self) -> &'static str {
+        "/ui"
+    }
+
+    fn is_public(&self, _path: &str) -> bool {
+        true
+    }
+
+    async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
+        let Some(endpoint) = request.path.strip_prefix("/auth/") else {
+            return assets::serve(&request.method, &request.path, &request.headers).await;
+        };
+        let body = self.handle_auth(endpoint, &request).await?;
+        let mut response = json_response(StatusCode::OK, body.to_string());
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Ok(response)
+    }
+}
+
+#[async_trait]
+impl Sessions for Dashboard {
+    async fn find(&self, token: &str) -> Result<Option<Session>> {
+        self.grants.find_session(token).await
+    }
+}
+
+fn session_token(request: &ServiceRequest) -> Option<&str> {
+    request.credential.bearer.as_deref().filter(|token| token.starts_with(SESSION_TOKEN_PREFIX))
+}
+
+/// Returns a session for the sender of a request. A session cannot start another one, which would extend
+/// it.
+fn session_for(request: &ServiceRequest) -> Result<Session> {
+    let credential = request.credential.clone();
+    if credential.bearer.is_none() && credential.certificates.is_empty() {
+        return Err(Status::unauthorized());
+    }
+    if session_token(request).is_some() {
+        let message = "a dashboard session cannot create login links or other sessions";
+        return Err(Status::failure(403, "Forbidden", message));
+    }
+    Ok(Session { user: (*request.caller.user).clone(), credential })
+}
+
+/// Rejects a request that a page of another origin made. A browser would add a client certificate to it.
+fn check_same_origin(headers: &HeaderMap) -> Result<()> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or(""));
+    let is_same_origin = match (text("sec-fetch-site"), text("origin")) {
+        // This header is preferred because it stays correct behind a proxy that changes `Host`.
+        (Some(site), _) => site == "same-origin",
+        (None, Some(origin)) => {
+            origin.strip_prefix("https://").is_some_and(|it| Some(it) == text("host"))
+        }
+        (None, None) => true,
+    };
+    if is_same_origin {
+        return Ok(());
+    }
+    Err(Status::failure(403, "Forbidden", "requests from other origins are not allowed"))
+}

@@ -12,6 +12,7 @@ mod config;
 mod cordon;
 mod cp;
 mod create;
+mod dashboard;
 mod delete;
 mod describe;
 mod diff;
@@ -126,6 +127,8 @@ commands! {
     Drain(drain::Drain),
     /// Add, update or remove node taints
     Taint(taint::Taint),
+    /// Print a one-time link that signs in to the web dashboard
+    Dashboard(dashboard::Dashboard),
     /// List the resource types that the server supports
     ApiResources(api_resources::ApiResources),
     /// List the API versions that the server supports

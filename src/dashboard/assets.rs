@@ -1,0 +1,85 @@
+//! Serves the files of the dashboard, with its Content Security Policy.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use flate2::read::GzDecoder;
+use http::{HeaderMap, Method, Response, StatusCode, header, response};
+
+use crate::client::node::{NodeBody, full_body};
+use crate::object::status::{Result, Status};
+use crate::stdx::{aead, ids};
+
+const INDEX: &str = include_str!("../../embedded/dashboard/static/index.html");
+const ICON: &str = include_str!("../../embedded/dashboard/static/favicon.svg");
+/// One directive per line. The nonce permits the style elements of the editor and the terminal.
+const POLICY: &str = include_str!("../../embedded/dashboard/static/content-security-policy.txt");
+const SCRIPT: &[u8] = include_bytes!("../../embedded/dashboard/dist/app.js.gz");
+const STYLES: &[u8] = include_bytes!("../../embedded/dashboard/dist/app.css.gz");
+const LICENSES: &[u8] = include_bytes!("../../embedded/dashboard/dist/licenses.txt.gz");
+/// A gzip file ends with the checksum and the length of its contents.
+const GZIP_TRAILER_BYTES: usize = 8;
+
+/// Responds with the file at `path`, which is relative to `/ui`. Every other path gets the application,
+/// which selects the page itself.
+pub(super) async fn serve(
+    method: &Method,
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<Response<NodeBody>> {
+    if method != Method::GET && method != Method::HEAD {
+        let message = format!("the dashboard's files do not support the method {method}");
+        return Err(Status::failure(405, "MethodNotAllowed", message));
+    }
+    let nonce = ids::hex(&aead::random::<16>());
+    let policy = POLICY.lines().collect::<Vec<_>>().join("; ").replace("{nonce}", &nonce);
+    let head = |media_type: &str| {
+        Response::builder()
+            .header(header::CONTENT_TYPE, format!("{media_type}; charset=utf-8"))
+            .header(header::CONTENT_SECURITY_POLICY, policy.as_str())
+            .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+            .header(header::REFERRER_POLICY, "no-referrer")
+            .header("cross-origin-opener-policy", "same-origin")
+            .header("cross-origin-resource-policy", "same-origin")
+    };
+    let (head, body) = match path {
+        "/app.js" => negotiate(head("text/javascript"), SCRIPT, headers).await?,
+        "/app.css" => negotiate(head("text/css"), STYLES, headers).await?,
+        "/licenses.txt" => negotiate(head("text/plain"), LICENSES, headers).await?,
+        "/favicon.svg" => (head("image/svg+xml"), Bytes::from_static(ICON.as_bytes())),
+        _ => (head("text/html"), Bytes::from(INDEX.replace("{nonce}", &nonce))),
+    };
+    head.body(full_body(if method == Method::HEAD { Bytes::new() } else { body }))
+        .map_err(Status::internal)
+}
+
+/// Returns a compressed file as it is, decompressed, or not at all if the client has it.
+async fn negotiate(
+    head: response::Builder,
+    compressed: &'static [u8],
+    headers: &HeaderMap,
+) -> Result<(response::Builder, Bytes)> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
+    let etag = format!("W/\"{}\"", ids::hex(&compressed[compressed.len() - GZIP_TRAILER_BYTES..]));
+    let head = head.header(header::ETAG, etag.as_str()).header(header::VARY, "accept-encoding");
+    if text("if-none-match").contains(&etag) {
+        return Ok((head.status(StatusCode::NOT_MODIFIED), Bytes::new()));
+    }
+    if accepts_gzip(text("accept-encoding")) {
+        return Ok((head.header(header::CONTENT_ENCODING, "gzip"), Bytes::from_static(compressed)));
+    }
+    let decompress = move || {
+        let mut contents = Vec::new();
+        GzDecoder::new(compressed).read_to_end(&mut contents).map(|_| contents)
+    };
+    let contents = tokio::task::spawn_blocking(decompress).await.map_err(Status::internal)?;
+    Ok((head, contents.map_err(Status::internal)?.into()))
+}
+
+fn accepts_gzip(accept_encoding: &str) -> bool {
+    accept_encoding.split(',').any(|entry| {
+        let (coding, weight) = entry.split_once(';').unwrap_or((entry, "q=1"));
+        let weight = weight.trim().trim_start_matches("q=").parse::<f32>();
+        coding.trim().eq_ignore_ascii_case("gzip") && weight.is_ok_and(|weight| weight > 0.0)
+    })
+}
