@@ -45,7 +45,7 @@ impl ServerError {
 }
 
 /// Converts a failure to reach a server, or to read its response, into a 503 Status.
-pub(super) fn transport_error(error: impl std::fmt::Display) -> Status {
+pub(crate) fn transport_error(error: impl std::fmt::Display) -> Status {
     Status::failure(503, "ServiceUnavailable", format!("{TRANSPORT_PREFIX}: {error}"))
 }
 

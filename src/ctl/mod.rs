@@ -11,12 +11,14 @@
 //! | `session` | global flags, kubeconfig, cached discovery, paginated requests |
 //! | `resource` | selecting, loading, watching and patching objects |
 //! | `output` | `--output` formats and tables |
+//! | `prometheus` | requests to the built-in monitoring |
 //! | `streaming` | remote command protocol and terminal handling |
 //! | `errors` | kubectl-style error messages |
 
 mod commands;
 mod errors;
 mod output;
+mod prometheus;
 mod resource;
 mod session;
 mod streaming;

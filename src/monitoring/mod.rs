@@ -1,4 +1,8 @@
-//! Built-in monitoring.
+//! Built-in monitoring: scraping, local storage, PromQL, rules and the Prometheus HTTP API.
+//!
+//! Each node scrapes its own pods and its own process into its own storage. Nothing goes through Raft. For a
+//! query, a master selects samples from all nodes and evaluates the expression itself. The leader also
+//! evaluates the rules and produces the series about API objects, and stores both locally.
 
 pub(crate) mod api;
 pub(crate) mod metrics_api;
@@ -9,3 +13,120 @@ pub(crate) mod rules;
 pub(crate) mod scrape;
 pub(crate) mod state_metrics;
 pub(crate) mod storage;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use self::api::{ClusterQuerier, NodeQueries};
+use self::options::{MonitoringOptions, ServerMonitoringOptions};
+use self::rules::{RuleContext, RuleStatus};
+use self::scrape::{LocalTarget, ScrapeConfig, Scraper};
+use self::storage::{Storage, StorageConfig};
+use crate::client::SharedClient;
+use crate::client::fan_out::NodeService;
+use crate::reconcile::{Informer, Informers};
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+
+/// The subdirectory of the data directory that holds the samples.
+const DIRECTORY: &str = "monitoring";
+
+/// What monitoring needs on a server or an agent.
+#[derive(Clone)]
+pub(crate) struct NodeContext {
+    pub node_name: String,
+    pub data_dir: PathBuf,
+    pub options: MonitoringOptions,
+    pub informers: Informers,
+    pub clock: SharedClock,
+}
+
+/// What monitoring needs on the leader.
+pub(crate) struct LeaderContext<'a> {
+    pub options: &'a ServerMonitoringOptions,
+    pub querier: &'a ClusterQuerier,
+    /// Creates a client that acts as the named user.
+    pub client_for: &'a (dyn Fn(&str) -> SharedClient + Sync),
+}
+
+/// The storage and the scraper of this process.
+#[derive(Clone)]
+pub(crate) struct Monitoring {
+    context: NodeContext,
+    config: ScrapeConfig,
+    storage: Storage,
+    scraper: Scraper,
+    rules: Arc<RuleStatus>,
+}
+
+impl Monitoring {
+    /// Starts the storage, which is opened in the background, and a scraper without targets.
+    pub(crate) fn start(
+        context: NodeContext,
+        trusted_namespaces: Vec<String>,
+        tasks: &Tasks,
+    ) -> Self {
+        let options = &context.options;
+        let limits = StorageConfig {
+            dir: context.data_dir.join(DIRECTORY),
+            retention: options.monitoring_retention,
+            max_bytes: options.monitoring_max_size,
+            max_series: options.monitoring_max_series,
+        };
+        let storage = Storage::start(limits, context.clock.clone(), tasks);
+        let config = ScrapeConfig {
+            interval: options.monitoring_scrape_interval,
+            sample_limit: options.monitoring_sample_limit,
+            trusted_namespaces,
+        };
+        let scrape_context = scrape::NodeContext {
+            node_name: context.node_name.clone(),
+            informers: context.informers.clone(),
+            clock: context.clock.clone(),
+            storage: storage.clone(),
+            config: config.clone(),
+        };
+        let scraper = Scraper::new(scrape_context, tasks);
+        Self { context, config, storage, scraper, rules: Arc::default() }
+    }
+
+    /// Returns the service that answers the masters' requests for this node's data.
+    pub(crate) fn node_service(&self) -> Arc<dyn NodeService> {
+        Arc::new(NodeQueries::new(self.storage.clone(), self.scraper.clone(), self.rules.clone()))
+    }
+
+    /// Scrapes components of this process until `tasks` stop.
+    pub(crate) fn add_targets(&self, targets: Vec<LocalTarget>, tasks: &Tasks) {
+        targets.into_iter().for_each(|target| self.scraper.add_local(target, tasks));
+    }
+
+    /// Scrapes those of the node's `pods` that annotations or monitors select.
+    pub(crate) fn discover_pods(&self, pods: Informer<Pod>, tasks: &Tasks) {
+        self.scraper.discover_pods(pods, tasks);
+    }
+
+    /// Starts the parts that run only on the leader.
+    pub(crate) fn start_leader(&self, leader: &LeaderContext<'_>, tasks: &Tasks) {
+        let NodeContext { informers, clock, .. } = &self.context;
+        let monitors = scrape::LeaderContext {
+            informers: informers.clone(),
+            client: (leader.client_for)(scrape::USER),
+            clock: clock.clone(),
+            config: self.config.clone(),
+        };
+        scrape::start_leader(monitors, tasks);
+        let rules = RuleContext {
+            querier: Arc::new(leader.querier.for_controllers()),
+            storage: self.storage.clone(),
+            trusted_namespaces: self.config.trusted_namespaces.clone(),
+            informers: informers.clone(),
+            client: (leader.client_for)(rules::USER),
+            clock: clock.clone(),
+            options: leader.options.rules.clone(),
+            status: self.rules.clone(),
+        };
+        rules::start(rules, tasks);
+    }
+}

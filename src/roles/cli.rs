@@ -73,6 +73,10 @@ pub struct AgentOptions {
     pub network: NetworkOptions,
     #[command(flatten)]
     pub ingress: IngressOptions,
+    #[command(flatten)]
+    pub monitoring: crate::monitoring::options::MonitoringOptions,
+    #[command(flatten)]
+    pub logging: crate::logging::options::LoggingOptions,
 }
 
 /// The flags shared by `check` and `uninstall`.

@@ -18,9 +18,12 @@ use std::io::{IsTerminal, Write as _};
 
 use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::merge::Merged;
 use crate::config::{self, LogFormat, address};
+use crate::logging::own_log;
 use cli::{Cli, Command};
 use commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
@@ -143,9 +146,11 @@ fn start_logging(format: LogFormat, verbose: u8) {
         .unwrap_or_else(|_| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
-        LogFormat::Text if std::io::stderr().is_terminal() => logs.init(),
-        // ANSI colours break searches in log files and the journal.
-        LogFormat::Text => logs.with_ansi(false).init(),
-        LogFormat::Json => logs.json().init(),
+        LogFormat::Text => {
+            // ANSI colours break searches in log files and the journal.
+            let logs = if std::io::stderr().is_terminal() { logs } else { logs.with_ansi(false) };
+            logs.finish().with(own_log::layer()).init();
+        }
+        LogFormat::Json => logs.json().finish().with(own_log::layer()).init(),
     }
 }

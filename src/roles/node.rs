@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::settings::ClusterSettings;
 use crate::api::context::RequestContext;
@@ -15,10 +15,11 @@ use crate::api::kind::Write;
 use crate::client::node::SharedNodeStreams;
 use crate::client::{SharedClient, User};
 use crate::ingress::options::IngressOptions;
+use crate::logging::NodeLogs;
 use crate::net::options::{IpvsScheduler, PodNetworkBackend};
 use crate::object::Value;
 use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
-use crate::reconcile::Informers;
+use crate::reconcile::{Informer, Informers};
 use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -47,6 +48,8 @@ pub struct Options {
     /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
     pub ingress: IngressOptions,
+    /// Gets the output of the containers while it is started.
+    pub logs: NodeLogs,
     pub cluster: ClusterSettings,
     /// A client with the node's identity.
     pub client: SharedClient,
@@ -58,6 +61,8 @@ pub struct Options {
 pub struct Started {
     /// Serves logs, exec, port-forward and metrics.
     pub streams: SharedNodeStreams,
+    /// The pods of this node, including static ones.
+    pub pods: Informer<Pod>,
     network: net::Network,
 }
 
@@ -102,14 +107,17 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     node.set_options(flags);
     node.enable_graceful_shutdown();
     node.add_metrics(move |out| proxy.write_metrics(out));
-    let streams = node.streams();
+    let logs = options.logs;
+    logs.collect_container_logs(node.container_logs());
+    node.add_metrics(move |out| logs.write_metrics(out));
+    let (streams, pods) = (node.streams(), node.pods());
     if let Some(listener) = options.kubelet {
         node.listen(listener);
     }
     node.set_storage_dir(options.data_dir.join(runtime::volumes::STORAGE));
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
-    Ok(Started { streams, network })
+    Ok(Started { streams, pods, network })
 }
 
 fn start_ingress(options: &Options, tasks: &Tasks) -> ingress::proxy::Proxy {

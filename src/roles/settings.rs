@@ -1,5 +1,6 @@
 //! The settings that must be equal on all nodes, and how masters and agents obtain them.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -79,6 +80,37 @@ impl ClusterSettings {
             cluster_domain: crate::config::cluster_domain(&text("clusterDomain")?),
             pod_network: serde_json::from_value(text("podNetwork")?.into())?,
         })
+    }
+}
+
+/// What the masters' flags say about monitoring and log search on all nodes. Unlike [`ClusterSettings`],
+/// agents follow changes while they run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TelemetrySettings {
+    pub has_monitoring: bool,
+    pub has_logging: bool,
+    pub trusted_namespaces: Vec<String>,
+}
+
+impl TelemetrySettings {
+    /// Adds the settings to the `data` of the ConfigMap [`CONFIG_MAP`].
+    pub fn add_to(&self, mut data: Value) -> Value {
+        data["monitoring"] = self.has_monitoring.to_string().into();
+        data["logging"] = self.has_logging.to_string().into();
+        data["monitoringTrustedNamespaces"] = self.trusted_namespaces.join(",").into();
+        data
+    }
+
+    /// Parses the `data` of the ConfigMap. A leader of an earlier release writes none of the keys, and the
+    /// nodes then keep collecting.
+    pub fn read(data: &BTreeMap<String, String>) -> Self {
+        let text = |key: &str| data.get(key).map_or("", String::as_str);
+        let trusted = text("monitoringTrustedNamespaces").split_terminator(',');
+        Self {
+            has_monitoring: text("monitoring") != "false",
+            has_logging: text("logging") != "false",
+            trusted_namespaces: trusted.map(str::to_owned).collect(),
+        }
     }
 }
 

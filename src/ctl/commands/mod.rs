@@ -2,6 +2,7 @@
 //!
 //! To add one, write its module and add a line to the `commands!` list below.
 
+mod alerts;
 mod api_resources;
 mod api_versions;
 mod apply;
@@ -27,6 +28,7 @@ mod label;
 mod logs;
 mod patch;
 mod port_forward;
+mod query;
 mod rollout;
 mod run;
 mod scale;
@@ -115,6 +117,10 @@ commands! {
     Auth(auth::Auth),
     /// Show the CPU and memory usage of nodes or pods
     Top(top::Top),
+    /// Evaluate a PromQL expression on the cluster's metrics
+    Query(query::Query),
+    /// List the alerts that are firing or pending
+    Alerts(alerts::Alerts),
     /// Add, update or remove labels
     Label(label::Label),
     /// Add, update or remove annotations

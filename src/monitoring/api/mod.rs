@@ -1,1 +1,25 @@
-//! The Prometheus HTTP API.
+//! The Prometheus HTTP API, which every master serves for the whole cluster.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `service` | the routes, and the caller's namespaces |
+//! | `parameters`, `response` | Prometheus' formats of requests and responses |
+//! | `querier` | selects from all nodes, merges their series and runs the engine |
+//! | `protocol` | the messages between a master and a node |
+//! | `node` | a node's answers, from its storage and scraper |
+//!
+//! Nodes apply the caller's namespaces when they select, so other series never reach the engine.
+
+mod error;
+mod node;
+mod parameters;
+mod protocol;
+mod querier;
+mod response;
+mod service;
+
+pub(crate) use self::error::QueryError;
+pub(super) use self::node::NodeQueries;
+pub(crate) use self::protocol::NODE_SERVICE;
+pub(crate) use self::querier::ClusterQuerier;
+pub(crate) use self::service::PrometheusApi;

@@ -4,6 +4,7 @@
 //! fails over between masters, and a tunnel to each master (see [`crate::membership`]).
 
 mod kubelet_port;
+mod telemetry;
 
 use std::sync::Arc;
 
@@ -15,12 +16,15 @@ use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
+use crate::client::node::SharedNodeStreams;
 use crate::client::watch_cache::CachingClient;
+use crate::logging::NodeLogs;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
 use crate::membership::agent::serving_certificate::Owner;
 use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directory};
 use crate::membership::{discovery, tunnel};
+use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SystemClock;
@@ -64,16 +68,9 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     let files = Files::open(directory.clone())?;
     lock_directory(&directory)?;
     let masters = MasterList::open(&directory, &options.join)?;
-    let identity = load_or_bootstrap(
-        &options.join,
-        options.token_file.as_deref(),
-        &files,
-        &masters,
-        &directory,
-        &name,
-        &clock,
-    )
-    .await?;
+    let (join, token) = (&options.join, options.token_file.as_deref());
+    let identity =
+        load_or_bootstrap(join, token, &files, &masters, &directory, &name, &clock).await?;
     let agent = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
     let mut urls = masters.all()?.into_iter();
     let server = urls.next().context("--join is empty")?;
@@ -109,16 +106,37 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
         cluster,
+        logs: NodeLogs::new(&name, &options.data_dir, &flags.logging, clock.clone()),
         informers,
         client,
         clock,
     };
-    let started = node::start(node_options, tasks).await?;
+    let (started, served) = start_node(node_options, flags, tasks).await?;
     let credentials: tunnel::node::Credentials =
         Arc::new(move || Ok(identity.client_tls_options()));
-    tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
+    tunnel::node::start(&name, served, credentials, masters, tasks);
     started.ready().await;
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
     finish_startup();
     Ok(())
+}
+
+/// Starts the node with its monitoring and log store. Also returns what the agent serves on its tunnels.
+async fn start_node(
+    options: node::Options,
+    flags: &AgentOptions,
+    tasks: &Tasks,
+) -> anyhow::Result<(node::Started, SharedNodeStreams)> {
+    let monitoring = monitoring::NodeContext {
+        node_name: options.name.clone(),
+        data_dir: options.data_dir.clone(),
+        options: flags.monitoring.clone(),
+        informers: options.informers.clone(),
+        clock: options.clock.clone(),
+    };
+    let logs = options.logs.clone();
+    let started = node::start(options, tasks).await?;
+    let (kubelet, pods) = (started.streams.clone(), started.pods.clone());
+    let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
+    Ok((started, served))
 }

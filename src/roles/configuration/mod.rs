@@ -293,6 +293,8 @@ fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<
     flags.additional.kubelet.validate().map_err(config::Error::Value)?;
     check_ingress_ports(&flags.additional.ingress, server.kubelet_port)?;
     flags.additional.acme.load().map_err(config::Error::Value)?;
+    let rules = flags.additional.cluster_monitoring.rules.validate();
+    rules.map_err(|error| config::Error::Value(format!("{error:#}")))?;
     flags.additional.machine.validate(!server.disable_agent)?;
     let invalid =
         |flag: &str, error: anyhow::Error| config::Error::Value(format!("{flag}: {error:#}"));

@@ -29,7 +29,7 @@ pub(super) fn build_api(
     disabled: &DisableOptions,
     oidc: Option<(OidcConfig, JsonFetcher)>,
     tasks: &Tasks,
-) -> anyhow::Result<Arc<Api>> {
+) -> anyhow::Result<(Arc<Api>, Arc<Authorization>)> {
     let Master { options, clock, store, objects, pki, .. } = master;
     let node_rules = bootstrap::rules_of_default("system:node").map_err(anyhow::Error::msg)?;
     let authentication =
@@ -84,7 +84,7 @@ pub(super) fn build_api(
         tasks: tasks.clone(),
     });
     built_api.get_or_init(|| Arc::downgrade(&api));
-    Ok(api)
+    Ok((api, authorization))
 }
 
 fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {

@@ -47,6 +47,7 @@ pub struct Dependencies {
     pub term: Option<u64>,
     /// Informers shared by the whole process; they use the API server's identity.
     pub informers: Informers,
+    pub telemetry: super::telemetry::Telemetry,
     /// Direct read access to stored objects, as used inside the API server.
     pub objects: SharedObjects,
     pub store: Store,
@@ -89,7 +90,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 11] = [
+const ALL: [(&str, Placement, Start); 12] = [
     ("default objects", Placement::Leader, |deps, _| Box::pin(create_default_objects(deps))),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
@@ -99,6 +100,9 @@ const ALL: [(&str, Placement, Start); 11] = [
     ("ingress", Placement::Leader, |deps, tasks| Box::pin(start_ingress_control(deps, tasks))),
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
+    ("monitoring and logging", Placement::Leader, |deps, tasks| {
+        Box::pin(start_telemetry(deps, tasks))
+    }),
     ("join token file", Placement::ControlPlane, |deps, tasks| {
         Box::pin(token::cluster::mirror_to_file(
             &deps.informers,
@@ -232,6 +236,11 @@ async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::
     Ok(())
 }
 
+async fn start_telemetry(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    deps.telemetry.start_leader(deps, tasks);
+    Ok(())
+}
+
 /// Starts alarm reporting. Each master reports its own alarms.
 async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let (store, name) = (&deps.store, deps.options.node_name()?);
@@ -272,6 +281,7 @@ async fn start_manifests(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let options = &deps.options;
     if options.disable_agent {
+        deps.telemetry.serve_without_node(deps, tasks);
         return Ok(());
     }
     let name = options.node_name()?;
@@ -290,6 +300,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         kubelet_options: deps.additional.kubelet.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&deps.additional.network),
         disable_network_policy: deps.additional.disable.contains(disable::NETWORK_POLICY),
+        logs: deps.telemetry.logs.clone(),
         cluster: deps.settings.clone(),
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),
@@ -298,9 +309,11 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
     let client = deps.client(&bootstrap::apiserver_user().name);
     control_plane_label::spawn(name.clone(), deps.informers.of(), client, tasks);
     let started = node::start(plan, tasks).await?;
-    deps.nodes.register(&name, started.streams.clone());
+    deps.telemetry.add_node(&name, &started, tasks);
+    let served = deps.telemetry.node_services.clone();
+    deps.nodes.register(&name, served.clone());
     let (credentials, masters) = (deps.node_credentials.clone(), deps.other_masters.clone());
-    tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
+    tunnel::node::start(&name, served, credentials, masters, tasks);
     // Wait until the Service proxy has programmed its rules.
     started.ready().await;
     Ok(())

@@ -17,15 +17,26 @@ pub(super) const NETWORK_POLICY: &str = "network-policy";
 /// The built-in ingress, with the Gateway API and automatic certificates.
 pub(super) const INGRESS: &str = "ingress";
 const FEATURES: [&str; 5] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER, INGRESS, NETWORK_POLICY];
+/// Scraping, the Prometheus API, rules and the custom metrics APIs.
+pub(super) const MONITORING: &str = "monitoring";
+/// The collection and search of logs.
+pub(super) const LOGGING: &str = "logging";
+pub(super) const DASHBOARD: &str = "dashboard";
+/// Features whose names also disable a manifest, as they did in releases without these features.
+const FEATURES_AND_MANIFESTS: [&str; 3] = [MONITORING, LOGGING, DASHBOARD];
 /// Components that clusterd does not include, but that configurations from k3s and others turn off.
-const ABSENT_FEATURES: [&str; 6] =
-    ["traefik", "runtimes", "helm-controller", "monitoring", "logging", "dashboard"];
+const ABSENT_FEATURES: [&str; 3] = ["traefik", "runtimes", "helm-controller"];
+
+fn feature_list() -> String {
+    [&FEATURES[..], &FEATURES_AND_MANIFESTS[..]].concat().join(", ")
+}
 
 /// The built-in components and manifests that `--disable` turns off.
 #[derive(Args, Clone, Debug)]
 pub struct DisableOptions {
     /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
-    /// network-policy, or a file or directory in manifests/. Use the same list on every master
+    /// network-policy, monitoring, logging, dashboard, or a file or directory in manifests/. Use the same
+    /// list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
 }
@@ -35,7 +46,7 @@ fn parse_name(text: &str) -> Result<String, String> {
     let letters = |name: &str| name.replace(['-', '_', ' '], "").to_lowercase();
     let similar = FEATURES.into_iter().find(|it| *it != name && letters(it) == letters(name));
     match (name, similar) {
-        ("", _) => Err(format!("name a manifest, or one of {}", FEATURES.join(", "))),
+        ("", _) => Err(format!("name a manifest, or one of {}", feature_list())),
         ("coredns", _) => Err("the built-in cluster DNS cannot be turned off".to_owned()),
         (_, Some(feature)) => Err(format!("write it as {feature}")),
         _ => Ok(name.to_owned()),
@@ -57,6 +68,9 @@ impl DisableOptions {
     /// disabled manifest must not keep the server from starting.
     pub(super) async fn log_unused_names(&self, data_dir: &Path) {
         for name in manifests::unmatched_names(data_dir, self.manifest_names()).await {
+            if FEATURES_AND_MANIFESTS.contains(&name.as_str()) {
+                continue;
+            }
             if ABSENT_FEATURES.contains(&name.as_str()) {
                 tracing::info!("--disable {name} has no effect: clusterd does not include {name}");
                 continue;
@@ -64,7 +78,7 @@ impl DisableOptions {
             tracing::warn!(
                 "--disable {name} has no effect: it is neither a manifest in {} nor one of {}",
                 data_dir.join(manifests::DIRECTORY).display(),
-                FEATURES.join(", ")
+                feature_list()
             );
         }
     }

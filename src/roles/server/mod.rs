@@ -12,6 +12,7 @@ mod listeners;
 mod oidc;
 mod open;
 pub mod options;
+mod telemetry;
 mod warnings;
 
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ use self::api::{build_api, component_client_factory, served_kinds};
 use self::components::Placement;
 use self::listeners::{api_tls_config, kubelet_listener, listen};
 use self::open::open_data_dir;
+use self::telemetry::Telemetry;
 use crate::api::audit::AuditLog;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
@@ -40,7 +42,7 @@ use crate::membership::tunnel::master::TunnelAcceptor;
 use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
-use crate::reconcile::{Informer, Informers};
+use crate::reconcile::Informer;
 use crate::roles::process::{ShutdownSignals, finish_startup, notify_systemd};
 use crate::roles::settings;
 use crate::stdx::clock::SharedClock;
@@ -154,7 +156,8 @@ async fn start(
     let etcd = etcd::listen(options.etcd_listen).await?;
     let (master, state) = open_data_dir(options, additional.pod_network, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
-    let api = build_api(&master, &additional.disable, oidc, tasks)?;
+    let (api, access) = build_api(&master, &additional.disable, oidc, tasks)?;
+    let telemetry = Telemetry::start(&master, &api, access, &additional, tasks)?;
     if let Some((policy, file)) = audit {
         // The audit log writer stops after the components, so that it logs their last requests.
         api.enable_audit_log(AuditLog::start(policy, file, master.clock.clone(), &groups.storage));
@@ -175,7 +178,8 @@ async fn start(
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
-    let deps = component_dependencies(&master, &api, (kubelet, plan), additional, &slice, tasks)?;
+    let parts = (kubelet, plan, telemetry);
+    let deps = component_dependencies(&master, &api, parts, additional, &slice, tasks)?;
     let leader_deps = deps.clone();
     let start_leader: leader::Start = Arc::new(move |term, group| {
         let deps = leader_deps.in_term(term);
@@ -219,14 +223,18 @@ async fn wait_for_bootstrap(
 fn component_dependencies(
     master: &Master,
     api: &Arc<Api>,
-    (kubelet, plan): (Option<runtime::server::listener::Listener>, Option<backup::ScheduleConfig>),
+    (kubelet, plan, telemetry): (
+        Option<runtime::server::listener::Listener>,
+        Option<backup::ScheduleConfig>,
+        Telemetry,
+    ),
     additional: options::AdditionalOptions,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
     let clients = component_client_factory(api);
-    let admin = clients(&bootstrap::apiserver_user().name, None);
+    let node_config = telemetry.settings.add_to(master.settings.to_config_map_data());
     Ok(components::Dependencies {
         options: options.clone(),
         settings: master.settings.clone(),
@@ -234,7 +242,8 @@ fn component_dependencies(
         term: None,
         acme: additional.acme.load().map_err(config::Error::Value)?.map(Arc::new),
         additional,
-        informers: Informers::new(admin, tasks),
+        informers: telemetry.informers.clone(),
+        telemetry,
         objects: master.objects.clone(),
         store: master.store.clone(),
         clock: clock.clone(),
@@ -247,7 +256,7 @@ fn component_dependencies(
             service_cidr: options.service_cidr.to_string(),
             ca_pem: pki.ca().pem().to_owned(),
             front_proxy_ca_pem: pki.front_proxy_ca().pem().to_owned(),
-            node_config: (settings::CONFIG_MAP, master.settings.to_config_map_data()),
+            node_config: (settings::CONFIG_MAP, node_config),
         },
         bootstrapped: Arc::default(),
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),

@@ -7,6 +7,8 @@ use super::disable::DisableOptions;
 use super::oidc::OidcOptions;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
+use crate::logging::options::LoggingOptions;
+use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::runtime::options::KubeletOptions;
 
@@ -26,6 +28,12 @@ pub struct AdditionalOptions {
     pub pod_network: PodNetworkBackend,
     #[command(flatten)]
     pub ingress: IngressOptions,
+    #[command(flatten)]
+    pub monitoring: MonitoringOptions,
+    #[command(flatten)]
+    pub cluster_monitoring: ServerMonitoringOptions,
+    #[command(flatten)]
+    pub logging: LoggingOptions,
     #[command(flatten)]
     pub audit: AuditOptions,
     #[command(flatten)]

@@ -1,0 +1,384 @@
+//! Runs queries over the data of all nodes.
+//!
+//! A query holds a permit from its first request to the nodes until its result is rendered, which bounds the
+//! memory and the threads of all queries together. Controllers have permits of their own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::error::QueryError;
+use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, StatusRequest};
+use crate::client::fan_out::{
+    FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
+};
+use crate::monitoring::promql::{self, Limits, Output, Query, Steps};
+use crate::monitoring::rules;
+use crate::monitoring::storage::{Labels, Selected, Selection, Series, Visibility, merge_series};
+use crate::object::Status;
+
+type Result<T> = std::result::Result<T, QueryError>;
+
+/// The time for a whole query, including its wait for a permit.
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(50);
+/// A node that takes longer is left out of the result.
+const NODE_TIMEOUT: Duration = Duration::from_secs(15);
+const USER_QUERIES_MAX: usize = 4;
+const CONTROLLER_QUERIES_MAX: usize = 4;
+const SERIES_MAX: usize = 250_000;
+/// The size limit of the nodes' responses is this, plus [`BYTES_PER_SAMPLE_MAX`] for each permitted sample.
+const LABEL_BYTES_MAX: usize = 64 * 1024 * 1024;
+const BYTES_PER_SAMPLE_MAX: usize = 10;
+const NODE_WARNINGS_MAX: usize = 10;
+
+/// Runs queries on a master.
+#[derive(Clone)]
+pub(crate) struct ClusterQuerier {
+    fan_out: FanOut,
+    samples_max: usize,
+    timeout: Duration,
+    is_for_controller: bool,
+    user_permits: Arc<Semaphore>,
+    controller_permits: Arc<Semaphore>,
+}
+
+/// The permit and the deadline of a running query.
+#[derive(Clone)]
+pub(super) struct RunningQuery {
+    _permit: Arc<OwnedSemaphorePermit>,
+    deadline: Instant,
+}
+
+impl RunningQuery {
+    /// Runs `work` on a blocking thread, which keeps the permit even if the caller gives up.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let running = self.clone();
+        let result = tokio::task::spawn_blocking(move || {
+            let _running = running;
+            work()
+        });
+        result.await.map_err(Status::internal)?
+    }
+
+    /// Returns the time for the nodes. Some is left to evaluate what the others sent if one hangs.
+    fn node_timeout(&self) -> Duration {
+        NODE_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()) * 3 / 4)
+    }
+}
+
+impl ClusterQuerier {
+    pub(crate) fn new(fan_out: FanOut, samples_max: usize) -> Self {
+        Self {
+            fan_out,
+            samples_max,
+            timeout: TIMEOUT_MAX,
+            is_for_controller: false,
+            user_permits: Arc::new(Semaphore::new(USER_QUERIES_MAX)),
+            controller_permits: Arc::new(Semaphore::new(CONTROLLER_QUERIES_MAX)),
+        }
+    }
+
+    /// Returns a querier whose queries do not queue behind those of users.
+    pub(crate) fn for_controllers(&self) -> Self {
+        Self { is_for_controller: true, ..self.clone() }
+    }
+
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: timeout.min(TIMEOUT_MAX), ..self.clone() }
+    }
+
+    /// Waits for a permit, for at most half of the query's time.
+    pub(super) async fn begin(&self) -> Result<RunningQuery> {
+        let deadline = Instant::now() + self.timeout;
+        let permits =
+            if self.is_for_controller { &self.controller_permits } else { &self.user_permits };
+        match tokio::time::timeout(self.timeout / 2, permits.clone().acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(RunningQuery { _permit: Arc::new(permit), deadline }),
+            _ => {
+                Err(Status::too_many_requests("too many queries are running: try again", 1).into())
+            }
+        }
+    }
+
+    /// Evaluates a query. If nodes are missing from the result, its warnings say so.
+    pub(crate) async fn query(
+        &self,
+        query: Arc<Query>,
+        steps: Steps,
+        visibility: &Visibility,
+    ) -> Result<Output> {
+        self.evaluate(&self.begin().await?, query, steps, visibility).await
+    }
+
+    pub(super) async fn evaluate(
+        &self,
+        running: &RunningQuery,
+        query: Arc<Query>,
+        steps: Steps,
+        visibility: &Visibility,
+    ) -> Result<Output> {
+        let selections = query.selections(steps, visibility)?;
+        let count = selections.len();
+        let gathered = match count {
+            0 => Gathered::default(),
+            _ => self.select(running, protocol::SAMPLES, selections, "").await?,
+        };
+        let limits = Limits { samples_max: self.samples_max, deadline: running.deadline };
+        let evaluate = move || {
+            let (data, mut warnings) = merge_samples(gathered, count, limits.samples_max)?;
+            let mut output = query.evaluate(steps, data, &limits)?;
+            warnings.append(&mut output.warnings);
+            output.warnings = warnings;
+            Ok(output)
+        };
+        running.compute(evaluate).await
+    }
+
+    /// Returns the union of what the nodes list at `path` for `selections`.
+    pub(super) async fn list<T: Ord + DeserializeOwned + Send + 'static>(
+        &self,
+        running: &RunningQuery,
+        path: &'static str,
+        selections: Vec<Selection>,
+        label: &str,
+    ) -> Result<Selected<T>> {
+        let gathered = self.select(running, path, selections, label).await?;
+        let merge = move || {
+            let Selected { items, warnings } = concatenate::<T>(gathered);
+            let unique: BTreeSet<T> = items.into_iter().collect();
+            Ok(Selected { items: unique.into_iter().collect(), warnings })
+        };
+        running.compute(merge).await
+    }
+
+    /// Returns the scrapers' entries at `path`, from all nodes.
+    pub(super) async fn scraper_status<T: DeserializeOwned + Send + 'static>(
+        &self,
+        running: &RunningQuery,
+        path: &'static str,
+        request: &StatusRequest,
+    ) -> Result<Selected<T>> {
+        let gathered =
+            self.fan_out.gather(&self.call(path, request, running.node_timeout())?).await?;
+        running.compute(move || Ok(concatenate(gathered))).await
+    }
+
+    /// Returns the leader's JSON at `path`.
+    pub(super) async fn rule_status(
+        &self,
+        path: &'static str,
+        request: &StatusRequest,
+    ) -> Result<Bytes> {
+        let unavailable = |reason: &dyn std::fmt::Display| {
+            QueryError::Other(Status::unavailable(format!("cannot read the rules: {reason}")))
+        };
+        let leader = self.fan_out.leader().ok_or_else(|| unavailable(&"there is no leader"))?;
+        let call = self.call(path, request, NODE_TIMEOUT)?;
+        let Gathered { mut responses, failures } =
+            self.fan_out.gather_from(vec![leader], &call).await?;
+        match failures.first() {
+            Some(failure) => Err(unavailable(failure)),
+            None => Ok(responses.pop().unwrap_or_default().1),
+        }
+    }
+
+    async fn select(
+        &self,
+        running: &RunningQuery,
+        path: &'static str,
+        selections: Vec<Selection>,
+        label: &str,
+    ) -> Result<Gathered> {
+        let timeout = running.node_timeout();
+        let request = SelectRequest {
+            selections,
+            label: label.to_owned(),
+            series_max: SERIES_MAX,
+            samples_max: self.samples_max,
+            // A selection that is too slow must fail the query, rather than leave its node out.
+            timeout_millis: (timeout * 9 / 10).as_millis() as u64,
+            is_for_controller: self.is_for_controller,
+        };
+        Ok(self.fan_out.gather(&self.call(path, &request, timeout)?).await?)
+    }
+
+    fn call(
+        &self,
+        path: &'static str,
+        request: &impl Serialize,
+        timeout: Duration,
+    ) -> Result<NodeCall> {
+        let body = serde_json::to_vec(request).map_err(Status::internal)?.into();
+        let bytes_max = LABEL_BYTES_MAX + self.samples_max * BYTES_PER_SAMPLE_MAX;
+        Ok(NodeCall { service: NODE_SERVICE, path, body, timeout, bytes_max })
+    }
+
+    /// Returns the label sets of the selected series.
+    pub(crate) async fn series(&self, selection: Selection) -> Result<Selected<Labels>> {
+        self.list(&self.begin().await?, protocol::SERIES, vec![selection], "").await
+    }
+
+    /// Returns the values that the label `name` has in the selected series.
+    pub(crate) async fn label_values(
+        &self,
+        name: &str,
+        selection: Selection,
+    ) -> Result<Selected<String>> {
+        self.list(&self.begin().await?, protocol::LABEL_VALUES, vec![selection], name).await
+    }
+}
+
+#[async_trait]
+impl rules::Querier for ClusterQuerier {
+    async fn instant(
+        &self,
+        query: Arc<Query>,
+        time: i64,
+        visibility: &Visibility,
+    ) -> std::result::Result<(promql::Value, bool), String> {
+        let output = self.query(query, Steps::instant(time), visibility).await;
+        output.map(|it| (it.value, is_partial(&it.warnings))).map_err(|error| error.to_string())
+    }
+}
+
+/// What is missing from a result.
+struct Gaps {
+    failures: Vec<NodeFailure>,
+    node_warnings: BTreeSet<String>,
+}
+
+impl Gaps {
+    fn new(failures: Vec<NodeFailure>) -> Self {
+        Self { failures, node_warnings: BTreeSet::new() }
+    }
+
+    fn add_warnings(&mut self, node: &str, warnings: &[String]) {
+        let named = warnings.iter().map(|text| format!("{PARTIAL_RESULT}node {node:?}: {text}"));
+        self.node_warnings.extend(named);
+    }
+
+    fn add_invalid_response(&mut self, node: String, error: impl std::fmt::Display) {
+        let status = Status::unavailable(format!("its response is invalid: {error}"));
+        self.failures.push(NodeFailure { node, status });
+    }
+
+    fn into_warnings(self) -> Vec<String> {
+        let mut warnings = partial_warnings(&self.failures);
+        warnings.extend(self.node_warnings.into_iter().take(NODE_WARNINGS_MAX));
+        warnings
+    }
+}
+
+/// Decodes the nodes' responses, and returns the merged series of each selection and the warnings.
+fn merge_samples(
+    gathered: Gathered,
+    selections: usize,
+    samples_max: usize,
+) -> Result<(Vec<Vec<Series>>, Vec<String>)> {
+    let mut gaps = Gaps::new(gathered.failures);
+    let mut by_selection: Vec<Vec<Series>> = vec![Vec::new(); selections];
+    let (mut sample_count, mut series_count) = (0, 0);
+    for (node, bytes) in gathered.responses {
+        let samples = match protocol::decode_samples(&bytes, selections, samples_max) {
+            Ok(samples) => samples,
+            Err(error) => {
+                gaps.add_invalid_response(node, error);
+                continue;
+            }
+        };
+        gaps.add_warnings(&node, &samples.warnings);
+        for (all, series) in by_selection.iter_mut().zip(samples.by_selection) {
+            sample_count += protocol::count_samples(&series);
+            series_count += series.len();
+            all.extend(series);
+        }
+        if sample_count > samples_max {
+            return Err(QueryError::Execution(protocol::too_many_samples(samples_max)));
+        }
+        if series_count > SERIES_MAX {
+            return Err(QueryError::Execution(protocol::too_many_series(SERIES_MAX)));
+        }
+    }
+    Ok((by_selection.into_iter().map(merge_series).collect(), gaps.into_warnings()))
+}
+
+/// Decodes the nodes' listings into one.
+fn concatenate<T: DeserializeOwned>(gathered: Gathered) -> Selected<T> {
+    let (mut items, mut gaps) = (Vec::new(), Gaps::new(gathered.failures));
+    for (node, bytes) in gathered.responses {
+        match serde_json::from_slice::<Listing<T>>(&bytes) {
+            Ok(listing) => {
+                gaps.add_warnings(&node, &listing.warnings);
+                items.extend(listing.items);
+            }
+            Err(error) => gaps.add_invalid_response(node, error),
+        }
+    }
+    Selected { items, warnings: gaps.into_warnings() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fan_out::NodeService;
+    use crate::client::fan_out::testing::local_fan_out;
+    use crate::client::node::{NodeBody, full_body};
+    use crate::monitoring::storage::Sample;
+
+    /// A node that has one series, with a sample at each of these times.
+    struct MockNode(Vec<i64>);
+
+    #[async_trait]
+    impl NodeService for MockNode {
+        async fn handle(&self, _: &str, _: Bytes) -> std::result::Result<NodeBody, Status> {
+            let samples = self.0.iter().map(|time| Sample { time: *time, value: 1.0 }).collect();
+            let series = Series { labels: [("__name__", "up")].into_iter().collect(), samples };
+            let samples =
+                protocol::Samples { by_selection: vec![vec![series]], warnings: Vec::new() };
+            Ok(full_body(protocol::encode_samples(&samples)))
+        }
+    }
+
+    fn querier(samples_max: usize) -> ClusterQuerier {
+        let node = |times: Vec<i64>| Some(Arc::new(MockNode(times)) as Arc<dyn NodeService>);
+        let nodes = vec![("a", node(vec![1, 2, 3])), ("b", node(vec![3, 4])), ("c", None)];
+        ClusterQuerier::new(local_fan_out(NODE_SERVICE, nodes), samples_max)
+    }
+
+    async fn count_samples(querier: &ClusterQuerier) -> Result<Output> {
+        let query = Arc::new(promql::parse("count_over_time(up[1m])").unwrap());
+        querier.query(query, Steps::instant(10), &Visibility::All).await
+    }
+
+    #[tokio::test]
+    async fn equal_series_are_merged_and_the_sample_limit_covers_all_nodes() {
+        let output = count_samples(&querier(100)).await.unwrap();
+        assert!(
+            matches!(&output.value, promql::Value::Vector(it) if it.len() == 1 && it[0].1 == 4.0)
+        );
+        assert_eq!(output.warnings, ["partial result: node \"c\" is not connected"]);
+        let refused = count_samples(&querier(4)).await.err().unwrap();
+        assert!(refused.to_string().contains("more than 4 samples"), "{refused}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn users_cannot_take_the_permits_of_controllers() {
+        let (querier, mut running) = (querier(100), Vec::new());
+        for _ in 0..USER_QUERIES_MAX {
+            running.push(querier.begin().await.unwrap());
+        }
+        assert_eq!(querier.begin().await.err().unwrap().code_and_type().0, 429);
+        assert!(querier.for_controllers().begin().await.is_ok());
+        running.pop();
+        assert!(querier.begin().await.is_ok());
+    }
+}

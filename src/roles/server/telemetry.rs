@@ -1,0 +1,190 @@
+//! Wires monitoring, log search and the dashboard into a master.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::Response;
+use sha2::{Digest, Sha256};
+
+use super::Master;
+use super::api::component_client_factory;
+use super::components::Dependencies;
+use super::disable::{DASHBOARD, LOGGING, MONITORING};
+use super::options::AdditionalOptions;
+use crate::api::bootstrap::apiserver_user;
+use crate::api::pki::{self, member};
+use crate::api::server::Api;
+use crate::api::state::services::{MountedService, Services};
+use crate::client::fan_out::{FanOut, NodeServices};
+use crate::client::node::NodeBody;
+use crate::client::service::{AccessReview, HttpService, ServiceRequest, SharedHttpService};
+use crate::client::session::Sessions;
+use crate::dashboard::Dashboard;
+use crate::logging::{self, NodeLogs};
+use crate::membership::tunnel;
+use crate::membership::tunnel::directory::ClusterDirectory;
+use crate::monitoring::api::{ClusterQuerier, PrometheusApi};
+use crate::monitoring::{self, Monitoring};
+use crate::object::status::{Result, Status};
+use crate::reconcile::Informers;
+use crate::roles::node::Started;
+use crate::roles::settings::TelemetrySettings;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The monitoring and the log store of a master.
+#[derive(Clone)]
+pub struct Telemetry {
+    pub settings: TelemetrySettings,
+    pub logs: NodeLogs,
+    /// What this process serves to the masters, including itself.
+    pub node_services: Arc<NodeServices>,
+    /// The informers that all components of the process share.
+    pub informers: Informers,
+    monitoring: Option<Monitoring>,
+    querier: ClusterQuerier,
+    fan_out: FanOut,
+    pki: Arc<pki::Pki>,
+}
+
+/// Tells the clients of a disabled feature why it does not respond.
+struct DisabledService {
+    feature: &'static str,
+    prefix: &'static str,
+}
+
+#[async_trait]
+impl HttpService for DisabledService {
+    fn prefix(&self) -> &'static str {
+        self.prefix
+    }
+
+    fn is_public(&self, _path: &str) -> bool {
+        self.feature == DASHBOARD
+    }
+
+    async fn handle(&self, _request: ServiceRequest) -> Result<Response<NodeBody>> {
+        let text = format!("{0} is turned off: this server runs with --disable {0}", self.feature);
+        Err(Status::failure(404, "NotFound", text))
+    }
+}
+
+impl Telemetry {
+    /// Starts the enabled stores, and mounts their HTTP services on `api`.
+    pub(super) fn start(
+        master: &Master,
+        api: &Arc<Api>,
+        access: Arc<dyn AccessReview>,
+        flags: &AdditionalOptions,
+        tasks: &Tasks,
+    ) -> anyhow::Result<Self> {
+        let Master { options, clock, store, nodes, pki, .. } = master;
+        let (name, cluster_flags) = (options.node_name()?, &flags.cluster_monitoring);
+        let settings = TelemetrySettings {
+            has_monitoring: !flags.disable.contains(MONITORING),
+            has_logging: !flags.disable.contains(LOGGING),
+            trusted_namespaces: cluster_flags.monitoring_trusted_namespaces.clone(),
+        };
+        let admin = component_client_factory(api)(&apiserver_user().name, None);
+        let informers = Informers::new(admin, tasks);
+        let node_services = Arc::new(NodeServices::default());
+        let logs = NodeLogs::new(&name, &options.data_dir, &flags.logging, clock.clone());
+        if settings.has_logging {
+            logs.start(tasks);
+            node_services.insert(logging::NODE_SERVICE, Arc::new(logs.clone()));
+        }
+        let context = monitoring::NodeContext {
+            node_name: name.clone(),
+            data_dir: options.data_dir.clone(),
+            options: flags.monitoring.clone(),
+            informers: informers.clone(),
+            clock: clock.clone(),
+        };
+        let start = || Monitoring::start(context, settings.trusted_namespaces.clone(), tasks);
+        let monitoring = settings.has_monitoring.then(start);
+        if let Some(monitoring) = &monitoring {
+            node_services.insert(monitoring::api::NODE_SERVICE, monitoring.node_service());
+        }
+        let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
+        let fan_out = FanOut::new(Arc::new(directory));
+        let querier =
+            ClusterQuerier::new(fan_out.clone(), cluster_flags.monitoring_query_max_samples);
+        let pki = pki.clone();
+        let this =
+            Self { settings, logs, node_services, informers, monitoring, querier, fan_out, pki };
+        api.mount_services(this.http_services(master, access, flags));
+        Ok(this)
+    }
+
+    fn http_services(
+        &self,
+        master: &Master,
+        access: Arc<dyn AccessReview>,
+        flags: &AdditionalOptions,
+    ) -> Services {
+        let clock = &master.clock;
+        let key = Sha256::digest(master.pki.signing_key_pkcs8()).into();
+        let dashboard = Dashboard::new(self.informers.client(), key, clock.clone());
+        let prometheus = PrometheusApi { querier: self.querier.clone(), clock: clock.clone() };
+        let features: [(&'static str, SharedHttpService); 3] = [
+            (MONITORING, Arc::new(prometheus)),
+            (LOGGING, logging::api::service(self.fan_out.clone(), clock.clone())),
+            (DASHBOARD, dashboard.clone()),
+        ];
+        let mount = |(feature, service): (&'static str, SharedHttpService)| {
+            let disabled = DisabledService { feature, prefix: service.prefix() };
+            match flags.disable.contains(feature) {
+                true => MountedService::new(Arc::new(disabled)),
+                false => MountedService::new(service),
+            }
+        };
+        let sessions: Arc<dyn Sessions> = dashboard;
+        Services {
+            mounted: features.into_iter().map(mount).collect(),
+            access,
+            sessions: (!flags.disable.contains(DASHBOARD)).then_some(sessions),
+            computed_apis: Vec::new(),
+        }
+    }
+
+    /// Adds the kubelet and the pods of this master's node.
+    pub(super) fn add_node(&self, name: &str, node: &Started, tasks: &Tasks) {
+        self.node_services.set_kubelet(node.streams.clone());
+        if let Some(monitoring) = &self.monitoring {
+            monitoring.discover_pods(node.pods.clone(), tasks);
+        }
+    }
+
+    /// Makes the stores of a master without a node reachable from all masters.
+    pub(super) fn serve_without_node(&self, deps: &Dependencies, tasks: &Tasks) {
+        if !self.settings.has_monitoring && !self.settings.has_logging {
+            return;
+        }
+        let (name, pki) = (member::user(deps.store.member_id()), self.pki.clone());
+        deps.nodes.register(&name, self.node_services.clone());
+        let credentials: tunnel::node::Credentials = Arc::new(move || {
+            let identity = Some(pki.identity(pki::Leaf::Member)?);
+            Ok(pki::ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity })
+        });
+        let masters = deps.other_masters.clone();
+        tunnel::node::start(&name, self.node_services.clone(), credentials, masters, tasks);
+    }
+
+    /// Starts the rules, the series about API objects and the collection of events.
+    pub(super) fn start_leader(&self, deps: &Dependencies, tasks: &Tasks) {
+        if let Some(monitoring) = &self.monitoring {
+            let context = monitoring::LeaderContext {
+                options: &deps.additional.cluster_monitoring,
+                querier: &self.querier,
+                client_for: &|user: &str| (deps.clients)(user, deps.term),
+            };
+            monitoring.start_leader(&context, tasks);
+        }
+        if self.settings.has_logging {
+            let (logs, fan_out) = (self.logs.clone(), self.fan_out.clone());
+            let client = self.informers.client();
+            tasks.spawn_loop("event collection", RESTART, move || {
+                logs.clone().collect_events(client.clone(), fan_out.clone())
+            });
+        }
+    }
+}
