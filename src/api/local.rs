@@ -5,6 +5,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -20,6 +21,7 @@ use super::router::Route;
 use super::state::{Api, Call};
 use super::{authn, body, custom, metrics, subresources, virtual_resources};
 use crate::client::http::{delete_body, list_path, path_with_write_options};
+use crate::client::request_metrics::{IN_PROCESS, method_label};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
 };
@@ -44,6 +46,8 @@ struct PendingLocalRequest {
 
 /// The tracing span and the audit record of a request.
 struct RequestScope {
+    /// The method in the metrics.
+    method: &'static str,
     span: Span,
     record: Option<Arc<AuditRecord>>,
 }
@@ -57,14 +61,16 @@ enum RequestQuery<'a> {
 }
 
 impl RequestScope {
-    /// Runs a request's handler, and records its status for the audit log.
+    /// Runs a request's handler, and records its status for the metrics and the audit log.
     async fn run<T>(
         &self,
         success_code: u16,
         handler: Pin<&mut (dyn Future<Output = Result<T>> + Send + '_)>,
     ) -> Result<T> {
-        let record = self.record.as_ref();
+        let (record, started) = (self.record.as_ref(), Instant::now());
         let result = audit::with_record(record, handler).instrument(self.span.clone()).await;
+        let code = result.as_ref().err().map_or(success_code, |status| status.code);
+        IN_PROCESS.record(self.method, code, started.elapsed());
         if let Some(record) = record {
             let success = || Status { code: success_code, ..Status::default() };
             record.record_status(result.as_ref().err().cloned().unwrap_or_else(success));
@@ -153,7 +159,8 @@ impl LocalClient {
             record.record_authentication(Some(&*self.user));
             record
         });
-        (PendingLocalRequest { attributes, context }, RequestScope { span, record })
+        let scope = RequestScope { method: method_label(verb), span, record };
+        (PendingLocalRequest { attributes, context }, scope)
     }
 
     /// Authorizes an in-process request for a persisted resource.

@@ -66,6 +66,7 @@ pub mod reviews;
 pub mod router;
 pub mod server;
 mod server_info;
+pub(crate) mod server_metrics;
 pub(crate) mod state;
 pub mod storage;
 pub mod subresources;

@@ -12,7 +12,8 @@ use warp::filters::BoxedFilter;
 
 use super::body::Reply;
 use super::query::Query;
-use super::state::{Api, Document, Metrics};
+use super::server_metrics;
+use super::state::{Api, Document};
 use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
@@ -55,7 +56,8 @@ fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
         .and(query)
         .and(state.clone())
         .and_then(serve_health_checks);
-    let metrics = warp::path!("metrics").and(warp::get()).and(state.clone()).map(serve_metrics);
+    let metrics =
+        warp::path!("metrics").and(warp::get()).and(query).and(state.clone()).map(serve_metrics);
     let index = |api: Arc<Api>| json_response(&list_root_paths(&api));
     let paths = warp::path::end().and(warp::get()).and(state).map(index);
     let not_found =
@@ -116,15 +118,12 @@ fn list_root_paths(api: &Api) -> Value {
     json!({ "paths": paths })
 }
 
-fn serve_metrics(api: Arc<Api>) -> Text {
-    let mut out = String::new();
-    Metrics::write(&api.request_metrics, &mut out);
-    if let Some(log) = api.audit_log.get() {
-        log.write_metrics(&mut out);
-    }
-    for part in &api.metrics {
-        part.write(&mut out);
-    }
+fn serve_metrics(query: String, api: Arc<Api>) -> Text {
+    let query = Query::parse(&query);
+    let Some(out) = server_metrics::render(&api, query.get("job")) else {
+        let text = format!("a master has no metrics of the job {:?}\n", query.get("job"));
+        return text_response(StatusCode::NOT_FOUND, text);
+    };
     let mut reply = text_response(StatusCode::OK, out);
     let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     reply.headers_mut().insert(http::header::CONTENT_TYPE, kind);

@@ -4,6 +4,7 @@
 //! carries one request at a time. Server selection and failover are in `client::connections`.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
@@ -20,6 +21,7 @@ use super::connections::Connections;
 use super::credentials::{CredentialRefresher, CredentialSource};
 use super::error::transport_error;
 use super::kubeconfig::Access;
+use super::request_metrics::{OVER_HTTPS, method_label};
 use super::servers::{Server, Servers};
 use super::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Propagation, Target, Watch, WatchEvent,
@@ -121,11 +123,13 @@ impl Http {
 
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
+        let (method, started) = (method_label(request.method().as_str()), Instant::now());
         let response = match &self.refresher {
             // Box the rarely used credential refresh, to keep every request's future small.
             Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
             None => self.inner.send(request).await?,
         };
+        OVER_HTTPS.record(method, response.status().as_u16(), started.elapsed());
         if let Some(on_warning) = self.on_warning {
             parse_warning_headers(response.headers()).for_each(|text| on_warning(&text));
         }

@@ -23,9 +23,9 @@ use super::dns::server::Server;
 use super::dns::zone::Zone;
 use super::peers::plan::Peer;
 use super::podnet;
-use super::proxy::Proxy;
 use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
+use super::proxy::{Proxy, metrics};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
@@ -100,9 +100,11 @@ impl ServiceSync {
         let cluster = config.cluster_cidr;
         let subscriptions = [
             services.subscribe(move |event| {
+                metrics::record_service_change();
                 event.newest().into_iter().for_each(|service| on_service.add(service.key()));
             }),
             slices.subscribe(move |event| {
+                metrics::record_slice_change(event);
                 // The slice's Service label may have changed, so mark the old and the new Service.
                 event
                     .old_and_new()
@@ -162,7 +164,9 @@ impl ServiceSync {
             () = stop.cancelled() => return Ok(()),
         }
         loop {
+            let (started, trigger_times) = (Instant::now(), metrics::take_trigger_times());
             let result = self.sync_once().await;
+            metrics::record_sync(result.is_ok(), started.elapsed(), &trigger_times);
             self.health.set_healthy(result.is_ok());
             let next_sync = result?;
             tokio::select! {

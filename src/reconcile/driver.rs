@@ -94,7 +94,7 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
     for informer in controller.reads() {
         informer.synced().await;
     }
-    let queue = Queue::new();
+    let queue = Queue::named(controller.name());
     let _subscriptions = controller.watch(&queue);
     let workers = (0..controller.workers()).map(|_| run_worker(controller, executor, &queue));
     let periodic = async {

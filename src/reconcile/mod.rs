@@ -15,6 +15,7 @@ pub mod local_path;
 pub(crate) mod network_policy;
 pub mod predicates;
 pub mod queue;
+pub(crate) mod queue_metrics;
 pub mod recorder;
 pub mod reflector;
 pub(crate) mod storage;

@@ -4,7 +4,7 @@
 //! It holds keys, not events: a worker reads the latest state, so many changes cost one reconcile. When
 //! the queue is full, new keys are dropped and counted; the next resync enqueues them again.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::queue_metrics::{self, QueueStats, QueueStatsSource};
 use crate::stdx::backoff::Backoff;
 
 /// Maximum number of keys in the work queue. Ready and delayed keys are limited separately.
@@ -27,19 +28,38 @@ const IDLE_CAPACITY: usize = 32;
 struct State<K> {
     ready: VecDeque<K>,
     /// The work queue's dirty set, as in client-go: all keys that need processing, including those
-    /// re-added while a worker processes them.
-    dirty: HashSet<K>,
-    processing: HashSet<K>,
+    /// re-added while a worker processes them. The value is when the key was added.
+    dirty: HashMap<K, Instant>,
+    /// The keys that workers have, and since when.
+    processing: HashMap<K, Instant>,
     delayed: BTreeSet<(Instant, K)>,
     due: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
     dropped: u64,
+    adds: u64,
+    retries: u64,
 }
 
 struct SharedQueueState<K> {
     state: Mutex<State<K>>,
     wake: Notify,
     retry: Backoff,
+    /// The name in the metrics. A queue without one has none.
+    name: Option<&'static str>,
+}
+
+impl<K: Send> QueueStatsSource for SharedQueueState<K> {
+    fn stats(&self) -> QueueStats {
+        let state = self.state.lock();
+        let ages = state.processing.values().map(Instant::elapsed);
+        QueueStats {
+            adds: state.adds,
+            retries: state.retries,
+            depth: state.dirty.len(),
+            unfinished: ages.clone().sum(),
+            longest_running: ages.max().unwrap_or_default(),
+        }
+    }
 }
 
 /// A handle to a work queue. Clones share the queue.
@@ -67,20 +87,38 @@ impl<K: Clone + Ord + Hash> Queue<K> {
 
     /// Creates a queue with a custom backoff.
     pub fn with_retry(retry: Backoff) -> Self {
+        Self::with_retry_and_name(retry, None)
+    }
+
+    /// Like [`Self::new`], for a queue that has the `workqueue_*` metrics.
+    pub(crate) fn named(name: &'static str) -> Self
+    where
+        K: Send + 'static,
+    {
+        let queue = Self::with_retry_and_name(RETRY, Some(name));
+        let source: Arc<dyn QueueStatsSource> = queue.inner.clone();
+        queue_metrics::register(name, Arc::downgrade(&source));
+        queue
+    }
+
+    fn with_retry_and_name(retry: Backoff, name: Option<&'static str>) -> Self {
         let state = State {
             ready: VecDeque::new(),
-            dirty: HashSet::new(),
-            processing: HashSet::new(),
+            dirty: HashMap::new(),
+            processing: HashMap::new(),
             delayed: BTreeSet::new(),
             due: HashMap::new(),
             failures: HashMap::new(),
             dropped: 0,
+            adds: 0,
+            retries: 0,
         };
         Self {
             inner: Arc::new(SharedQueueState {
                 state: Mutex::new(state),
                 wake: Notify::new(),
                 retry,
+                name,
             }),
         }
     }
@@ -120,6 +158,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn retry(&self, key: K) -> Duration {
         let failures = {
             let mut state = self.inner.state.lock();
+            state.retries += 1;
             let failures = state.failures.entry(key.clone()).or_default();
             *failures = failures.saturating_add(1);
             *failures
@@ -145,12 +184,16 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             let wake = self.inner.wake.notified();
             let due = {
                 let mut state = self.inner.state.lock();
-                state.enqueue_due_keys(Instant::now());
+                let now = Instant::now();
+                state.enqueue_due_keys(now);
                 if let Some(key) = state.ready.pop_front() {
-                    state.dirty.remove(&key);
-                    state.processing.insert(key.clone());
+                    let added = state.dirty.remove(&key);
+                    state.processing.insert(key.clone(), now);
                     let more = !state.ready.is_empty() || !state.delayed.is_empty();
                     drop(state);
+                    if let Some((name, added)) = self.inner.name.zip(added) {
+                        queue_metrics::record_wait(name, now - added);
+                    }
                     if more {
                         // Wake another worker, in case this worker consumed the wake-up for another ready
                         // key.
@@ -173,20 +216,27 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
         let mut state = self.inner.state.lock();
-        state.processing.remove(key);
-        if state.dirty.contains(key) {
+        let started = state.processing.remove(key);
+        let is_dirty = state.dirty.contains_key(key);
+        if is_dirty {
             state.ready.push_back(key.clone());
-            drop(state);
-            self.inner.wake.notify_one();
         } else if state.ready.is_empty() {
             state.release_spare_capacity();
+        }
+        drop(state);
+        if is_dirty {
+            self.inner.wake.notify_one();
+        }
+        if let Some((name, started)) = self.inner.name.zip(started) {
+            queue_metrics::record_work(name, started.elapsed());
         }
     }
 
     /// The number of keys that are ready or being processed, excluding delayed keys.
     pub fn len(&self) -> usize {
         let state = self.inner.state.lock();
-        state.dirty.union(&state.processing).count()
+        state.dirty.len()
+            + state.processing.keys().filter(|key| !state.dirty.contains_key(key)).count()
     }
 
     /// Whether no key is ready or being processed.
@@ -202,15 +252,16 @@ impl<K: Clone + Ord + Hash> Queue<K> {
 
 impl<K: Clone + Ord + Hash> State<K> {
     fn enqueue(&mut self, key: K) -> bool {
-        if self.dirty.contains(&key) {
+        if self.dirty.contains_key(&key) {
             return false;
         }
         if self.dirty.len() >= QUEUE_KEYS_MAX {
             self.dropped += 1;
             return false;
         }
-        self.dirty.insert(key.clone());
-        if self.processing.contains(&key) {
+        self.adds += 1;
+        self.dirty.insert(key.clone(), Instant::now());
+        if self.processing.contains_key(&key) {
             return false;
         }
         self.ready.push_back(key);

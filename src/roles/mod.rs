@@ -10,6 +10,7 @@ mod configuration;
 pub mod ctl;
 mod node;
 mod process;
+mod scrape_targets;
 mod server;
 mod settings;
 

@@ -106,11 +106,11 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
     node.set_options(flags);
     node.enable_graceful_shutdown();
-    node.add_metrics(move |out| proxy.write_metrics(out));
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());
     node.add_metrics(move |out| logs.write_metrics(out));
     let (streams, pods) = (node.streams(), node.pods());
+    super::scrape_targets::add_network_metrics(&node, proxy);
     if let Some(listener) = options.kubelet {
         node.listen(listener);
     }

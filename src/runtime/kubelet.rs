@@ -131,7 +131,7 @@ impl Node {
 
     /// Adds another component's metrics, in the Prometheus text format, to the kubelet's `/metrics`.
     pub(crate) fn add_metrics(&self, write: impl Fn(&mut String) + Send + Sync + 'static) {
-        self.host.stats.other_metrics.lock().push(Box::new(write));
+        self.add_job_metrics(super::stats::KUBELET_JOB, write);
     }
 
     /// Enables the container log symlinks under `/var/log/pods` and `/var/log/containers`.

@@ -28,6 +28,7 @@ pub mod cycle;
 pub mod cycle_state;
 mod event_handlers;
 pub mod framework;
+pub(crate) mod metrics;
 pub mod plugins;
 pub mod pod;
 pub mod preemption;

@@ -31,7 +31,15 @@ struct QueuedPod {
     /// The number of the pod's failed attempts of any kind, which determines its backoff.
     failures: u32,
     failed_bindings: u32,
+    first_attempt: Option<Duration>,
     state: QueuedPodState,
+}
+
+/// The earlier scheduling attempts of a pod.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AttemptHistory {
+    pub(super) failures: u32,
+    pub(super) first_attempt: Duration,
 }
 
 #[derive(Debug, Clone)]
@@ -78,8 +86,14 @@ impl Queue {
         }
         self.arrivals += 1;
         let state = QueuedPodState::Gated;
-        let queued =
-            QueuedPod { info, arrival: self.arrivals, failures: 0, failed_bindings: 0, state };
+        let queued = QueuedPod {
+            info,
+            arrival: self.arrivals,
+            failures: 0,
+            failed_bindings: 0,
+            first_attempt: None,
+            state,
+        };
         self.pods.insert(uid.clone(), queued);
         if !gated {
             self.make_ready(&uid);
@@ -102,11 +116,20 @@ impl Queue {
     /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`,
     /// `mark_binding_failed` or `remove` is called for it.
     pub fn pop(&mut self, now: Duration) -> Option<Arc<PodInfo>> {
+        self.pop_with_history(now).map(|(pod, _)| pod)
+    }
+
+    pub(super) fn pop_with_history(
+        &mut self,
+        now: Duration,
+    ) -> Option<(Arc<PodInfo>, AttemptHistory)> {
         self.expire_timers(now);
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
         let uid = next?.1.clone();
         self.set_pod_state(&uid, QueuedPodState::InFlight);
-        self.pods.get(&uid).map(|queued| queued.info.clone())
+        let queued = self.pods.get_mut(&uid)?;
+        let first_attempt = *queued.first_attempt.get_or_insert(now);
+        Some((queued.info.clone(), AttemptHistory { failures: queued.failures, first_attempt }))
     }
 
     /// Marks a pod as unschedulable. `by` has the rejecting plugins, and `wakes` the event kinds that
@@ -185,6 +208,22 @@ impl Queue {
     /// Whether no pod is queued.
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()
+    }
+
+    /// Returns the number of pods in each of upstream's queues.
+    pub(super) fn count_by_state(&self) -> [(&'static str, usize); 4] {
+        let mut counts = [("active", 0), ("backoff", 0), ("unschedulable", 0), ("gated", 0)];
+        for queued in self.pods.values() {
+            let index = match queued.state {
+                QueuedPodState::Ready(_) => 0,
+                QueuedPodState::Backoff { .. } => 1,
+                QueuedPodState::Unschedulable { .. } => 2,
+                QueuedPodState::Gated => 3,
+                QueuedPodState::InFlight => continue,
+            };
+            counts[index].1 += 1;
+        }
+        counts
     }
 
     fn expire_timers(&mut self, now: Duration) {

@@ -18,6 +18,7 @@ use tracing::Instrument;
 use super::cluster::Cluster;
 use super::cycle::{Decision, Nomination, Unschedulable, schedule};
 use super::framework::{ClusterEvent, EventKind, Plugin};
+use super::metrics::{self, Attempt};
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
@@ -89,6 +90,7 @@ pub fn start(context: Context, tasks: &Tasks) {
             wake: Notify::new(),
             recorder: recorder.clone(),
         });
+        metrics::set_running(&scheduler);
         async move {
             scheduler.run(stop).await;
             Ok(())
@@ -137,7 +139,8 @@ impl Scheduler {
     fn schedule_one(self: Arc<Self>, tie_break: u64) -> Option<PostCycleAction> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
-        let pod = state.queue.pop(now)?;
+        let (pod, history) = state.queue.pop_with_history(now)?;
+        let attempt = Attempt { started: now, history };
         // The tracing span is at debug level, so it is off by default: scheduling cycles run tens of
         // thousands of times a second.
         let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
@@ -145,6 +148,8 @@ impl Scheduler {
             let rejected = self.volumes.pre_filter(&pod, &state.cluster);
             rejected.unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
         });
+        let decided = self.context.clock.monotonic();
+        attempt.record_decision(decided);
         match decision {
             Decision::Bind(node) => {
                 tracing::debug!(parent: &span, node, "selected a node");
@@ -152,14 +157,21 @@ impl Scheduler {
                 state.cluster.add_pod(pod.clone(), &node);
                 drop(state);
                 let Some(reserved) = self.volumes.reserve(&pod, &node) else {
-                    let bind = async move { self.bind(pod, node).await };
+                    let bind = async move {
+                        let is_bound = self.bind(pod, node).await;
+                        attempt.record_binding(is_bound, self.context.clock.monotonic());
+                    };
                     return Some(PostCycleAction::Write(Box::pin(bind.instrument(span))));
                 };
-                let bind = async move { self.bind_with_volumes(pod, &reserved).await };
+                let bind = async move {
+                    let is_bound = self.bind_with_volumes(pod, &reserved).await;
+                    attempt.record_binding(is_bound, self.context.clock.monotonic());
+                };
                 Some(PostCycleAction::Wait(Box::pin(bind.instrument(span))))
             }
             Decision::Unschedulable(why) => {
                 tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
+                attempt.record_unschedulable(why.victims.len(), decided);
                 let events = self.requeue_event_kinds(&why);
                 state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, now);
                 let displaced = state.nominate(&pod, &why, now);

@@ -40,7 +40,8 @@ fn truncate_message(message: &str) -> String {
 }
 
 impl Scheduler {
-    pub(super) async fn bind(&self, pod: Arc<PodInfo>, node: String) {
+    /// Returns whether the pod is bound.
+    pub(super) async fn bind(&self, pod: Arc<PodInfo>, node: String) -> bool {
         let (namespace, name) = &pod.key;
         let body = json!({
             "apiVersion": "v1",
@@ -54,8 +55,12 @@ impl Scheduler {
                 let message = format!("Successfully assigned {namespace}/{name} to {node}");
                 let regarding = reference_to(&*pod.pod);
                 self.recorder.event(&regarding, EventType::Normal, "Scheduled", message);
+                true
             }
-            Err(status) => self.handle_bind_failure(&pod, &node, &status),
+            Err(status) => {
+                self.handle_bind_failure(&pod, &node, &status);
+                false
+            }
         }
     }
 

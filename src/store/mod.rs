@@ -53,6 +53,7 @@ mod encryption;
 mod error;
 mod lifecycle;
 mod members;
+mod metrics;
 mod raft;
 mod recovery;
 mod shared;
@@ -196,10 +197,14 @@ impl Store {
         let waiter = TxnWaiter { reply, _permit: permit };
         let proposal = Proposal { bytes, only_deletes, deferrable, waiter };
         self.inputs.send(RaftThreadInput::Propose(proposal)).map_err(|_| Error::Closed)?;
-        match tokio::time::timeout_at(deadline, response).await {
+        let result = match tokio::time::timeout_at(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Closed)?,
             Err(_) => Err(Error::Timeout),
+        };
+        if result.is_err() {
+            self.shared.counters.failed_txns.fetch_add(1, Ordering::Relaxed);
         }
+        result
     }
 
     /// Evaluates a read-only transaction on this member's applied state, without going through the log.

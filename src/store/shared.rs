@@ -182,6 +182,9 @@ pub(super) struct StoreCounters {
     pub(super) log_bytes: AtomicU64,
     pub(super) syncs: AtomicU64,
     pub(super) txns: AtomicU64,
+    pub(super) failed_txns: AtomicU64,
+    pub(super) committed_index: AtomicU64,
+    pub(super) leader_changes: AtomicU64,
     pub(super) disk_memory_bytes: AtomicU64,
     pub(super) disk_full: AtomicBool,
     pub(super) disk_critical: AtomicBool,
@@ -222,6 +225,19 @@ impl SharedStoreState {
             encryption: watch::Sender::new(None),
             old_views: Mutex::new(VecDeque::new()),
         }
+    }
+
+    /// Publishes the leadership if it has changed, and counts each elected leader.
+    pub(super) fn set_leadership(&self, now: Leadership) {
+        self.leadership.send_if_modified(|current| {
+            let before = std::mem::replace(current, now);
+            if now.leader_id.is_some()
+                && (before.leader_id, before.term) != (now.leader_id, now.term)
+            {
+                self.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            }
+            before != now
+        });
     }
 
     /// Fails all pending transactions with `error`.

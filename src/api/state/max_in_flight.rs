@@ -31,6 +31,11 @@ impl Default for InFlightLimiter {
 }
 
 impl InFlightLimiter {
+    /// Returns the numbers of running reads and writes.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (READS_MAX - self.reads.available_permits(), WRITES_MAX - self.writes.available_permits())
+    }
+
     /// Returns a permit to hold while the request runs, or a 429 if the limit is reached.
     pub fn take(&self, reads: bool) -> Result<OwnedSemaphorePermit> {
         let semaphore = if reads { &self.reads } else { &self.writes };

@@ -52,10 +52,18 @@ pub trait Check: Send + Sync {
     }
 }
 
+/// The Prometheus job of the API server's own metrics.
+pub(crate) const API_SERVER_JOB: &str = "apiserver";
+
 /// A source of metrics for `/metrics`.
 pub trait Metrics: Send + Sync {
     /// Appends the metrics in the Prometheus text format.
     fn write(&self, out: &mut String);
+
+    /// Returns the Prometheus job that the metrics belong to, which `/metrics?job=` selects.
+    fn job(&self) -> &'static str {
+        API_SERVER_JOB
+    }
 }
 
 /// A static response for a non-resource path.

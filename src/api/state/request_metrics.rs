@@ -17,6 +17,8 @@ use crate::api::router::Route;
 
 /// Upper bounds of the duration histogram's buckets in seconds (a subset of upstream's).
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.0, 15.0, 60.0];
+/// The buckets of the SLI histogram. Upstream's objectives are 1, 5 and 30 seconds.
+const SLI_BUCKETS: [f64; 6] = [0.05, 0.1, 0.4, 1.0, 5.0, 30.0];
 /// Maximum number of request metric time series. Requests that would create more are counted without
 /// resource labels.
 const SERIES_MAX: usize = 2_000;
@@ -36,11 +38,12 @@ struct StatusCodeLabel {
     code: u16,
 }
 
-/// The metrics `apiserver_request_total` and `apiserver_request_duration_seconds`.
+/// The metrics `apiserver_request_total` and `apiserver_request_{,sli_}duration_seconds`.
 pub struct RequestMetrics {
     registry: prometheus_client::registry::Registry,
     totals: Family<(StatusCodeLabel, RequestMetricLabels), Counter>,
     durations: Family<RequestMetricLabels, Histogram, fn() -> Histogram>,
+    sli_durations: Family<RequestMetricLabels, Histogram, fn() -> Histogram>,
     series_created: AtomicUsize,
 }
 
@@ -54,7 +57,11 @@ impl Default for RequestMetrics {
         registry.register("apiserver_request", help, totals.clone());
         let help = "Latency of requests that are not long-running";
         registry.register("apiserver_request_duration_seconds", help, durations.clone());
-        Self { registry, totals, durations, series_created: AtomicUsize::new(0) }
+        let histogram: fn() -> Histogram = || Histogram::new(SLI_BUCKETS);
+        let sli_durations = Family::new_with_constructor(histogram);
+        let help = "Latency of resource requests, with the buckets of the service level objectives";
+        registry.register("apiserver_request_sli_duration_seconds", help, sli_durations.clone());
+        Self { registry, totals, durations, sli_durations, series_created: AtomicUsize::new(0) }
     }
 }
 
@@ -78,6 +85,9 @@ impl RequestMetrics {
         self.totals.get_or_create(&labels).inc();
         if let Some(latency) = latency {
             self.durations.get_or_create(&labels.1).observe(latency.as_secs_f64());
+            if !labels.1.resource.is_empty() {
+                self.sli_durations.get_or_create(&labels.1).observe(latency.as_secs_f64());
+            }
         }
     }
 }

@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
+use super::metrics::ForwardEvent;
 use super::overrides::Overrides;
 use super::wire::{Code, HEADER, Name, Question, kind, question, record};
 use crate::stdx::clock::SharedClock;
@@ -212,10 +213,13 @@ impl Forwarder {
             response
         };
         if let Some(response) = self.cache_get(&key) {
+            ForwardEvent::CacheHit.count();
             return Some(for_client(response));
         }
+        ForwardEvent::CacheMiss.count();
         let permit = self.in_flight.try_acquire();
         let Ok(_permit) = permit else {
+            ForwardEvent::Rejected.count();
             if let Some(rejected) = self.overload.lock().count(self.clock.monotonic()) {
                 let limit = IN_FLIGHT_MAX;
                 tracing::warn!(limit, rejected, "too many in-flight upstream DNS queries");
@@ -236,6 +240,7 @@ impl Forwarder {
                 Err(_) => tracing::debug!(%server, "upstream DNS query timed out"),
             }
         }
+        ForwardEvent::NoServerResponded.count();
         None
     }
 

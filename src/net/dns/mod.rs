@@ -8,6 +8,7 @@ pub mod answer;
 pub mod forward;
 #[cfg(test)]
 mod fuzz;
+pub(crate) mod metrics;
 pub(super) mod overrides;
 pub mod records;
 pub mod server;

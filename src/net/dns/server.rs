@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::{Outcome, STREAM_BYTES_MAX, Transport, answer};
 use super::forward::Forwarder;
+use super::metrics::{ForwardEvent, Tally};
 use super::zone::Snapshot;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -66,16 +67,20 @@ impl Server {
         transport: Transport,
         outcome: Outcome,
     ) -> Option<Vec<u8>> {
-        match outcome {
-            Outcome::Send(response) => Some(response),
-            Outcome::Drop => None,
+        let mut tally = Tally::start();
+        let response = match outcome {
+            Outcome::Send(response) => response,
+            Outcome::Drop => return None,
             Outcome::Forward(question) => {
-                Some(self.forwarder.forward(request, &question, transport).await)
+                self.forwarder.forward(request, &question, transport).await
             }
             Outcome::Chase(question, target, response) => {
-                Some(self.forwarder.chase(request, &question, target, response).await)
+                self.forwarder.chase(request, &question, target, response).await
             }
-        }
+        };
+        tally.add(request, &response);
+        tally.finish(transport);
+        Some(response)
     }
 }
 
@@ -170,7 +175,7 @@ fn serve_batch(
     pending: &PendingFutures,
 ) -> bool {
     let (snapshot, mut responses) = (server.snapshot.load(), Vec::with_capacity(BATCH_REQUESTS));
-    let mut has_more = true;
+    let (mut tally, mut has_more) = (Tally::start(), true);
     for _ in 0..BATCH_REQUESTS {
         let (request, client) = match socket.get_ref().recv_from(buffer) {
             Ok((length, client)) => (&buffer[..length], client),
@@ -187,7 +192,10 @@ fn serve_batch(
         };
         match answer(request, &snapshot, Transport::Udp) {
             Outcome::Drop => {}
-            Outcome::Send(response) => responses.push((response, client)),
+            Outcome::Send(response) => {
+                tally.add(request, &response);
+                responses.push((response, client));
+            }
             outcome if pending.len() < PENDING_MAX => {
                 let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
                 pending.push(Box::pin(async move {
@@ -198,10 +206,14 @@ fn serve_batch(
                     }
                 }));
             }
-            _ => tracing::debug!(limit = PENDING_MAX, "too many pending DNS queries; dropping one"),
+            _ => {
+                ForwardEvent::Rejected.count();
+                tracing::debug!(limit = PENDING_MAX, "too many pending DNS queries; dropping one");
+            }
         }
     }
     send_udp_responses(socket.get_ref(), &responses);
+    tally.finish(Transport::Udp);
     has_more
 }
 

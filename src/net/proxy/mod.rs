@@ -11,6 +11,7 @@ pub mod conntrack;
 pub mod health;
 pub mod kernel;
 pub mod layout;
+pub(crate) mod metrics;
 pub mod plan;
 pub mod table;
 mod topology;

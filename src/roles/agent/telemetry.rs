@@ -9,6 +9,7 @@ use crate::client::node::SharedNodeStreams;
 use crate::logging::{self, NodeLogs};
 use crate::monitoring::{self, Monitoring};
 use crate::reconcile::Informer;
+use crate::roles::scrape_targets;
 use crate::roles::settings::{CONFIG_MAP, TelemetrySettings};
 use crate::stdx::tasks::Tasks;
 
@@ -74,6 +75,8 @@ impl Telemetry {
             let (group, trusted) = (parent.child(), wanted.trusted_namespaces);
             let started = Monitoring::start(self.monitoring.clone(), trusted.clone(), &group);
             let name = &self.monitoring.node_name;
+            started.add_targets(vec![scrape_targets::machine_target(name)], &group);
+            started.add_targets(scrape_targets::node_targets(name, &self.kubelet), &group);
             started.discover_pods(self.pods.clone(), &group);
             services.insert(monitoring::api::NODE_SERVICE, started.node_service());
             running.monitoring = Some((group, trusted));

@@ -20,7 +20,7 @@ use crate::backup;
 use crate::client::{SharedClient, User};
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::membership::endpoints::{join, members, version};
-use crate::membership::{alarms, encryption, endpoints};
+use crate::membership::{encryption, endpoints};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
@@ -79,7 +79,7 @@ pub(super) fn build_api(
         endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
         nodes: Some(master.nodes.clone()),
         checks: vec![Arc::new(StoreReadinessCheck(store.clone()))],
-        metrics: vec![Arc::new(alarms::AlarmMetrics(store.clone()))],
+        metrics: crate::roles::scrape_targets::control_plane_metrics(store),
         clock: clock.clone(),
         tasks: tasks.clone(),
     });

@@ -28,6 +28,7 @@ use crate::monitoring::{self, Monitoring};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Informers;
 use crate::roles::node::Started;
+use crate::roles::scrape_targets;
 use crate::roles::settings::TelemetrySettings;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -103,6 +104,8 @@ impl Telemetry {
         let monitoring = settings.has_monitoring.then(start);
         if let Some(monitoring) = &monitoring {
             node_services.insert(monitoring::api::NODE_SERVICE, monitoring.node_service());
+            monitoring.add_targets(vec![scrape_targets::machine_target(&name)], tasks);
+            monitoring.add_targets(scrape_targets::master_targets(&name, api), tasks);
         }
         let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
         let fan_out = FanOut::new(Arc::new(directory));
@@ -150,6 +153,7 @@ impl Telemetry {
     pub(super) fn add_node(&self, name: &str, node: &Started, tasks: &Tasks) {
         self.node_services.set_kubelet(node.streams.clone());
         if let Some(monitoring) = &self.monitoring {
+            monitoring.add_targets(scrape_targets::node_targets(name, &node.streams), tasks);
             monitoring.discover_pods(node.pods.clone(), tasks);
         }
     }
@@ -177,6 +181,7 @@ impl Telemetry {
                 querier: &self.querier,
                 client_for: &|user: &str| (deps.clients)(user, deps.term),
             };
+            monitoring.add_targets(vec![scrape_targets::leader_target(&self.informers)], tasks);
             monitoring.start_leader(&context, tasks);
         }
         if self.settings.has_logging {

@@ -163,6 +163,7 @@ impl PressureMonitor {
             }
         };
         let message = plan::eviction_message(&shortage, victim);
+        super::stats::operations::record_eviction(signal.name());
         tokio::select! {
             () = evict_pod(&host, &victim.pod, message, grace, true) => {}
             () = self.wait_for_hard_shortage(), if shortage.threshold.grace_period.is_some() => {

@@ -143,7 +143,10 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["metrics", "cadvisor"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
         }
-        ["metrics"] => Ok(text_response(METRICS_CONTENT_TYPE, node_metrics(host).await)),
+        ["metrics", "node"] => {
+            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::node_exporter().await))
+        }
+        ["metrics"] => job_metrics(host, query.get("job").unwrap_or("")).await,
         ["metrics", "probes"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host)))
         }
@@ -151,12 +154,11 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
     }
 }
 
-async fn node_metrics(host: &SharedHost) -> String {
-    let mut text = stats::volumes::render_volume_metrics(host).await
-        + &stats::metrics::running_pod_metrics(host)
-        + &kubelet::process_metrics(host);
-    host.stats.other_metrics.lock().iter().for_each(|write| write(&mut text));
-    text
+async fn job_metrics(host: &SharedHost, job: &str) -> Result<Response<NodeBody>> {
+    let text = kubelet::job_metrics(host, job).await.ok_or_else(|| {
+        Status::failure(404, "NotFound", format!("a node has no metrics of the job {job:?}"))
+    })?;
+    Ok(text_response(METRICS_CONTENT_TYPE, text))
 }
 
 /// The content type of the Prometheus text format.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::runtime::engine::Usage;
 
 /// The cgroup mount point.
-const ROOT: &str = "/sys/fs/cgroup";
+pub(super) const ROOT: &str = "/sys/fs/cgroup";
 /// cgroup v2 reports CPU time in microseconds.
 const NANOS_PER_MICRO: u64 = 1000;
 
@@ -111,12 +111,12 @@ impl Cgroups {
     }
 }
 
-fn read_number(path: &Path) -> Option<u64> {
+pub(super) fn read_number(path: &Path) -> Option<u64> {
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 /// Parses a file of "name value" lines.
-fn read_key_values(path: &Path) -> Option<HashMap<String, u64>> {
+pub(super) fn read_key_values(path: &Path) -> Option<HashMap<String, u64>> {
     let text = std::fs::read_to_string(path).ok()?;
     let line = |line: &str| {
         let (name, value) = line.split_once(' ')?;

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
+use super::{KUBELET_JOB, metrics, operations, volumes};
+use crate::client::request_metrics;
 use crate::reconcile::Object;
 use crate::runtime::worker::probes::{Outcome, ProbeKind, ProbeTarget};
-use crate::runtime::{Host, stats};
-use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::runtime::{Host, Node, SharedHost};
+use crate::stdx::metrics::{ScrapeTimeFamily, process};
 
-/// Clock ticks per second in `/proc`.
-const TICKS_PER_SECOND: f64 = 100.0;
+/// A Prometheus job, and the function that appends its metrics.
+pub(super) type JobMetrics = (&'static str, Box<dyn Fn(&mut String) + Send + Sync>);
 
 /// The labels of a probe counter: container, probe kind and result.
 type Series = (String, ProbeKind, &'static str);
@@ -68,7 +70,37 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
     out
 }
 
-/// The part of `/metrics` that describes the kubelet and its process.
+impl Node {
+    /// Adds the metrics of another Prometheus job to the kubelet's `/metrics`.
+    pub(crate) fn add_job_metrics(
+        &self,
+        job: &'static str,
+        write: impl Fn(&mut String) + Send + Sync + 'static,
+    ) {
+        self.host.stats.other_metrics.lock().push((job, Box::new(write)));
+    }
+}
+
+/// Renders `/metrics` for one Prometheus job, or for all with "". Returns `None` for an unknown job.
+pub(in crate::runtime) async fn job_metrics(host: &SharedHost, job: &str) -> Option<String> {
+    let is_selected = |name: &str| job.is_empty() || job == name;
+    let (mut out, mut is_known) = (String::new(), is_selected(KUBELET_JOB));
+    if is_known {
+        out = volumes::render_volume_metrics(host).await
+            + &metrics::running_pod_metrics(host)
+            + &process_metrics(host);
+        operations::write(&mut out);
+        request_metrics::OVER_HTTPS.write(&mut out);
+    }
+    for (_, write) in host.stats.other_metrics.lock().iter().filter(|(name, _)| is_selected(name)) {
+        write(&mut out);
+        is_known = true;
+    }
+    process::write(&mut out);
+    is_known.then_some(out)
+}
+
+/// The part of `/metrics` that describes the kubelet and its tasks.
 pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     let mut out = String::new();
     let mut single = |name: &str, help: &str, labels: &[(&'static str, &str)], value: f64| {
@@ -88,38 +120,5 @@ pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     single("kubelet_running_containers", help, &labels, running.count() as f64);
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
     single("clusterd_tasks", "Number of live async tasks in the process.", &[], tasks as f64);
-    for (name, help, value) in read_process_metrics() {
-        if let Some(value) = value {
-            single(name, help, &[], value);
-        }
-    }
     out
-}
-
-/// Prometheus' standard process metrics: name, help, value.
-fn read_process_metrics() -> [(&'static str, &'static str, Option<f64>); 6] {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
-    // Fields of `/proc/PID/stat` are numbered as in proc(5). Field 2 is the command, which may contain
-    // spaces.
-    let field = |number: usize| -> Option<f64> {
-        stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
-    };
-    let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS_PER_SECOND);
-    let start =
-        field(22).map(|ticks| stats::machine::boot_seconds() as f64 + ticks / TICKS_PER_SECOND);
-    let resident = status.lines().find_map(|line| {
-        let kib: f64 = line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok()?;
-        Some(kib * 1024.0)
-    });
-    let open = std::fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    [
-        ("process_cpu_seconds_total", "User and system CPU time in seconds.", cpu),
-        ("process_start_time_seconds", "Start time in seconds since the Unix epoch.", start),
-        ("process_resident_memory_bytes", "Resident memory in bytes.", resident),
-        ("process_threads", "Number of threads.", field(20)),
-        ("process_open_fds", "Number of open file descriptors.", open),
-        ("process_max_fds", "Limit of open file descriptors.", limit.map(|limit| limit as f64)),
-    ]
 }

@@ -23,6 +23,21 @@ pub struct Interface {
     pub sent: [u64; 4],
 }
 
+impl Interface {
+    /// Whether this is the host's end of a pod's or a Docker container's interface.
+    pub(super) fn leads_to_container(&self) -> bool {
+        self.name.starts_with("cld") || self.name.starts_with("veth")
+    }
+}
+
+/// A line of `/proc/diskstats`.
+pub(super) struct BlockDevice {
+    /// The major and minor number, such as "8:0".
+    pub(super) number: String,
+    pub(super) name: String,
+    pub(super) counters: Vec<u64>,
+}
+
 /// The capacity and usage of a filesystem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
@@ -38,7 +53,7 @@ pub struct Disk {
     pub inodes_free: u64,
 }
 
-fn read_file_or_empty(path: &str) -> String {
+pub(super) fn read_file_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
@@ -92,9 +107,17 @@ pub(crate) fn tasks_max() -> u64 {
 
 /// Returns the boot time in seconds since the Unix epoch.
 pub fn boot_seconds() -> i64 {
-    let stat = read_file_or_empty("/proc/stat");
-    let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
-    line.and_then(|text| text.parse().ok()).unwrap_or(0)
+    crate::stdx::metrics::process::boot_seconds()
+}
+
+pub(super) fn block_devices() -> Vec<BlockDevice> {
+    let parse = |line: &str| {
+        let mut words = line.split_whitespace();
+        let (major, minor, name) = (words.next()?, words.next()?, words.next()?.to_owned());
+        let counters = words.map_while(|word| word.parse().ok()).collect();
+        Some(BlockDevice { number: format!("{major}:{minor}"), name, counters })
+    };
+    read_file_or_empty("/proc/diskstats").lines().filter_map(parse).collect()
 }
 
 /// Returns the interfaces in a process's network namespace, except loopback.

@@ -2,7 +2,8 @@
 //!
 //! The names are the kubelet's and cAdvisor's, so that existing dashboards and alerts work.
 
-use super::machine::Interface;
+use tokio::task::JoinError;
+
 use super::sample::{ContainerStats, Sample};
 use super::{group_by_pod, total_usage};
 use crate::reconcile::Object;
@@ -10,14 +11,14 @@ use crate::runtime::{Host, SharedHost};
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// Nanoseconds per second.
-const NANOS_PER_SECOND: f64 = 1e9;
+pub(super) const NANOS_PER_SECOND: f64 = 1e9;
 
-fn container_labels(one: &ContainerStats) -> [(&'static str, &str); 3] {
+pub(super) fn container_labels(one: &ContainerStats) -> [(&'static str, &str); 3] {
     let [namespace, pod] = pod_labels(one);
     [("container", &one.container), namespace, pod]
 }
 
-fn pod_labels(one: &ContainerStats) -> [(&'static str, &str); 2] {
+pub(super) fn pod_labels(one: &ContainerStats) -> [(&'static str, &str); 2] {
     [("namespace", one.pod.namespace()), ("pod", one.pod.name())]
 }
 
@@ -73,80 +74,25 @@ fn write_pod_metrics(out: &mut String, sample: &Sample) {
     memory.write_with_timestamp(out, sample.at.as_millisecond());
 }
 
-/// A cAdvisor container metric: name, help and value.
-type ContainerMetric = (&'static str, &'static str, fn(&ContainerStats) -> f64);
-
-const CONTAINER_METRICS: [ContainerMetric; 7] = [
-    ("container_cpu_usage_seconds_total", "Cumulative cpu time consumed", |one| {
-        one.usage.cpu_nanos as f64 / NANOS_PER_SECOND
-    }),
-    ("container_memory_usage_bytes", "Current memory usage in bytes", |one| {
-        one.usage.memory as f64
-    }),
-    ("container_memory_working_set_bytes", "Current working set in bytes", |one| {
-        one.usage.working_set as f64
-    }),
-    ("container_memory_rss", "Size of RSS in bytes", |one| one.usage.rss as f64),
-    ("container_processes", "Number of processes in the container", |one| one.usage.pids as f64),
-    ("container_spec_memory_limit_bytes", "Memory limit, 0 for none", |one| {
-        one.memory_limit.unwrap_or(0) as f64
-    }),
-    ("container_start_time_seconds", "Start time since unix epoch", |one| {
-        one.started.as_nanosecond() as f64 / NANOS_PER_SECOND
-    }),
-];
-
-/// A cAdvisor network metric: name suffix, help and value.
-type NetworkMetric = (&'static str, &'static str, fn(&Interface) -> u64);
-
-const NETWORK_METRICS: [NetworkMetric; 8] = [
-    ("receive_bytes_total", "bytes received", |one| one.received[0]),
-    ("receive_packets_total", "packets received", |one| one.received[1]),
-    ("receive_errors_total", "errors while receiving", |one| one.received[2]),
-    ("receive_packets_dropped_total", "packets dropped while receiving", |one| one.received[3]),
-    ("transmit_bytes_total", "bytes transmitted", |one| one.sent[0]),
-    ("transmit_packets_total", "packets transmitted", |one| one.sent[1]),
-    ("transmit_errors_total", "errors while transmitting", |one| one.sent[2]),
-    ("transmit_packets_dropped_total", "packets dropped while transmitting", |one| one.sent[3]),
-];
-
 /// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
-    let (mut out, at) = (String::new(), sample.at.as_millisecond());
-    for (name, help, value) in CONTAINER_METRICS {
-        let mut family = ScrapeTimeFamily::new(name, help);
-        for one in &sample.containers {
-            let [container, namespace, pod] = container_labels(one);
-            let id = format!("/{}", one.id);
-            let labels =
-                [container, namespace, pod, ("id", &id), ("image", &one.image), ("name", &one.id)];
-            family.add_sample(&labels, value(one));
-        }
-        family.write_with_timestamp(&mut out, at);
+    let (cgroups, machine) = (host.stats.detail_cgroups(), host.machine.clone());
+    render_on_blocking_thread(move || super::cadvisor::render(&sample, &cgroups, &machine)).await
+}
+
+/// Renders `/metrics/node`.
+pub(in crate::runtime) async fn node_exporter() -> String {
+    render_on_blocking_thread(super::node_exporter::render).await
+}
+
+async fn render_on_blocking_thread(render: impl FnOnce() -> String + Send + 'static) -> String {
+    match tokio::task::spawn_blocking(render).await.map_err(JoinError::try_into_panic) {
+        Ok(text) => text,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => String::new(),
     }
-    let pods = group_by_pod(&sample.containers);
-    for (name, help, value) in NETWORK_METRICS {
-        let mut family = ScrapeTimeFamily::new(
-            format!("container_network_{name}"),
-            format!("Cumulative count of {help}"),
-        );
-        for all in pods.values() {
-            let [namespace, pod] = pod_labels(all[0]);
-            for interface in &all[0].interfaces {
-                let labels = [("interface", interface.name.as_str()), namespace, pod];
-                family.add_sample(&labels, value(interface) as f64);
-            }
-        }
-        family.write_with_timestamp(&mut out, at);
-    }
-    ScrapeTimeFamily::new("machine_cpu_cores", "Number of logical CPU cores.")
-        .with_sample(&[], host.machine.cpus as f64)
-        .write_with_timestamp(&mut out, at);
-    ScrapeTimeFamily::new("machine_memory_bytes", "Amount of memory installed on the machine.")
-        .with_sample(&[], host.machine.memory as f64)
-        .write_with_timestamp(&mut out, at);
-    out
 }
 
 /// The part of `/metrics` that counts pods.

@@ -4,10 +4,14 @@
 //! and [`metrics`] renders them for Prometheus. Usage is measured on request, so a node that is not
 //! scraped does no work.
 
+mod cadvisor;
 pub mod cgroup;
+mod cgroup_details;
 pub(super) mod kubelet;
 pub mod machine;
 pub mod metrics;
+pub(crate) mod node_exporter;
+pub(super) mod operations;
 pub mod sample;
 pub(crate) mod volumes;
 
@@ -21,6 +25,9 @@ use crate::object::time;
 use crate::reconcile::Object;
 use machine::{Disk, Interface};
 use sample::{ContainerStats, SampleWithCpuRates};
+
+/// The Prometheus job of the kubelet's own metrics.
+pub(crate) const KUBELET_JOB: &str = "kubelet";
 
 /// Groups containers by pod uid.
 fn group_by_pod(containers: &[ContainerStats]) -> BTreeMap<&str, Vec<&ContainerStats>> {

@@ -1,9 +1,9 @@
 //! Samples the resource usage of containers and the machine on request, and computes CPU rates.
 //!
-//! A rate needs two samples. The previous request's sample is the baseline if it is recent enough;
+//! A rate needs two samples. An earlier request's sample is the baseline if it is recent enough;
 //! otherwise the request takes a baseline and waits briefly for a second sample.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use super::cgroup::Cgroups;
+use super::cgroup_details::DetailCgroups;
+use super::kubelet::JobMetrics;
 use super::machine::{self, Interface};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{State, Usage};
@@ -21,6 +23,10 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 const CONCURRENT_MEASUREMENTS_MAX: usize = 8;
 /// Minimum time between the two samples from which a CPU usage rate is computed.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
+/// The window that frequent requests get. A shorter one would make the rates that autoscalers read noisy.
+const WINDOW_PREFERRED: Duration = Duration::from_secs(10);
+/// Minimum time between two samples that are kept as baselines.
+const BASELINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum age of an earlier sample that is used as the baseline for CPU usage rates.
 const WINDOW_MAX: Duration = Duration::from_secs(60);
 
@@ -77,10 +83,17 @@ pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: super::kubelet::ProbeCounts,
     /// Each appends the metrics of another component of the node to `/metrics`.
-    pub(crate) other_metrics: parking_lot::Mutex<Vec<Box<dyn Fn(&mut String) + Send + Sync>>>,
+    pub(super) other_metrics: parking_lot::Mutex<Vec<JobMetrics>>,
     processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
-    /// The last sample. It is locked while sampling, so that concurrent requests share one result.
-    last: tokio::sync::Mutex<Option<Arc<SampleWithCpuRates>>>,
+    /// It is locked while sampling, so that concurrent requests share one result.
+    history: tokio::sync::Mutex<SampleHistory>,
+}
+
+#[derive(Default)]
+struct SampleHistory {
+    last: Option<Arc<SampleWithCpuRates>>,
+    /// The samples that CPU rates may be computed from, oldest first.
+    baselines: VecDeque<Sample>,
 }
 
 /// The pid and cgroups of a container, which do not change while it runs.
@@ -88,6 +101,7 @@ pub struct Sampler {
 struct ContainerProcess {
     pid: i64,
     groups: Option<Cgroups>,
+    details: Option<DetailCgroups>,
 }
 
 /// A container that is running according to its pod's status.
@@ -174,30 +188,57 @@ impl Sampler {
         let State::Running { pid, .. } = host.engine.inspect(id).await.ok()?.state else {
             return None;
         };
-        let process = ContainerProcess { pid, groups: Cgroups::of(pid) };
+        let groups = Cgroups::of(pid);
+        let details = groups.as_ref().map(|groups| DetailCgroups::new(pid, groups));
+        let process = ContainerProcess { pid, groups, details };
         self.processes.lock().insert(id.to_owned(), process.clone());
         Some(process)
     }
 
     /// Returns a sample with CPU rates. Takes about a second if there is no recent baseline.
     pub async fn sample_with_rates(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
-        let mut last = self.last.lock().await;
-        let age =
-            |rated: &SampleWithCpuRates| host.clock.monotonic().saturating_sub(rated.sample.moment);
-        if let Some(rated) = last.as_ref().filter(|rated| age(rated) < WINDOW_MIN) {
+        let mut history = self.history.lock().await;
+        let now = host.clock.monotonic();
+        let is_fresh = |rated: &&Arc<SampleWithCpuRates>| now < rated.sample.moment + WINDOW_MIN;
+        if let Some(rated) = history.last.as_ref().filter(is_fresh) {
             return rated.clone();
         }
-        let base = match last.as_ref().filter(|rated| age(rated) <= WINDOW_MAX) {
-            Some(rated) => rated.sample.clone(),
-            None => {
-                let base = self.sample(host).await;
-                tokio::time::sleep(WINDOW_MIN).await;
-                base
-            }
-        };
-        let rated = Arc::new(compute_cpu_rates(&base, self.sample(host).await));
-        *last = Some(rated.clone());
-        rated
+        history.discard_old_baselines(now);
+        if history.baselines.is_empty() {
+            let baseline = self.sample(host).await;
+            tokio::time::sleep(WINDOW_MIN).await;
+            history.baselines.push_back(baseline);
+        }
+        let sample = self.sample(host).await;
+        history.add(sample)
+    }
+
+    /// Returns the cgroups of the containers in the last sample, by container id.
+    pub(super) fn detail_cgroups(&self) -> HashMap<String, DetailCgroups> {
+        let processes = self.processes.lock();
+        processes.iter().filter_map(|(id, it)| Some((id.clone(), it.details.clone()?))).collect()
+    }
+}
+
+impl SampleHistory {
+    /// Leaves as the first baseline the newest one that gives the preferred window, or else the oldest.
+    fn discard_old_baselines(&mut self, now: Duration) {
+        self.baselines.retain(|baseline| now <= baseline.moment + WINDOW_MAX);
+        while self.baselines.get(1).is_some_and(|next| now >= next.moment + WINDOW_PREFERRED) {
+            self.baselines.pop_front();
+        }
+    }
+
+    /// Computes the rates of a new sample. There must be a baseline.
+    fn add(&mut self, sample: Sample) -> Arc<SampleWithCpuRates> {
+        if self
+            .baselines
+            .back()
+            .is_some_and(|last| sample.moment >= last.moment + BASELINE_INTERVAL)
+        {
+            self.baselines.push_back(sample.clone());
+        }
+        self.last.insert(Arc::new(compute_cpu_rates(&self.baselines[0], sample))).clone()
     }
 }
 
@@ -267,6 +308,20 @@ mod tests {
             machine: Usage { cpu_nanos: second * 500_000_000, ..Usage::default() },
             containers: used.iter().map(container).collect(),
         }
+    }
+
+    #[test]
+    fn frequent_requests_do_not_shorten_the_window() {
+        let baselines = [sample_with_cpu_usage(0, &[])].into();
+        let mut history = SampleHistory { last: None, baselines };
+        for second in 1..100 {
+            history.discard_old_baselines(Duration::from_secs(second));
+            let window = history.add(sample_with_cpu_usage(second, &[])).window.as_secs();
+            assert!((second.min(10)..15).contains(&window), "{window} s at {second} s");
+            assert!(history.baselines.len() <= 4);
+        }
+        history.discard_old_baselines(Duration::from_secs(200));
+        assert!(history.baselines.is_empty());
     }
 
     #[test]

@@ -41,6 +41,7 @@ use self::status::Waiting;
 use super::engine::Container;
 use super::pod::config_cache;
 use super::pod::model::PodModel;
+use super::stats::operations;
 use super::volumes::Volumes;
 use super::{SharedHost, labels, pod_span};
 use crate::object::Value;
@@ -336,6 +337,8 @@ impl Worker {
         let before = self.model.clone();
         let allocated = self.resize.separate_request(&before.pod, pod.object);
         self.set_allocated_pod(allocated);
+        let age = self.host.clock.now().duration_since(self.first_seen);
+        operations::record_if_started(&before.pod, &self.model.pod, age);
         if before.pod.spec != self.model.pod.spec {
             self.register_references();
             self.retry_at.clear();

@@ -97,12 +97,12 @@ impl VolumePluginState {
 }
 
 impl Scheduler {
-    /// Binds the claims of an assumed pod, then the pod.
+    /// Binds the claims of an assumed pod, then the pod. Returns whether the pod is bound.
     pub(in crate::scheduler) async fn bind_with_volumes(
         &self,
         pod: Arc<PodInfo>,
         reservation: &Reservation,
-    ) {
+    ) -> bool {
         let bound = self.bind_claims(&pod, reservation).await;
         self.volumes.reservations.lock().remove(&pod.uid);
         let Err(error) = bound else {
@@ -120,6 +120,7 @@ impl Scheduler {
         }
         self.forget_assumed(&pod, false);
         self.requeue_rejected_by(BINDING);
+        false
     }
 
     fn is_assumed(&self, pod: &PodInfo) -> bool {

@@ -21,8 +21,10 @@ pub(super) mod space;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use rocks::RocksDbEngine;
 pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
@@ -128,6 +130,10 @@ pub(super) struct Disk {
     write_locks: [Mutex<()>; 2],
     /// The path of the data directory. `None` for a simulated disk.
     dir: Option<PathBuf>,
+    /// The durations of synced log writes, in seconds.
+    pub(super) log_syncs: Histogram,
+    /// The durations of state writes, in seconds.
+    pub(super) state_writes: Histogram,
 }
 
 impl Disk {
@@ -156,7 +162,17 @@ impl Disk {
     }
 
     fn with_engine(engine: Box<dyn Engine>, keyring: Option<Keyring>) -> Self {
-        Self { engine, keyring, write_locks: Default::default(), dir: None }
+        // etcd's buckets, from 1 ms to 8 s.
+        let [log_syncs, state_writes] =
+            [(); 2].map(|()| Histogram::new(exponential_buckets(0.001, 2.0, 14)));
+        Self {
+            engine,
+            keyring,
+            write_locks: Default::default(),
+            dir: None,
+            log_syncs,
+            state_writes,
+        }
     }
 
     /// Prevents releases that do not support `version` from opening the directory.
@@ -226,7 +242,10 @@ impl Disk {
     /// Writes a batch to the state database. It becomes durable with the next memtable flush.
     pub(super) fn write_state(&self, batch: Batch) -> Result<(), Error> {
         let _lock = self.write_locks[1].lock();
-        self.engine.write_state(batch)
+        let started = Instant::now();
+        self.engine.write_state(batch)?;
+        self.state_writes.observe(started.elapsed().as_secs_f64());
+        Ok(())
     }
 
     /// Adds a Raft log record to a write batch.
@@ -243,7 +262,12 @@ impl Disk {
     /// process, because the kernel may drop dirty pages after a failed fsync.
     pub(super) fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error> {
         let _lock = self.write_locks[0].lock();
-        self.engine.write_log(batch, sync)
+        let started = Instant::now();
+        self.engine.write_log(batch, sync)?;
+        if sync {
+            self.log_syncs.observe(started.elapsed().as_secs_f64());
+        }
+        Ok(())
     }
 
     /// Records how far the log is synced, so that recovery reports missing records as corruption.
@@ -303,6 +327,12 @@ impl Disk {
     /// Returns the memory used by memtables, caches and indexes.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.engine.memory_bytes()
+    }
+
+    /// Returns the size of the state database's files.
+    pub(super) fn state_bytes(&self) -> Option<u64> {
+        let files = std::fs::read_dir(self.dir.as_ref()?.join(STATE_DIR)).ok()?;
+        Some(files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum())
     }
 
     /// Returns the free disk space in bytes.

@@ -590,10 +590,7 @@ impl Node {
         let is_self = self.is_leader() && raft.commit_to_current_term() && caught_up;
         let now = Leadership { leader_id: self.leader(), term: raft.term, is_self };
         self.shared.sole_member.store(is_self && self.is_sole_member(), Ordering::SeqCst);
-        self.shared.leadership.send_if_modified(|current| {
-            let changed = *current != now;
-            *current = now;
-            changed
-        });
+        self.shared.counters.committed_index.store(raft.raft_log.committed, Ordering::Relaxed);
+        self.shared.set_leadership(now);
     }
 }

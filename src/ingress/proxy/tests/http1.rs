@@ -40,6 +40,10 @@ async fn requests_share_one_backend_connection_and_are_counted() {
     ] {
         assert!(metrics.contains(&format!("clusterd_ingress_{line}\n")), "{line} in {metrics}");
     }
+    let nginx =
+        metrics.lines().filter(|line| line.starts_with("nginx_ingress_controller_requests{"));
+    let ends: Vec<_> = nginx.filter_map(|line| Some(line.split_once(",status=")?.1)).collect();
+    assert_eq!(ends, [r#""200"} 2"#, r#""404"} 1"#]);
 }
 
 const CLAIMS: &str = "GET / HTTP/1.1\r\nHost: web\r\nX-Forwarded-For: 198.51.100.1, 192.0.2.7, 127.0.0.9\r\n\

@@ -26,6 +26,7 @@ use super::{
     EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output,
     OutputStream, Resources, Result, Session, Usage,
 };
+use crate::runtime::stats::operations::EngineRequest;
 use crate::stdx::backoff::Backoff;
 use activation::SocketActivation;
 
@@ -165,8 +166,10 @@ impl Engine for DockerEngine {
             .all(true)
             .filters(&label_filter(label, value))
             .build();
-        let found =
-            client.list_containers(Some(options)).await.map_err(convert::to_engine_error)?;
+        let request = EngineRequest::start("list_containers");
+        let found = request
+            .finish(client.list_containers(Some(options)).await)
+            .map_err(convert::to_engine_error)?;
         let inspect = |summary: bollard::models::ContainerSummary| async move {
             match self.inspect(summary.id.as_deref().unwrap_or("")).await {
                 Err(EngineError::NotFound(_)) => Ok(None),
@@ -210,8 +213,10 @@ impl Engine for DockerEngine {
         let body = convert::container_create_body(spec, options);
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
-        let created =
-            client.create_container(Some(options), body).await.map_err(convert::to_engine_error)?;
+        let request = EngineRequest::start("create_container");
+        let created = request
+            .finish(client.create_container(Some(options), body).await)
+            .map_err(convert::to_engine_error)?;
         for warning in created.warnings {
             tracing::debug!(container = %spec.name, %warning, "created container with warning");
         }
@@ -220,31 +225,36 @@ impl Engine for DockerEngine {
 
     async fn start(&self, id: &str) -> Result<()> {
         let options = None::<query::StartContainerOptions>;
-        self.client().await?.start_container(id, options).await.map_err(convert::to_engine_error)
+        let (client, request) = (self.client().await?, EngineRequest::start("start_container"));
+        request.finish(client.start_container(id, options).await).map_err(convert::to_engine_error)
     }
 
     async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
         let client = self.client_with_timeout(grace + STOP_MARGIN).await?;
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = query::StopContainerOptionsBuilder::default().t(seconds).build();
-        match client.stop_container(id, Some(options)).await {
+        let request = EngineRequest::start("stop_container");
+        let result = match client.stop_container(id, Some(options)).await {
             // 304: the container has already stopped.
             Err(bollard::errors::Error::DockerResponseServerError { status_code: 304, .. }) => {
                 Ok(())
             }
             other => other.map_err(convert::to_engine_error),
-        }
+        };
+        request.finish(result)
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
         let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let client = self.client().await?;
-        match client.remove_container(id, Some(options)).await.map_err(convert::to_engine_error) {
+        let request = EngineRequest::start("remove_container");
+        let removed = client.remove_container(id, Some(options)).await;
+        request.finish(match removed.map_err(convert::to_engine_error) {
             // The container is already removed, or another removal is in progress.
             Err(EngineError::NotFound(_)) => Ok(()),
             Err(EngineError::Conflict(text)) if text.contains("already in progress") => Ok(()),
             other => other,
-        }
+        })
     }
 
     async fn update(&self, id: &str, resources: &Resources) -> Result<()> {
@@ -378,8 +388,9 @@ impl Engine for DockerEngine {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::CreateImageOptionsBuilder::default().from_image(name).build();
         let credentials = credentials.map(convert::to_docker_credentials);
-        pull_progress::wait_for_pull(client.create_image(Some(options), None, credentials).boxed())
-            .await
+        let request = EngineRequest::start("pull_image");
+        let progress = client.create_image(Some(options), None, credentials).boxed();
+        request.finish(pull_progress::wait_for_pull(progress).await)
     }
 
     async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {

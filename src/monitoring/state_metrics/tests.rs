@@ -1,0 +1,85 @@
+//! Tests of the series that alerts and dashboards read, with kube-state-metrics' names and labels.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::stdx::metrics::assert_lines;
+
+fn render<T: Object>(kind: &Kind<T>, mut object: Value) -> String {
+    object["apiVersion"] = T::API_VERSION.into();
+    object["kind"] = T::KIND.into();
+    let mut out = String::new();
+    kind.write(&[Arc::new(T::from_value(object).unwrap())], &mut out);
+    out
+}
+
+#[test]
+fn a_crashing_pod_has_its_reasons_restarts_and_requests() {
+    let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "o",
+        "controller": true});
+    let status = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 4,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}});
+    let pod = json!({"metadata": {"namespace": "n", "name": "p", "uid": "u", "ownerReferences": [owner]},
+        "spec": {"nodeName": "a", "containers": [{"name": "c",
+            "resources": {"requests": {"cpu": "250m", "ephemeral-storage": "1Ki"}}}]},
+        "status": {"phase": "Running", "containerStatuses": [status],
+            "conditions": [{"type": "Ready", "status": "False"}]}});
+    let text = render(&pods::PODS, pod).replace(r#"{namespace="n",pod="p",uid="u","#, "{");
+    let lines = [
+        r#"kube_pod_status_phase{phase="Running"} 1"#,
+        r#"kube_pod_status_phase{phase="Pending"} 0"#,
+        r#"kube_pod_status_ready{condition="false"} 1"#,
+        r#"kube_pod_owner{owner_kind="ReplicaSet",owner_name="web",owner_is_controller="true"} 1"#,
+        r#"kube_pod_container_status_restarts_total{container="c"} 4"#,
+        r#"kube_pod_container_status_waiting_reason{container="c",reason="CrashLoopBackOff"} 1"#,
+        r#"kube_pod_container_status_last_terminated_reason{container="c",reason="OOMKilled"} 1"#,
+        r#"kube_pod_container_resource_requests{container="c",node="a",resource="cpu",unit="core"} 0.25"#,
+        r#"kube_pod_container_resource_requests{container="c",node="a",resource="ephemeral_storage",unit="byte"} 1024"#,
+    ];
+    assert_lines(&text, &lines);
+    assert!(!text.contains("kube_pod_status_scheduled{"), "{text}");
+}
+
+#[test]
+fn a_count_that_the_api_leaves_out_is_zero() {
+    let deployment = json!({"metadata": {"namespace": "n", "name": "d"},
+        "spec": {"replicas": 2, "selector": {}, "template": {}}, "status": {"replicas": 2}});
+    let lines = [
+        r#"kube_deployment_spec_replicas{namespace="n",deployment="d"} 2"#,
+        r#"kube_deployment_status_replicas_available{namespace="n",deployment="d"} 0"#,
+    ];
+    assert_lines(&render(&workloads::DEPLOYMENTS, deployment), &lines);
+}
+
+#[test]
+fn nodes_and_quotas_have_a_series_for_each_condition_and_resource() {
+    let node = json!({"metadata": {"name": "a"}, "status": {"allocatable": {"pods": "110"},
+        "conditions": [{"type": "Ready", "status": "Unknown"}]}});
+    let lines = [
+        r#"kube_node_status_condition{node="a",condition="Ready",status="true"} 0"#,
+        r#"kube_node_status_condition{node="a",condition="Ready",status="unknown"} 1"#,
+        r#"kube_node_status_allocatable{node="a",resource="pods",unit="integer"} 110"#,
+    ];
+    assert_lines(&render(&cluster::NODES, node), &lines);
+    let quota = json!({"metadata": {"namespace": "n", "name": "q"},
+        "status": {"hard": {"limits.cpu": "1500m"}}});
+    let line = r#"kube_resourcequota{namespace="n",resourcequota="q",resource="limits.cpu",type="hard"} 1.5"#;
+    assert_lines(&render(&cluster::QUOTAS, quota), &[line]);
+}
+
+#[test]
+fn a_failed_job_and_a_cronjobs_next_run_are_reported() {
+    let job = json!({"metadata": {"namespace": "n", "name": "j"}, "status": {"failed": 3,
+        "conditions": [{"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded"}]}});
+    let lines = [
+        r#"kube_job_failed{namespace="n",job_name="j",condition="true"} 1"#,
+        r#"kube_job_status_failed{namespace="n",job_name="j",reason="BackoffLimitExceeded"} 3"#,
+    ];
+    assert_lines(&render(&batch::JOBS, job), &lines);
+    let cron = json!({"metadata": {"namespace": "n", "name": "c"},
+        "spec": {"schedule": "0 * * * *", "jobTemplate": {}},
+        "status": {"lastScheduleTime": "1970-01-01T01:00:00Z"}});
+    let line = r#"kube_cronjob_next_schedule_time{namespace="n",cronjob="c"} 7200"#;
+    assert_lines(&render(&batch::CRON_JOBS, cron), &[line]);
+}
