@@ -110,6 +110,12 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
         "node-ip" | "cluster-cidr" | "service-cidr" | "cluster-dns" if value.contains(':') => {
             return Err(format!("invalid value {value:?}: must be IPv4, without a port"));
         }
+        // The parser's message would quote the password.
+        "remote-write-url" | "log-export-url" if has_user_info(value) => {
+            return Err(
+                "must be a URL without credentials; put them in the headers file".to_owned()
+            );
+        }
         "join" => master_url(trimmed)?,
         "tls-san" => subject_alternative_name(trimmed),
         "node-name" => trimmed.to_lowercase(),
@@ -125,6 +131,11 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
         Some(spelling) => Ok(Some(spelling)),
         None => Err(format!("invalid value {value:?}: {reason}")),
     }
+}
+
+/// Returns whether a URL, even a malformed one, has a user name or password.
+fn has_user_info(url: &str) -> bool {
+    url.split('?').next().is_some_and(|before_query| before_query.contains('@'))
 }
 
 /// Returns other spellings of a value that have the same meaning.

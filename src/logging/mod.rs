@@ -21,9 +21,10 @@ mod query;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use counters::Counts;
+use export::Exporter;
 use inbox::Inbox;
 use index::Store;
 use jiff::Timestamp;
@@ -55,6 +56,8 @@ struct Shared {
     /// The revision of the last event that this node has collected.
     event_revision: AtomicU64,
     counts: Mutex<Counts>,
+    /// The exporter ends with its tasks.
+    exporter: Mutex<Weak<Exporter>>,
     scans: api::ScanLimits,
 }
 
@@ -75,6 +78,7 @@ impl NodeLogs {
             events: Inbox::default(),
             event_revision: AtomicU64::new(0),
             counts: Mutex::default(),
+            exporter: Mutex::default(),
             scans: api::ScanLimits::default(),
         }))
     }
@@ -83,6 +87,9 @@ impl NodeLogs {
     pub(crate) fn start(&self, tasks: &Tasks) {
         let logs = self.clone();
         tasks.spawn("log collector", RESTART, move |stop| collect::run(logs.clone(), stop));
+        let Shared { store, directory, node_name, options, exporter, .. } = &*self.0;
+        let started = Exporter::start(store.clone(), directory, node_name, &options.export, tasks);
+        *exporter.lock() = started.as_ref().map(Arc::downgrade).unwrap_or_default();
     }
 
     /// Adds the kubelet's containers to the sources.
@@ -93,6 +100,9 @@ impl NodeLogs {
     }
 
     pub(crate) fn write_metrics(&self, out: &mut String) {
+        if let Some(exporter) = self.0.exporter.lock().upgrade() {
+            exporter.write_metrics(out);
+        }
         let (counts, snapshot) = (*self.0.counts.lock(), self.0.store.snapshot());
         if snapshot.is_none() && !counts.is_paused {
             return;

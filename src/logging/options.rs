@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::export::ExportOptions;
 use super::index::Limits;
 use crate::object::quantity::Quantity;
 use crate::stdx::duration;
@@ -30,6 +31,8 @@ pub struct LoggingOptions {
     #[arg(long, value_name = "SIZE", default_value = "1Mi", value_parser = parse_size)]
     #[arg(help_heading = HEADING)]
     pub(super) logging_rate_limit: u64,
+    #[command(flatten)]
+    pub(super) export: ExportOptions,
 }
 
 impl LoggingOptions {

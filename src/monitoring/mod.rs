@@ -17,13 +17,15 @@ pub(crate) mod storage;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::Pod;
 
 use self::api::{ClusterQuerier, NodeQueries};
 use self::options::{MonitoringOptions, ServerMonitoringOptions};
+use self::remote_write::RemoteWriter;
 use self::rules::{RuleContext, RuleStatus};
 use self::scrape::{LocalTarget, ScrapeConfig, Scraper};
-use self::storage::{Storage, StorageConfig};
+use self::storage::{Labels, Storage, StorageConfig};
 use crate::client::SharedClient;
 use crate::client::fan_out::NodeService;
 use crate::reconcile::{Informer, Informers};
@@ -76,6 +78,11 @@ impl Monitoring {
             max_series: options.monitoring_max_series,
         };
         let storage = Storage::start(limits, context.clock.clone(), tasks);
+        let dir = context.data_dir.join(DIRECTORY);
+        let remote_writer = RemoteWriter::start(&options.remote_write, &dir, tasks);
+        if let Some(writer) = &remote_writer {
+            storage.set_observer(writer.clone());
+        }
         let config = ScrapeConfig {
             interval: options.monitoring_scrape_interval,
             sample_limit: options.monitoring_sample_limit,
@@ -89,7 +96,28 @@ impl Monitoring {
             config: config.clone(),
         };
         let scraper = Scraper::new(scrape_context, tasks);
-        Self { context, config, storage, scraper, rules: Arc::default() }
+        let this = Self { context, config, storage, scraper, rules: Arc::default() };
+        if let Some(writer) = remote_writer {
+            this.add_job("clusterd-remote-write", move |out| writer.write_metrics(out), tasks);
+        }
+        this
+    }
+
+    /// Scrapes what `write` appends until `tasks` stop. It must not block.
+    pub(crate) fn add_job(
+        &self,
+        job: &str,
+        write: impl Fn(&mut String) + Send + Sync + 'static,
+        tasks: &Tasks,
+    ) {
+        let node = self.context.node_name.as_str();
+        let labels = Labels::from_iter([("job", job), ("instance", node), ("node", node)]);
+        let collect = move || {
+            let mut text = String::new();
+            write(&mut text);
+            std::future::ready(anyhow::Ok(text)).boxed()
+        };
+        self.scraper.add_local(LocalTarget { labels, collect: Arc::new(collect) }, tasks);
     }
 
     /// Returns the service that answers the masters' requests for this node's data.

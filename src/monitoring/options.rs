@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
 
+use super::remote_write::RemoteWriteOptions;
 use super::rules::RuleOptions;
 use super::scrape::parse_duration;
 use crate::object::quantity::Quantity;
@@ -32,6 +33,8 @@ pub(crate) struct MonitoringOptions {
     /// Number of samples above which a scrape fails
     #[arg(long, value_name = "COUNT", default_value_t = 200_000, value_parser = positive())]
     pub monitoring_sample_limit: usize,
+    #[command(flatten)]
+    pub remote_write: RemoteWriteOptions,
 }
 
 /// The monitoring flags that only servers have.
@@ -65,7 +68,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "use a duration from 1s to 4m, like 30s".to_owned())
 }
 
-fn parse_size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = Quantity::parse(text.trim()).ok().and_then(|it| u64::try_from(it.units()).ok());
     let bytes = bytes.filter(|bytes| *bytes >= SIZE_MIN);
     bytes.ok_or_else(|| "use a size of at least 1Mi, like 500Mi or 10Gi".to_owned())

@@ -1,1 +1,206 @@
-//! Log export.
+//! Exports a node's log entries with Elasticsearch's bulk API or OTLP.
+//!
+//! The log store is the buffer: the exporter reads it in order of arrival, and saves its position after
+//! each accepted request. A crash between the two sends that request's entries again.
+
+mod elasticsearch;
+mod options;
+mod otlp;
+mod position;
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::StatusCode;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use super::entry::Entry;
+use super::index::Store;
+use crate::stdx::http_sender::{
+    DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
+};
+use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::stdx::tasks::{RESTART, Tasks};
+pub(crate) use options::ExportOptions;
+use options::Protocol;
+
+/// How long new entries are collected before they are sent.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// The size of the messages that are read from the store at a time.
+const READ_BYTES: usize = 512 << 10;
+const REQUEST_ENTRIES_MAX: usize = 2000;
+
+/// The format of requests and responses.
+trait ExportProtocol: Send + Sync {
+    fn content_type(&self) -> &'static str;
+    /// Builds an uncompressed request body.
+    fn encode(&self, entries: &[Entry]) -> Vec<u8>;
+    /// Returns the final outcome, or the reason to retry.
+    fn interpret(&self, response: &Response) -> Result<Outcome, String>;
+}
+
+/// A node's log exporter.
+pub(crate) struct Exporter {
+    store: Store,
+    protocol: Box<dyn ExportProtocol>,
+    destination: Destination,
+    position_file: PathBuf,
+    counters: Arc<DeliveryCounters>,
+}
+
+impl Exporter {
+    /// Starts the export, if it is configured. `dir` is the directory of the node's logs.
+    pub(crate) fn start(
+        store: Store,
+        dir: &Path,
+        node_name: &str,
+        options: &ExportOptions,
+        tasks: &Tasks,
+    ) -> Option<Arc<Self>> {
+        let mut destination = options.destination()?;
+        let (node, labels) = (node_name.to_owned(), options.log_export_labels.clone());
+        let protocol: Box<dyn ExportProtocol> = match options.log_export_protocol? {
+            Protocol::Elasticsearch => {
+                elasticsearch::complete_url(&mut destination.url);
+                let index =
+                    options.log_export_index.as_deref().unwrap_or(elasticsearch::DEFAULT_INDEX);
+                Box::new(elasticsearch::Bulk { node, labels, index: index.to_owned() })
+            }
+            Protocol::Otlp => {
+                otlp::complete_url(&mut destination.url);
+                if options.log_export_index.is_some() {
+                    tracing::warn!(
+                        "--log-export-index has no effect with --log-export-protocol otlp"
+                    );
+                }
+                Box::new(otlp::Otlp { node, labels })
+            }
+        };
+        let (position_file, counters) = (dir.join("export.position"), Arc::default());
+        let exporter = Arc::new(Self { store, protocol, destination, position_file, counters });
+        let running = exporter.clone();
+        tasks.spawn("log export", RESTART, move |stop| running.clone().run(stop));
+        Some(exporter)
+    }
+
+    async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
+        let (destination, counters) = (self.destination.clone(), self.counters.clone());
+        let mut sender = HttpSender::new("log export", destination, counters, stop.clone());
+        let (mut arrivals, mut loss_warnings) = (self.store.subscribe(), WarningLimiter::default());
+        let mut position_warnings = WarningLimiter::default();
+        let exporter = self.clone();
+        let mut next = spawn_blocking(move || position::load(&exporter.position_file)).await?;
+        while !stop.is_cancelled() {
+            let (store, newest) = (self.store.clone(), *arrivals.borrow_and_update());
+            let batch = spawn_blocking(move || store.read_from(next, READ_BYTES)).await?;
+            if batch.skipped > 0 {
+                self.counters.dropped.fetch_add(batch.skipped, Ordering::Relaxed);
+                if loss_warnings.allows() {
+                    let entries = batch.skipped;
+                    tracing::warn!(
+                        entries,
+                        "log entries were removed before they could be exported"
+                    );
+                }
+            }
+            let entries: Arc<[Entry]> = batch.entries.into();
+            let mut sent = 0;
+            while sent < entries.len() {
+                let Some(count) = self.send_some(&mut sender, &entries, sent).await? else {
+                    return Ok(());
+                };
+                sent += count;
+                let saved = entries.get(sent).map_or(batch.next, |entry| entry.sequence);
+                let exporter = self.clone();
+                let result = spawn_blocking(move || position::save(&exporter.position_file, saved));
+                if let Err(error) = result.await?
+                    && position_warnings.allows()
+                {
+                    tracing::warn!(%error, "cannot save the log export's position; a restart repeats entries");
+                }
+            }
+            let has_more = next < batch.next && batch.next < newest;
+            next = batch.next;
+            if !has_more {
+                drop(entries);
+                stop.run_until_cancelled(arrivals.changed()).await.transpose()?;
+                stop.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends entries from index `first` on, in one request that is small enough for the receiver. Returns
+    /// their number, or `None` at shutdown.
+    async fn send_some(
+        self: &Arc<Self>,
+        sender: &mut HttpSender,
+        entries: &Arc<[Entry]>,
+        first: usize,
+    ) -> anyhow::Result<Option<usize>> {
+        let headers =
+            [("content-type", self.protocol.content_type()), ("content-encoding", "gzip")];
+        let mut count = (entries.len() - first).min(REQUEST_ENTRIES_MAX);
+        loop {
+            let (exporter, entries) = (self.clone(), entries.clone());
+            let encode = move || gzip(&exporter.protocol.encode(&entries[first..first + count]));
+            let body = spawn_blocking(encode).await??;
+            let interpret = move |response: &Response| match response.status {
+                StatusCode::PAYLOAD_TOO_LARGE if count > 1 => Ok(None),
+                StatusCode::PAYLOAD_TOO_LARGE => {
+                    Ok(Some(Outcome::Rejected { count: 1, reason: response.describe() }))
+                }
+                _ => self.protocol.interpret(response).map(Some),
+            };
+            match sender.deliver(&headers, body, interpret).await {
+                Some(Some(outcome)) => {
+                    sender.record(count as u64, &outcome);
+                    return Ok(Some(count));
+                }
+                Some(None) => count /= 2,
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Appends the metrics of the export.
+    pub(crate) fn write_metrics(&self, out: &mut String) {
+        let [accepted, rejected, dropped, is_failing] = self.counters.values();
+        for (name, help, value) in [
+            ("clusterd_log_export_entries_total", "Log entries sent", accepted + rejected),
+            (
+                "clusterd_log_export_entries_failed_total",
+                "Log entries that were rejected",
+                rejected,
+            ),
+            (
+                "clusterd_log_export_entries_dropped_total",
+                "Log entries removed before export",
+                dropped,
+            ),
+            ("clusterd_log_export_failing", "Whether the last request failed", is_failing),
+        ] {
+            let labels = [("url", self.destination.display_url())];
+            ScrapeTimeFamily::new(name, help).with_sample(&labels, value).write(out);
+        }
+    }
+}
+
+/// Returns an entry's ID at the receiver. It has the time, because a power failure can repeat a sequence
+/// number, and two clusters can have nodes of the same name.
+fn entry_id(node: &str, entry: &Entry) -> String {
+    format!("{node}:{}:{}", entry.sequence, entry.time)
+}
+
+fn gzip(body: &[u8]) -> std::io::Result<Bytes> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(body)?;
+    Ok(encoder.finish()?.into())
+}

@@ -145,7 +145,14 @@ impl Telemetry {
             mounted: features.into_iter().map(mount).collect(),
             access,
             sessions: (!flags.disable.contains(DASHBOARD)).then_some(sessions),
-            computed_apis: Vec::new(),
+            computed_apis: match self.settings.has_monitoring {
+                true => monitoring::metrics_api::apis(
+                    self.querier.for_controllers(),
+                    self.informers.client(),
+                    clock.clone(),
+                ),
+                false => Vec::new(),
+            },
         }
     }
 
@@ -162,6 +169,11 @@ impl Telemetry {
     pub(super) fn serve_without_node(&self, deps: &Dependencies, tasks: &Tasks) {
         if !self.settings.has_monitoring && !self.settings.has_logging {
             return;
+        }
+        // With a node, these metrics are part of the kubelet's.
+        if let Some(monitoring) = self.monitoring.as_ref().filter(|_| self.settings.has_logging) {
+            let logs = self.logs.clone();
+            monitoring.add_job("clusterd-logging", move |out| logs.write_metrics(out), tasks);
         }
         let (name, pki) = (member::user(deps.store.member_id()), self.pki.clone());
         deps.nodes.register(&name, self.node_services.clone());
