@@ -9,7 +9,11 @@ const TIMEOUT_MS = 120_000;
 
 export function ctl(line: string, input?: string): string {
   const executable = process.env.CLUSTERD_BIN ?? "clusterd";
-  return execFileSync(executable, ["ctl", ...line.split(" ")], { input, encoding: "utf8" }).trim();
+  return execFileSync(executable, ["ctl", ...line.split(" ")], {
+    input,
+    encoding: "utf8",
+    stdio: "pipe",
+  }).trim();
 }
 
 /** The browser can resolve no name, so it can reach only the cluster's port on loopback. */

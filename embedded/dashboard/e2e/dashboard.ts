@@ -51,11 +51,6 @@ const VIEWER = `apiVersion: v1
 kind: ServiceAccount
 metadata: {name: viewer, namespace: shop}
 ---
-apiVersion: v1
-kind: Secret
-type: kubernetes.io/service-account-token
-metadata: {name: viewer, namespace: shop, annotations: {kubernetes.io/service-account.name: viewer}}
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {name: viewer, namespace: shop}
@@ -189,12 +184,24 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 };
 
-async function useAsViewer(page: Page, usedLink: string): Promise<void> {
+/** Creates an account that may view one namespace, and requests its token with the page's session. */
+function createViewerToken(administrator: Page): Promise<string> {
+  ctl("apply -f -", VIEWER);
+  return administrator.evaluate(async () => {
+    const authorization = `Bearer ${localStorage.getItem("clusterd.token")}`;
+    const response = await fetch("/api/v1/namespaces/shop/serviceaccounts/viewer/token", {
+      method: "POST",
+      headers: { authorization, "content-type": "application/json" },
+      body: JSON.stringify({ spec: {} }),
+    });
+    return ((await response.json()) as { status: { token: string } }).status.token;
+  });
+}
+
+async function browseAsViewer(page: Page, usedLink: string, token: string): Promise<void> {
   await page.goto(usedLink);
   await seeText(page, "This link was already used");
-  ctl("apply -f -", VIEWER);
-  ctl("wait secret/viewer -n shop --for=jsonpath={.data.token}");
-  const token = atob(ctl("get secret viewer -n shop -o jsonpath={.data.token}"));
+
   await page.getByLabel("Token", { exact: true }).fill(token);
   await button(page, "Sign in").click();
   await page.waitForURL(/namespace=shop/);
@@ -238,5 +245,7 @@ void test("the dashboard", async (suite) => {
   await page.goto(link);
   for (const [name, run] of Object.entries(STEPS)) await step(name, page, run);
   const viewer = await newPage(browser, origin, faults);
-  await step("a user with a token sees one namespace", viewer, () => useAsViewer(viewer, link));
+  await step("a user with a token sees one namespace", viewer, async () =>
+    browseAsViewer(viewer, link, await createViewerToken(page)),
+  );
 });

@@ -208,7 +208,7 @@ function RuleText({ rule: { name, query, annotations, lastError } }: { rule: Rul
       <p>
         <strong>{name}</strong> <span className="muted">{annotations?.summary}</span>
       </p>
-      <Link className="mono" to={explorerPath(query)}>
+      <Link className="mono muted" to={explorerPath(query)}>
         {query}
       </Link>
       {lastError && <p className="alert-error">{lastError}</p>}

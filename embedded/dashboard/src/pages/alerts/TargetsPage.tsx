@@ -29,6 +29,7 @@ const m = defineMessages({
   state: ["State", "状态"],
   job: ["Job", "任务"],
   endpoint: ["Endpoint", "端点"],
+  builtIn: ["built-in", "内置"],
   pod: ["Pod", "Pod"],
   node: ["Node", "节点"],
   lastScrape: ["Last scrape", "上次采集"],
@@ -70,7 +71,7 @@ function Endpoint({ target: { labels, scrapeUrl, lastError } }: { target: Target
   return (
     <div className="alert-text">
       <Link className="mono" to={explorerPath(seriesName({ ...labels, __name__: "up" }))}>
-        {scrapeUrl}
+        {scrapeUrl || `${m.builtIn} ${labels.metrics_path ?? ""}`}
       </Link>
       {lastError && <p className="alert-error">{lastError}</p>}
     </div>

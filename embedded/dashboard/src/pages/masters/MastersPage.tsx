@@ -15,7 +15,7 @@ const m = defineMessages({
   allReachable: ["All reachable", "全部在线"],
   someUnreachable: [(n: number) => `${n} unreachable`, (n: number) => `${n} 个无法访问`],
   leader: ["Leader", "领导者"],
-  writable: ["Accepting writes", "可以写入"],
+  reachable: ["Reachable", "在线"],
   noLeader: ["No leader can be reached, so writes fail", "无法访问领导者，写入会失败"],
   tolerance: ["Failures tolerated", "可容忍的故障数"],
   quorum: [(n: number) => `The quorum is ${n}`, (n: number) => `法定人数为 ${n}`],
@@ -82,7 +82,7 @@ function QuorumTiles({ membership }: { membership: Membership }) {
         label={m.leader}
         value={leader?.name ?? "–"}
         tone={leader ? "ok" : "error"}
-        note={leader ? m.writable : m.noLeader}
+        note={leader ? m.reachable : m.noLeader}
       />
       <Tile label={m.tolerance} value={leader ? spare : "–"} {...(leader ? tolerance : unknown)} />
     </div>

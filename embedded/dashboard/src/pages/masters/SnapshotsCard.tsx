@@ -23,10 +23,7 @@ const m = defineMessages({
   save: ["Save a snapshot", "保存快照"],
   saved: [(name: string) => `Saved ${name}`, (name: string) => `已保存 ${name}`],
   location: ["Location", "位置"],
-  onMaster: [
-    (name: string) => `on ${name}; other masters have their own directories`,
-    (name: string) => `位于 ${name}；其他主节点使用各自的目录`,
-  ],
+  onMaster: [(name: string) => `on ${name}`, (name: string) => `位于 ${name}`],
   schedule: ["Schedule", "计划"],
   retention: [(n: number) => `keeps the newest ${n}`, (n: number) => `保留最新的 ${n} 个`],
   noSchedule: [

@@ -12,7 +12,7 @@ import { CauseList } from "../problems/CauseList";
 import { type Problem, eventTime, newestFirst } from "../problems/model";
 import { replicaCounts } from "../problems/objectProblems";
 import { Tile } from "../shared/Tile";
-import { hasCondition, isFinished, refKey, refOf } from "../shared/pods";
+import { groupBy, hasCondition, isFinished, refKey, refOf } from "../shared/pods";
 import { getAlerts } from "../shared/prometheus";
 import { TimeRangePicker } from "../shared/timeRange";
 import { UsageCard } from "../usage/UsageCharts";
@@ -217,13 +217,19 @@ function WarningItem({ event }: { event: Event }) {
   );
 }
 
+/** Returns the newest event of each object and reason, newest first. */
+function withoutRepeats(events: Event[]): Event[] {
+  const keyOf = ({ involvedObject: { uid, name }, reason }: Event) => `${uid} ${name} ${reason}`;
+  return [...groupBy(newestFirst(events), keyOf).values()].flatMap((group) => group.slice(0, 1));
+}
+
 function WarningsCard({ warnings }: { warnings: Overview["warnings"] }) {
   const list = (events: Event[]) =>
     events.length === 0 ? (
       <Empty title={m.noWarnings} icon={CircleCheck} />
     ) : (
       <ul className="overview-list">
-        {newestFirst(events)
+        {withoutRepeats(events)
           .slice(0, WARNINGS_SHOWN)
           .map((event) => (
             <WarningItem key={event.metadata.uid} event={event} />

@@ -17,6 +17,13 @@ const m = defineMessages({
 
 const COLOR_COUNT = 8;
 const DAY_SECONDS = 86_400;
+/** The distances that time labels may have, in seconds. */
+const TIME_STEPS = [
+  [1, 5, 15, 30],
+  [1, 2, 5, 10, 15, 30].map((minutes) => minutes * 60),
+  [1, 2, 3, 6, 12].map((hours) => hours * 3600),
+  [1, 2, 7, 14, 60, 365, 3650].map((days) => days * DAY_SECONDS),
+].flat();
 const POWERS_OF_TWO = Array.from({ length: 60 }, (_, power) => 2 ** power);
 const WHOLE_STEPS = Array.from({ length: 15 }, (_, power) =>
   [1, 2, 5].map((n) => n * 10 ** power),
@@ -85,7 +92,14 @@ function axes(unit: Unit): uPlot.Axis[] {
   const width = (labels: string[] | null) =>
     14 + 6.5 * Math.max(4, ...(labels ?? []).map(({ length }) => length));
   return [
-    { ...common, size: 24, space: 80, grid: { show: false }, values: timeLabels },
+    {
+      ...common,
+      size: 24,
+      space: 60,
+      incrs: TIME_STEPS,
+      grid: { show: false },
+      values: timeLabels,
+    },
     {
       ...common,
       ...(steps && { incrs: steps }),
@@ -159,7 +173,7 @@ export function Chart({ label, data, unit, height, bars = false, tallLegend }: C
         drag: { x: true, y: false, setScale: false },
         ...(bars && { points: { show: false }, dataIdx: barAt }),
       },
-      scales: { x: { range: [first, last] }, y: { range: valueRange } },
+      scales: { x: { range: [first, last] }, y: { range: unit === "ratio" ? [0, 1] : valueRange } },
       axes: axes(unit),
       series: [{}, ...seriesOptions(data, hidden, bars)],
       hooks: {
