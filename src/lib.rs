@@ -101,6 +101,16 @@
 //! - **NetworkPolicy**: `controllers::network_policy` resolves peer selectors into EndpointSlices.
 //!   `net::policy` enforces the policies of the node's own pods.
 //!
+//! # Monitoring, logs and the dashboard
+//!
+//! - **Each node** keeps its own samples (`monitoring::storage`) and logs (`logging::index`), outside Raft.
+//! - **Any master** serves them through `client::service`, which provides the caller's namespaces, and
+//!   reaches the nodes through `client::fan_out`. The `telemetry` modules of `roles` wire them.
+//! - **The leader** evaluates rules, and produces the series about API objects.
+//! - **Autoscaling**: `controllers::autoscaler` reads only the metrics APIs. `monitoring::metrics_api` serves
+//!   the custom and external ones from scraped series, unless an adapter's APIService exists.
+//! - **Export**: `monitoring::remote_write` and `logging::export` send from each node.
+//!
 //! # Where to add things
 //!
 //! - **A kind**: a strategy in `api/resources/<group>/` (often only data, see
