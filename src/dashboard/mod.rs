@@ -24,6 +24,9 @@ use crate::object::{Value, meta, time};
 use crate::stdx::aead::Secret;
 use crate::stdx::clock::SharedClock;
 
+/// The key in a user's `extra` that identifies the credential.
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+
 /// Serves `/ui/` and resolves its session tokens.
 pub(crate) struct Dashboard {
     grants: GrantStore,
@@ -95,13 +98,22 @@ fn session_token(request: &ServiceRequest) -> Option<&str> {
 /// Returns a session for the sender of a request. A session cannot start another one, which would extend
 /// it.
 fn session_for(request: &ServiceRequest) -> Result<Session> {
-    let credential = request.credential.clone();
+    let mut credential = request.credential.clone();
     if credential.bearer.is_none() && credential.certificates.is_empty() {
         return Err(Status::unauthorized());
     }
     if session_token(request).is_some() {
         let message = "a dashboard session cannot create login links or other sessions";
         return Err(Status::failure(403, "Forbidden", message));
+    }
+    // Keep only the credential that was accepted, so that the other one cannot outlast it.
+    let mut credential_ids = request.caller.user.extra.get(CREDENTIAL_ID).into_iter().flatten();
+    let used_certificate = credential_ids.any(|id| id.starts_with("X509SHA256="))
+        || request.headers.contains_key("impersonate-user");
+    if used_certificate && !credential.certificates.is_empty() {
+        credential.bearer = None;
+    } else if credential.bearer.is_some() {
+        credential.certificates.clear();
     }
     Ok(Session { user: (*request.caller.user).clone(), credential })
 }
@@ -121,4 +133,43 @@ fn check_same_origin(headers: &HeaderMap) -> Result<()> {
         return Ok(());
     }
     Err(Status::failure(403, "Forbidden", "requests from other origins are not allowed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::User;
+    use crate::client::service::{AccessReview, Caller, Namespaces, Parameters, Permission};
+    use crate::client::session::Credential;
+
+    struct AllowAll;
+
+    impl AccessReview for AllowAll {
+        fn namespaces(&self, _user: &User, _permission: Permission) -> Namespaces {
+            Namespaces::All
+        }
+    }
+
+    #[test]
+    fn a_session_depends_only_on_the_accepted_credential() {
+        for (id, keeps_certificate) in [("X509SHA256=ab", true), ("JTI=cd", false)] {
+            let extra = [(CREDENTIAL_ID.to_owned(), vec![id.to_owned()])].into();
+            let user = Arc::new(User { extra, ..User::default() });
+            let request = ServiceRequest {
+                method: http::Method::POST,
+                path: "/auth/links".to_owned(),
+                parameters: Parameters::default(),
+                headers: HeaderMap::new(),
+                credential: Credential {
+                    certificates: vec![vec![1]],
+                    bearer: Some("t".to_owned()),
+                },
+                body: bytes::Bytes::new(),
+                caller: Caller { user, access: Arc::new(AllowAll) },
+            };
+            let kept = session_for(&request).unwrap().credential;
+            assert_eq!(!kept.certificates.is_empty(), keeps_certificate, "{id}");
+            assert_eq!(kept.bearer.is_none(), keeps_certificate, "{id}");
+        }
+    }
 }

@@ -127,12 +127,15 @@ fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
         master.space.run(move || post(&access, path, &body))
     };
     create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "dev"}}));
-    create(
-        "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings",
-        json!({"metadata": {"name": "dev"},
-            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"},
-            "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "dev"}]}),
-    );
+    let bind = |role: &str| {
+        create(
+            "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings",
+            json!({"metadata": {"name": role},
+                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+                "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "dev"}]}),
+        );
+    };
+    bind("view");
     let issued =
         create("/api/v1/namespaces/default/serviceaccounts/dev/token", json!({"spec": {}}));
     let original = issued["status"]["token"].as_str().unwrap();
@@ -142,6 +145,20 @@ fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
     let pods = "/api/v1/namespaces/default/pods";
     eventually("the binding takes effect", || (status(pods) == 200).then_some(()));
     assert_eq!((status("/api/v1/pods"), status(SECRETS)), (403, 403));
+
+    // The role `edit` may impersonate the namespace's service accounts.
+    bind("edit");
+    let bearer = format!("Authorization: Bearer {original}");
+    let as_other = "Impersonate-User: system:serviceaccount:default:other";
+    let options = ["--request", "POST", "--header", &bearer, "--header", as_other];
+    let sign_in = || Some(curl(master, "/ui/auth/session", &options)).filter(|it| it.code == 200);
+    let other = eventually("dev may impersonate", sign_in).token();
+    assert_eq!(send(master, "GET", "/api", &other).code, 200);
+    master.must("ctl delete rolebinding edit");
+    eventually("the impersonation ends", || {
+        (send(master, "GET", "/api", &other).code == 401).then_some(())
+    });
+
     master.must("ctl delete serviceaccount dev");
     eventually("the session ends", || (status(pods) == 401).then_some(()));
 }

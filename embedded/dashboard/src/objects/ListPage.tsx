@@ -9,7 +9,7 @@ import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
 import { Link, useNamespace, useParam } from "@/router";
 import { Async, Badge, Checkbox, Empty, Page, SearchInput, Table, Toolbar } from "@/ui";
-import { cellText, rowStatus, tableColumns } from "./cells";
+import { cellText, isUnhealthy, rowStatus, tableColumns } from "./cells";
 import { EventsPage } from "./Events";
 import { common, kindTitle } from "./names";
 
@@ -36,8 +36,6 @@ function matchesFilter(row: TableRow, words: string[]): boolean {
     return texts.some((text) => text.toLowerCase().includes(word.toLowerCase()));
   });
 }
-
-const isUnhealthy = (row: TableRow) => ["warn", "error"].includes(rowStatus(row)?.tone ?? "");
 
 export function ListPage({ resource }: { resource: ServedResource }) {
   return isOneOf(resource, EVENTS) ? <EventsPage /> : <ObjectList resource={resource} />;

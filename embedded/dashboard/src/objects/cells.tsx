@@ -35,15 +35,28 @@ function isIncomplete(text: string): boolean {
   return Number(have) < Number(want);
 }
 
-/** Summarizes a row by its Status, Phase or Ready column. */
+/** Summarizes a row by its Status or Phase column, or else by its counts of pods. */
 export function rowStatus(row: TableRow): { text: string; tone: Tone } | undefined {
   const text = textOf(row, "Status") || textOf(row, "Phase");
   const ready = textOf(row, "Ready");
   if (text)
     return { text, tone: text === "Running" && isIncomplete(ready) ? "warn" : statusTone(text) };
-  if (!ready.includes("/")) return undefined;
-  return { text: `${columnTitle("Ready")} ${ready}`, tone: isIncomplete(ready) ? "warn" : "ok" };
+  const desired = textOf(row, "Desired") || ready.split("/")[1];
+  if (!ready || !desired) {
+    if (ready !== "True" && ready !== "False") return undefined;
+    return { text: `${columnTitle("Ready")} ${ready}`, tone: ready === "True" ? "ok" : "warn" };
+  }
+  const counts = ["Ready", "Up-to-date"].map((name) => ({
+    name,
+    have: parseInt(textOf(row, name)),
+  }));
+  const lacking = counts.find(({ have }) => have < Number(desired));
+  const { name, have } = lacking ?? { name: "Ready", have: parseInt(ready) };
+  return { text: `${columnTitle(name)} ${have}/${desired}`, tone: lacking ? "warn" : "ok" };
 }
+
+export const isUnhealthy = (row: TableRow) =>
+  ["warn", "error"].includes(rowStatus(row)?.tone ?? "");
 
 /** Returns the time of a cell that holds an age. */
 function cellTime(row: TableRow, index: number): number | undefined {
@@ -60,7 +73,7 @@ export function renderCell(row: TableRow, index: number): ReactNode {
   if (name === "Node") return <ObjectLink to={{ apiVersion: "v1", kind: "Node", name: text }} />;
   const status = rowStatus(row);
   const summarizes =
-    status?.text === text || (name === "Ready" && status?.text.endsWith(` ${text}`));
+    status?.text === text || status?.text.startsWith(`${columnTitle(name ?? "")} `);
   if (status && summarizes) return <Status tone={status.tone}>{text}</Status>;
   return <span title={text.length > WIDTH_MAX ? text : undefined}>{text}</span>;
 }

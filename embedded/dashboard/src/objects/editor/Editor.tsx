@@ -70,9 +70,16 @@ export function Editor(props: EditorProps) {
       parent: element.current ?? undefined,
       doc: latest.current.value,
       extensions: [
-        [lineNumbers(), foldGutter(), highlightActiveLine(), history(), search({ top: true })],
+        [
+          lineNumbers(),
+          foldGutter({ openText: "▾", closedText: "▸" }),
+          highlightActiveLine(),
+          history(),
+          search({ top: true }),
+        ],
         [yaml(), syntaxHighlighting(HIGHLIGHTING), linter(diagnostics)],
         keymap.of([save, ...defaultKeymap, ...historyKeymap, ...searchKeymap, indentWithTab]),
+        EditorView.lineWrapping,
         EditorState.readOnly.of(readOnly),
         EditorState.phrases.of(locale() === "en" ? {} : CHINESE_PHRASES),
         EditorView.darkTheme.of(theme.get() === "dark"),

@@ -18,7 +18,7 @@ import { formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
 import type { Tone } from "@/status";
 import { Age, Async, Badge, Card, Facts, Labels, ObjectLink, Status, Table } from "@/ui";
-import { cellText, ownColumns, renderCell, tableColumns } from "../cells";
+import { cellText, isUnhealthy, ownColumns, renderCell, tableColumns } from "../cells";
 import { columnTitle, common, kindTitle } from "../names";
 import { isOwnedBy, podSelection, podSpecOf } from "../workloads";
 import { Containers } from "./Containers";
@@ -198,6 +198,7 @@ function Related({
 }) {
   const state = useTable(resource, selection);
   const rows = state.data?.filter((row) => !owner || isOwnedBy(row, owner)) ?? [];
+  rows.sort((a, b) => Number(isUnhealthy(b)) - Number(isUnhealthy(a)));
   const title = kindTitle(resource);
   return (
     <Card flush title={title} actions={state.data && <Badge>{rows.length}</Badge>}>
