@@ -7,6 +7,7 @@ use flate2::read::GzDecoder;
 use http::{HeaderMap, Method, Response, StatusCode, header, response};
 
 use crate::client::node::{NodeBody, full_body};
+use crate::client::service::stream_body;
 use crate::object::status::{Result, Status};
 use crate::stdx::{aead, ids};
 
@@ -19,10 +20,11 @@ const STYLES: &[u8] = include_bytes!("../../embedded/dashboard/dist/app.css.gz")
 const LICENSES: &[u8] = include_bytes!("../../embedded/dashboard/dist/licenses.txt.gz");
 /// A gzip file ends with the checksum and the length of its contents.
 const GZIP_TRAILER_BYTES: usize = 8;
+const CHUNK_BYTES: u64 = 16 * 1024;
 
 /// Responds with the file at `path`, which is relative to `/ui`. Every other path gets the application,
 /// which selects the page itself.
-pub(super) async fn serve(
+pub(super) fn serve(
     method: &Method,
     path: &str,
     headers: &HeaderMap,
@@ -43,37 +45,42 @@ pub(super) async fn serve(
             .header("cross-origin-resource-policy", "same-origin")
     };
     let (head, body) = match path {
-        "/app.js" => negotiate(head("text/javascript"), SCRIPT, headers).await?,
-        "/app.css" => negotiate(head("text/css"), STYLES, headers).await?,
-        "/licenses.txt" => negotiate(head("text/plain"), LICENSES, headers).await?,
-        "/favicon.svg" => (head("image/svg+xml"), Bytes::from_static(ICON.as_bytes())),
-        _ => (head("text/html"), Bytes::from(INDEX.replace("{nonce}", &nonce))),
+        "/app.js" => negotiate(head("text/javascript"), SCRIPT, headers),
+        "/app.css" => negotiate(head("text/css"), STYLES, headers),
+        "/licenses.txt" => negotiate(head("text/plain"), LICENSES, headers),
+        "/favicon.svg" => (head("image/svg+xml"), full_body(ICON)),
+        _ => (head("text/html"), full_body(INDEX.replace("{nonce}", &nonce))),
     };
-    head.body(full_body(if method == Method::HEAD { Bytes::new() } else { body }))
-        .map_err(Status::internal)
+    head.body(if method == Method::HEAD { full_body("") } else { body }).map_err(Status::internal)
 }
 
 /// Returns a compressed file as it is, decompressed, or not at all if the client has it.
-async fn negotiate(
+fn negotiate(
     head: response::Builder,
     compressed: &'static [u8],
     headers: &HeaderMap,
-) -> Result<(response::Builder, Bytes)> {
+) -> (response::Builder, NodeBody) {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
     let etag = format!("W/\"{}\"", ids::hex(&compressed[compressed.len() - GZIP_TRAILER_BYTES..]));
     let head = head.header(header::ETAG, etag.as_str()).header(header::VARY, "accept-encoding");
     if text("if-none-match").contains(&etag) {
-        return Ok((head.status(StatusCode::NOT_MODIFIED), Bytes::new()));
+        return (head.status(StatusCode::NOT_MODIFIED), full_body(""));
     }
     if accepts_gzip(text("accept-encoding")) {
-        return Ok((head.header(header::CONTENT_ENCODING, "gzip"), Bytes::from_static(compressed)));
+        return (head.header(header::CONTENT_ENCODING, "gzip"), full_body(compressed));
     }
-    let decompress = move || {
-        let mut contents = Vec::new();
-        GzDecoder::new(compressed).read_to_end(&mut contents).map(|_| contents)
-    };
-    let contents = tokio::task::spawn_blocking(decompress).await.map_err(Status::internal)?;
-    Ok((head, contents.map_err(Status::internal)?.into()))
+    (head, decompress(compressed))
+}
+
+/// Decompresses a file in small parts as the client reads them, which bounds memory and CPU time.
+fn decompress(compressed: &'static [u8]) -> NodeBody {
+    let mut decoder = GzDecoder::new(compressed);
+    let chunks = std::iter::from_fn(move || {
+        let mut chunk = Vec::new();
+        let read = decoder.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk);
+        read.map(|length| (length > 0).then(|| Bytes::from(chunk))).transpose()
+    });
+    stream_body(futures::stream::iter(chunks))
 }
 
 fn accepts_gzip(accept_encoding: &str) -> bool {

@@ -75,7 +75,7 @@ impl HttpService for Dashboard {
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
         let Some(endpoint) = request.path.strip_prefix("/auth/") else {
-            return assets::serve(&request.method, &request.path, &request.headers).await;
+            return assets::serve(&request.method, &request.path, &request.headers);
         };
         let body = self.handle_auth(endpoint, &request).await?;
         let mut response = json_response(StatusCode::OK, body.to_string());

@@ -34,6 +34,8 @@ const DATA_KEY: &str = "record.v1";
 const PER_USER_MAX: usize = 20;
 /// The most links and sessions of all users. Superusers can always sign in.
 const TOTAL_MAX: usize = 1000;
+/// The share of one namespace's service accounts, so that its administrator cannot lock out others.
+const PER_NAMESPACE_MAX: usize = 100;
 const RECORD_BYTES_MAX: usize = 32 * 1024;
 /// How long a master uses a session without reading it again, and so the delay of a revocation.
 const CACHE_TIME: Duration = Duration::from_secs(5);
@@ -115,6 +117,28 @@ fn secret_name_and_salt(grant: Grant, token: &str) -> (String, Salt) {
     (name, std::array::from_fn(|index| hash[index]))
 }
 
+/// Refuses a further link or session of a user who keeps `own`. `others` has the user of each other one.
+fn check_shared_limits(user: &User, own: usize, others: &[String]) -> Result<()> {
+    fn account_namespace(name: &str) -> Option<&str> {
+        name.strip_prefix("system:serviceaccount:")?.split(':').next()
+    }
+    let namespace = account_namespace(&user.name);
+    let neighbors = others.iter().filter(|other| account_namespace(other) == namespace).count();
+    let is_superuser = user.groups.iter().any(|group| group == "system:masters");
+    let limit = if namespace.is_some() && own + neighbors >= PER_NAMESPACE_MAX {
+        format!("this namespace's service accounts have {PER_NAMESPACE_MAX}")
+    } else if own + others.len() >= TOTAL_MAX && !is_superuser {
+        format!("the cluster has {TOTAL_MAX}")
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "{limit} dashboard sessions already: wait until some expire, or delete Secrets with the \
+         label {LABEL} in {NAMESPACE}"
+    );
+    Err(Status::too_many_requests(message, 60))
+}
+
 impl GrantStore {
     pub(super) fn new(client: SharedClient, key: Secret, clock: SharedClock) -> Self {
         Self { client, key, clock, cache: Mutex::default(), issuing: tokio::sync::Mutex::default() }
@@ -159,7 +183,7 @@ impl GrantStore {
     async fn make_room(&self, grant: Grant, user: &User) -> Result<()> {
         let options = ListOptions { label_selector: LABEL.to_owned(), ..ListOptions::default() };
         let list = self.client.list(&secret_target(""), &options).await?;
-        let (mut own, mut others) = (Vec::new(), 0);
+        let (mut own, mut others) = (Vec::new(), Vec::new());
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item).map_err(Status::internal)?;
             let field = |map: &str, key: &str| meta::text(&secret, &["metadata", map, key]);
@@ -171,22 +195,14 @@ impl GrantStore {
             {
                 own.push((expires, meta::name(&secret).to_owned()));
             } else {
-                others += 1;
+                others.push(field("annotations", USER_ANNOTATION).to_owned());
             }
         }
         own.sort();
         for (_, name) in own.iter().rev().skip(PER_USER_MAX - 1) {
             self.delete(name).await?;
         }
-        let is_superuser = user.groups.iter().any(|group| group == "system:masters");
-        if others + own.len().min(PER_USER_MAX - 1) >= TOTAL_MAX && !is_superuser {
-            let message = format!(
-                "there are already {TOTAL_MAX} dashboard sessions: wait until some expire, or delete \
-                 Secrets with the label {LABEL} in {NAMESPACE}"
-            );
-            return Err(Status::too_many_requests(message, 60));
-        }
-        Ok(())
+        check_shared_limits(user, own.len().min(PER_USER_MAX - 1), &others)
     }
 
     /// Deletes a Secret, and returns whether it existed.
@@ -329,5 +345,15 @@ mod tests {
         let mut admin = session("admin");
         admin.user.groups.push("system:masters".to_owned());
         assert!(store.issue(Grant::Link, admin).await.is_ok());
+    }
+
+    #[test]
+    fn one_namespace_cannot_use_up_all_sessions() {
+        let others: Vec<String> = (0..PER_NAMESPACE_MAX)
+            .map(|number| format!("system:serviceaccount:a:s{number}"))
+            .collect();
+        let is_allowed = |name: &str| check_shared_limits(&session(name).user, 0, &others).is_ok();
+        assert!(!is_allowed("system:serviceaccount:a:new"));
+        assert!(is_allowed("system:serviceaccount:b:new") && is_allowed("ann"));
     }
 }
