@@ -127,7 +127,11 @@ class Collection {
       this.resourceVersion = "";
       items.push(...(await this.getByName(name)));
     }
-    this.items = new Map(items.map((item) => [keyOf(item), item]));
+    // Not every API applies the field selector.
+    const selected = items.filter(
+      ({ metadata }) => metadata.name && (!name || metadata.name === name),
+    );
+    this.items = new Map(selected.map((item) => [keyOf(item), item]));
   }
 
   private async getByName(name: string): Promise<KubeObject[]> {
