@@ -49,7 +49,7 @@ class Cluster:
     client: http.client.HTTPSConnection
     pod: socket.socket
 
-    def get(self, operation: str, **parameters: str) -> Any:  # noqa: ANN401
+    def get(self, operation: str, **parameters: str) -> Any:
         """Calls the log API on a connection that stays open."""
         self.client.request("GET", f"/clusterd/v1/logs/{operation}?{urlencode(parameters)}")
         response = self.client.getresponse()
@@ -142,7 +142,7 @@ def measure_collection(cluster: Cluster, raw: Path, size: int, logs: Path) -> No
                 break
     cpu_seconds = cluster.server.cpu_seconds() - cpu_before
     print(f"{written / 1e6:.0f} MB in {time.monotonic() - start:.0f} s, as fast as Docker allows")
-    counted = cluster.get("histogram", query="pod:printer", start="1d")["total"]
+    counted = cluster.get("histogram", query="source:container", start="1d")["total"]
     if counted != lines + len(quiet) + len(busy):
         raise OSError(f"{counted} lines are stored, not {lines + len(quiet) + len(busy)}")
     disk_bytes = sum(path.stat().st_blocks * 512 for path in logs.iterdir())

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
@@ -13,6 +14,8 @@ use super::Informer;
 
 /// The capacity of the channel. The kubelet's next list makes up for changes beyond it.
 const CHANGES_MAX: usize = 1024;
+/// How long the files of the first list stay open for a subscriber that may never come.
+const SUBSCRIBER_WAIT: Duration = Duration::from_secs(60);
 
 /// The log of one run of a container.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +54,9 @@ struct State {
     /// `None` until the containers have been listed.
     containers: Option<BTreeMap<String, ContainerLog>>,
     subscriber: Option<mpsc::Sender<ContainerChange>>,
+    /// The first list with open files, if it came before the subscriber. At its start, the kubelet removes
+    /// the containers of the pods that were deleted while it was not running.
+    first_list: Option<(Instant, Vec<ContainerLog>)>,
 }
 
 impl State {
@@ -63,10 +69,14 @@ impl State {
             ContainerChange::Started(log) => std::slice::from_mut(log),
             ContainerChange::Removed(_) => &mut [],
         };
-        for log in logs {
-            log.file = File::open(&log.path).ok().map(Arc::new);
-        }
+        open_files(logs);
         permit.send(change);
+    }
+}
+
+fn open_files(logs: &mut [ContainerLog]) {
+    for log in logs.iter_mut().filter(|log| log.file.is_none()) {
+        log.file = File::open(&log.path).ok().map(Arc::new);
     }
 }
 
@@ -75,9 +85,17 @@ impl ContainerLogs {
         Self { pods, state: Arc::default() }
     }
 
-    /// Records a change. It blocks to open files if there is a subscriber.
+    /// Records a change. It may block to open files.
     pub(crate) fn publish(&self, change: ContainerChange) {
         let mut state = self.state.lock();
+        state.first_list.take_if(|(listed, _)| listed.elapsed() > SUBSCRIBER_WAIT);
+        if let (ContainerChange::Listed(logs), None, None) =
+            (&change, &state.containers, &state.subscriber)
+        {
+            let mut logs = logs.clone();
+            open_files(&mut logs);
+            state.first_list = Some((Instant::now(), logs));
+        }
         match (&change, &mut state.containers) {
             (ContainerChange::Listed(logs), all) => {
                 *all = Some(logs.iter().map(|log| (log.id.clone(), log.clone())).collect());
@@ -96,9 +114,32 @@ impl ContainerLogs {
         let (sender, receiver) = mpsc::channel(CHANGES_MAX);
         let mut state = self.state.lock();
         state.subscriber = Some(sender);
+        if let Some((_, logs)) = state.first_list.take() {
+            state.send(ContainerChange::Listed(logs));
+        }
         if let Some(all) = &state.containers {
             state.send(ContainerChange::Listed(all.values().cloned().collect()));
         }
         receiver
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_subscriber_gets_the_file_of_a_container_that_was_removed_at_the_start() {
+        let (file, logs) =
+            (tempfile::NamedTempFile::new().unwrap(), ContainerLogs::new(Informer::detached()));
+        let log = ContainerLog { id: "a".into(), path: file.path().into(), ..Default::default() };
+        logs.publish(ContainerChange::Listed(vec![log]));
+        drop(file);
+        logs.publish(ContainerChange::Removed("a".into()));
+        let mut changes = logs.subscribe();
+        assert!(
+            matches!(changes.try_recv(), Ok(ContainerChange::Listed(all)) if all[0].file.is_some())
+        );
+        assert!(matches!(changes.try_recv(), Ok(ContainerChange::Listed(all)) if all.is_empty()));
     }
 }

@@ -84,12 +84,9 @@ fn items<'a>(response: &'a Value, key: &str) -> &'a [Value] {
     response[key].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The API has no route for logs if they are disabled.
 fn explain(status: Status) -> anyhow::Error {
     match status == Status::no_such_path() {
-        true => anyhow::anyhow!(
-            "log search is not available: the server has --disable logging, or is an older release"
-        ),
+        true => anyhow::anyhow!("log search is not available: the server runs an older release"),
         false => status.into(),
     }
 }

@@ -10,9 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::protocol::{
-    Cursor, Operation, PATH, Reply, Request, SCAN_TIME_MAX, Selection, WAIT_MAX,
-};
+use super::protocol::{Operation, PATH, Reply, Request, SCAN_TIME_MAX, Selection, WAIT_MAX};
 use crate::client::fan_out::NodeService;
 use crate::client::node::{NodeBody, full_body};
 use crate::logging::NodeLogs;
@@ -140,7 +138,7 @@ impl NodeLogs {
         match operation {
             Operation::Search { entries_max: 0, .. } => {}
             Operation::Search { is_forward, after, entries_max, bytes_max } => {
-                let after = after.map(|cursor| self.local_position(&cursor));
+                let after = after.map(|cursor| (cursor.time, cursor.sequence));
                 let page = Page { is_forward, after, entries_max, bytes_max };
                 (reply.entries, reply.has_more) = scan.search(page);
             }
@@ -174,16 +172,6 @@ impl NodeLogs {
                 .push(format!("{} damaged blocks of entries were skipped", scan.damaged_blocks));
         }
         Ok(reply)
-    }
-
-    /// Translates a cursor, which may point at another node's entry, to a time and sequence number.
-    fn local_position(&self, cursor: &Cursor) -> (i64, u64) {
-        let sequence = match self.0.node_name.cmp(&cursor.node) {
-            std::cmp::Ordering::Less => u64::MAX,
-            std::cmp::Ordering::Equal => cursor.sequence,
-            std::cmp::Ordering::Greater => 0,
-        };
-        (cursor.time, sequence)
     }
 }
 

@@ -56,16 +56,15 @@ pub(super) fn time(parameters: &Parameters, name: &str, now: i64) -> Result<Opti
 impl Cursor {
     pub(super) fn parse(text: &str) -> Result<Option<Self>> {
         let parse = || {
-            let (time, id) = text.split_once(':')?;
-            let (node, sequence) = parse_id(id).ok()?;
-            Some(Self { time: time.parse().ok()?, node, sequence })
+            let (time, sequence) = text.split_once(':')?;
+            Some(Self { time: time.parse().ok()?, sequence: sequence.parse().ok()? })
         };
         let invalid = || Status::bad_request("cursor must be the `next` of an earlier response");
         if text.is_empty() { Ok(None) } else { parse().map(Some).ok_or_else(invalid) }
     }
 
-    pub(super) fn format(&self) -> String {
-        format!("{}:{}:{}", self.time, self.node, self.sequence)
+    pub(super) fn format(self) -> String {
+        format!("{}:{}", self.time, self.sequence)
     }
 }
 

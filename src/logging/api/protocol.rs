@@ -68,11 +68,11 @@ pub(super) struct Selection {
     pub end: i64,
 }
 
-/// The place of an entry in the order of all nodes' entries.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The place of an entry in the order of all nodes' entries. The sequence numbers of two nodes are far
+/// apart, because they start at the time in microseconds at which each store was created.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Cursor {
     pub time: i64,
-    pub node: String,
     pub sequence: u64,
 }
 

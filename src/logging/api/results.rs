@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::protocol::{Cursor, Reply, Request};
-use crate::client::fan_out::{FanOut, PARTIAL_RESULT, partial_warnings};
+use crate::client::fan_out::{FanOut, NodeFailure, PARTIAL_RESULT, partial_warnings};
 use crate::logging::entry::{Entry, source};
 use crate::object::status::{Result, Status};
 
@@ -28,19 +28,22 @@ pub(super) async fn ask(
 ) -> Result<Replies> {
     let gathered = fan_out.gather_from(nodes, &request.to_call()?).await?;
     let decode = move || {
-        let (mut by_node, mut warnings) = (Vec::new(), Vec::new());
+        let (mut by_node, mut warnings, mut failures) = (Vec::new(), Vec::new(), gathered.failures);
         for (node, json) in gathered.responses {
-            let reply = serde_json::from_slice::<Reply>(&json).map_err(Status::internal)?;
-            warnings.extend(
-                reply.warnings.iter().map(|it| format!("{PARTIAL_RESULT}node {node:?}: {it}")),
-            );
-            by_node.push((node, reply));
+            match serde_json::from_slice::<Reply>(&json) {
+                Ok(reply) => {
+                    let named = |warning| format!("{PARTIAL_RESULT}node {node:?}: {warning}");
+                    warnings.extend(reply.warnings.iter().map(named));
+                    by_node.push((node, reply));
+                }
+                Err(error) => failures.push(NodeFailure { node, status: Status::internal(error) }),
+            }
         }
         warnings.truncate(WARNINGS_MAX);
-        warnings.extend(partial_warnings(&gathered.failures));
-        Ok(Replies { by_node, warnings })
+        warnings.extend(partial_warnings(&failures));
+        Replies { by_node, warnings }
     };
-    tokio::task::spawn_blocking(decode).await.map_err(Status::internal)?
+    tokio::task::spawn_blocking(decode).await.map_err(Status::internal)
 }
 
 impl Replies {
@@ -56,7 +59,7 @@ impl Replies {
             let last = reply.entries.last().filter(|_| reply.has_more);
             last_complete.extend(last.map(|last| (node.as_str(), last.sequence)));
         }
-        entries.sort_by_key(|(node, entry)| (entry.time, *node, entry.sequence));
+        entries.sort_by_key(|(_, entry)| (entry.time, entry.sequence));
         if !is_forward {
             entries.reverse();
         }
@@ -66,11 +69,8 @@ impl Replies {
         let length = entries.iter().position(is_last).map_or(limit, |last| limit.min(last + 1));
         let has_more = entries.len() > length || !last_complete.is_empty();
         entries.truncate(length);
-        let next = entries.last().filter(|_| has_more).map(|(node, entry)| Cursor {
-            time: entry.time,
-            node: (*node).to_owned(),
-            sequence: entry.sequence,
-        });
+        let last = entries.last().filter(|_| has_more);
+        let next = last.map(|(_, entry)| Cursor { time: entry.time, sequence: entry.sequence });
         // A new leader stores events again if it could not ask the former one.
         let mut events = HashMap::new();
         entries.retain(|&(node, entry)| {

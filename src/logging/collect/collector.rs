@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::container::{ContainerReader, Destination, POSITION_PREFIX};
+use super::rate_limit::RateLimit;
 use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, SECOND, source};
 use crate::logging::index::Writer;
@@ -25,6 +26,8 @@ const BUFFER_BYTES: usize = 128 * 1024;
 /// How many buffers are read from one container before the next has its turn.
 const BUFFERS_PER_ROUND: usize = 8;
 const LABELS_MAX: usize = 64;
+/// Maximum number of namespaces whose rate of events is remembered.
+const EVENT_LIMITS_MAX: usize = 1024;
 /// How long after a start the containers wait for their pods' labels.
 const POD_WAIT: i64 = 5 * SECOND;
 /// The pauses between rounds: with unfinished entries, with quiet containers, after an error, and without
@@ -78,6 +81,8 @@ pub(super) struct Collector {
     logs: NodeLogs,
     writer: Writer,
     containers: BTreeMap<String, Container>,
+    /// The rate limit of each namespace's events.
+    event_limits: BTreeMap<String, RateLimit>,
     buffer: Vec<u8>,
     counts: Counts,
     started: i64,
@@ -99,6 +104,7 @@ impl Collector {
             logs,
             writer,
             containers,
+            event_limits: BTreeMap::new(),
             buffer,
             counts,
             started,
@@ -209,12 +215,22 @@ impl Collector {
             entry.fields = Fields::new(origin.into_iter().chain(entry.fields.iter()));
             entry
         });
+        let (rate, now) = (node.options.logging_rate_limit, self.logs.now());
+        if self.event_limits.len() > EVENT_LIMITS_MAX {
+            self.event_limits.clear();
+        }
         for entry in own.chain(node.events.take()) {
-            self.writer.append(&Arc::new(entry.fields), entry.time, entry.level, &entry.message);
-            self.counts.add_entry(&entry.message);
             if let Some(revision) = entry.position {
                 self.writer.set_position(EVENTS_POSITION, revision.to_string());
+                let namespace = entry.fields.get("namespace").unwrap_or_default().to_owned();
+                let limit = self.event_limits.entry(namespace).or_default();
+                if !limit.admits(rate, now, &entry.message) {
+                    self.counts.over_rate_limit += 1;
+                    continue;
+                }
             }
+            self.writer.append(&Arc::new(entry.fields), entry.time, entry.level, &entry.message);
+            self.counts.add_entry(&entry.message);
         }
         if self.writer.has_full_block() { self.writer.commit() } else { Ok(()) }
     }

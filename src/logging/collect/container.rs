@@ -1,33 +1,22 @@
 //! Turns the log files of one container into entries of the store.
 
-use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::assemble::Assembler;
 use super::files::{LogFiles, Position};
-use super::level;
 use super::rate_limit::RateLimit;
+use super::{level, record};
 use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, Level};
 use crate::logging::index::Writer;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";
-
-/// A line of Docker's `json-file` log driver.
-#[derive(Deserialize)]
-struct Record<'a> {
-    #[serde(borrow, default)]
-    log: Cow<'a, str>,
-    stream: &'a str,
-    time: &'a str,
-}
 
 /// What is saved in the store together with the container's entries.
 #[derive(Default, Serialize, Deserialize)]
@@ -93,17 +82,16 @@ impl ContainerReader {
     ) -> io::Result<bool> {
         let lines = self.files.read(buffer)?;
         to.counts.gaps += std::mem::take(&mut self.files.gaps);
-        let (mut start, mut newest) = (0, None);
+        let (mut start, mut newest, mut text) = (0, None, Vec::new());
         for end in memchr::memchr_iter(b'\n', lines) {
-            let Some((record, time)) = parse_record(&lines[start..end]) else {
+            let line = &lines[std::mem::replace(&mut start, end + 1)..end];
+            let Some(record) = record::parse(line, &mut text) else {
                 to.counts.damaged += 1;
-                start = end + 1;
                 continue;
             };
-            (start, newest) = (end + 1, Some(time));
-            let stream = usize::from(record.stream == "stderr");
-            self.assemble(stream, to, |assembler, mut emit| {
-                assembler.push(time, &record.log, &mut emit)
+            newest = Some(record.time);
+            self.assemble(record.is_stderr.into(), to, |assembler, mut emit| {
+                assembler.push(record.time, record.text, &mut emit);
             });
         }
         let mut has_changed = !lines.is_empty();
@@ -150,12 +138,4 @@ impl ContainerReader {
         });
         has_emitted
     }
-}
-
-fn parse_record(line: &[u8]) -> Option<(Record<'_>, i64)> {
-    // After a power failure, zeros may precede a line.
-    let line = &line[line.iter().position(|byte| *byte != 0)?..];
-    let record: Record<'_> = serde_json::from_str(std::str::from_utf8(line).ok()?).ok()?;
-    let time = i64::try_from(record.time.parse::<Timestamp>().ok()?.as_nanosecond()).ok()?;
-    Some((record, time))
 }

@@ -1,10 +1,14 @@
 //! Recognizes the level of a message in the common log formats.
 
-use memchr::memmem;
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
 
 use crate::logging::entry::Level;
 
-const JSON_KEYS: [&str; 4] = ["level\":", "\"severity\":", "\"lvl\":", "\"levelname\":"];
+/// `level":` is also the end of `"log.level":` and `"log_level":`.
+static JSON_KEYS: LazyLock<[Finder<'static>; 4]> =
+    LazyLock::new(|| ["level\":", "\"severity\":", "\"lvl\":", "\"levelname\":"].map(Finder::new));
 /// How far into a plain line a level is looked for. A timestamp is about seven words.
 const WORDS_MAX: usize = 16;
 
@@ -18,9 +22,9 @@ pub(super) fn detect(message: &str) -> Level {
     level.unwrap_or_default()
 }
 
-fn json_level(message: &str, key: &str) -> Option<Level> {
-    let start = memmem::find(message.as_bytes(), key.as_bytes())?;
-    if !key.starts_with('"') && !message[..start].ends_with(['"', '.', '_']) {
+fn json_level(message: &str, key: &Finder<'_>) -> Option<Level> {
+    let (start, key) = (key.find(message.as_bytes())?, key.needle());
+    if !key.starts_with(b"\"") && !message[..start].ends_with(['"', '.', '_']) {
         return None;
     }
     let rest = message[start + key.len()..].trim_start_matches([' ', '"']);

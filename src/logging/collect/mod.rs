@@ -10,6 +10,7 @@ mod events;
 mod files;
 mod level;
 mod rate_limit;
+mod record;
 #[cfg(test)]
 mod tests;
 
@@ -30,15 +31,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// Collects until `stop` is cancelled. The last round stores what has arrived until then.
 pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Result<()> {
-    // Subscribing opens the log files, before the kubelet can remove the containers of deleted pods.
-    let mut changes = logs.0.containers.get().map(|containers| containers.subscribe());
     let opening = logs.clone();
     let opened = spawn_blocking(move || Collector::open(opening)).await?;
     let mut collector = opened
         .inspect_err(|_| logs.0.counts.lock().is_paused = true)
         .with_context(|| format!("cannot open the log store in {}", logs.0.directory.display()))?;
     own_log::IS_COLLECTED.store(true, Ordering::Relaxed);
-    let mut received = Vec::new();
+    let (mut changes, mut received) = (None, Vec::new());
     loop {
         let is_last = stop.is_cancelled();
         changes = changes.or_else(|| logs.0.containers.get().map(|it| it.subscribe()));

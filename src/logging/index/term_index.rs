@@ -1,8 +1,8 @@
 //! The tantivy index of a full segment, which finds the blocks that have a term.
 //!
-//! It is built once, without threads, and never merged. Each block is 256 documents: the high 8 bits of a
-//! term select the document, and only the low 16 bits are indexed. So the dictionary, which is what costs
-//! tantivy time and memory, has at most 65,536 entries, however many different words the segment has.
+//! It is built once, without threads, and never merged. Each block is 1,024 documents: the high 10 bits of a
+//! term select the document, and only the low 14 bits are indexed. So the dictionary, which is what costs
+//! tantivy time and memory, has at most 16,384 entries, however many different words the segment has.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,14 @@ use super::archive::{self, Archive};
 use super::encoding::damaged;
 use crate::logging::query::text::Term;
 
-const DOCUMENTS_PER_BLOCK: u32 = 256;
-const INDEXED_BITS: u32 = 16;
+const DOCUMENTS_PER_BLOCK: u32 = 1024;
+const INDEXED_BITS: u32 = 14;
 /// The only field of the schema.
 const FIELD: Field = Field::from_field_id(0);
 /// The archive's file with the headers of the blocks.
 const HEADERS_FILE: &str = "headers";
 /// tantivy sizes its hash table by this budget.
-const MEMORY_BUDGET_BYTES: usize = 4 * 1024 * 1024;
+const MEMORY_BUDGET_BYTES: usize = 1024 * 1024;
 
 pub(super) struct TermIndex {
     archive: Archive,
@@ -95,8 +95,10 @@ impl TermIndex {
     }
 }
 
+/// Returns the low bits of a term as the high bits of a key. A lookup decodes 4 KB of the dictionary, which
+/// would hold four times as many entries if the keys shared a long prefix.
 fn indexed_part(term: Term) -> u64 {
-    u64::from(term % (1 << INDEXED_BITS))
+    u64::from(term) << (u64::BITS - INDEXED_BITS)
 }
 
 fn build(directory: RamDirectory, blocks: &[Arc<[Term]>]) -> tantivy::Result<Index> {
@@ -109,7 +111,7 @@ fn build(directory: RamDirectory, blocks: &[Arc<[Term]>]) -> tantivy::Result<Ind
     for terms in blocks {
         let mut terms = terms.iter().copied().peekable();
         for number in 0..DOCUMENTS_PER_BLOCK {
-            let mut document = TantivyDocument::with_capacity(256);
+            let mut document = TantivyDocument::with_capacity(64);
             while let Some(term) = terms.next_if(|term| term >> INDEXED_BITS == number) {
                 document.add_u64(FIELD, indexed_part(term));
             }

@@ -250,6 +250,6 @@ fn the_size_limit_removes_the_oldest_entries() {
         files(directory.path(), "").into_iter().map(|path| fs::metadata(path).unwrap().len());
     assert!(sizes.sum::<u64>() <= limits.bytes);
     let kept = fixture.search("").0;
-    assert!((5..30).contains(&kept.len()), "{kept:?}");
+    assert!((3..30).contains(&kept.len()), "{kept:?}");
     assert_eq!(kept, Vec::from_iter(kept[0]..60));
 }

@@ -9,6 +9,16 @@ use crate::logging::entry::Level;
 const ESCAPE: char = '\u{1b}';
 const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
 
+/// [`is_word_character`] for the bytes that are ASCII, as a table, because indexing tests every byte.
+const IS_ASCII_WORD: [bool; 256] = {
+    let (mut table, mut byte) = ([false; 256], 0_u8);
+    while byte < 128 {
+        table[byte as usize] = byte.is_ascii_alphanumeric();
+        byte += 1;
+    }
+    table
+};
+
 /// A hash of a word or field, below 2^24. The hash function is part of the stored format.
 pub(crate) type Term = u32;
 
@@ -53,28 +63,35 @@ pub(super) fn is_word_character(character: char) -> bool {
 
 /// Calls `emit` with each term of normalized text.
 pub(crate) fn for_each_term(text: &str, mut emit: impl FnMut(Term)) {
-    let (mut word, mut previous_unspaced) = (None, None);
-    for character in text.chars() {
-        if is_word_character(character) {
-            word = Some(add_to_hash(word.unwrap_or(HASH_START), character.into()));
-            previous_unspaced = None;
-            continue;
-        }
-        if let Some(hash) = word.take() {
+    let (bytes, mut at, mut previous_unspaced) = (text.as_bytes(), 0, None);
+    while at < bytes.len() {
+        let (start, mut hash) = (at, HASH_START);
+        let separator = loop {
+            while let Some(byte) = bytes.get(at).filter(|byte| IS_ASCII_WORD[usize::from(**byte)]) {
+                (hash, at) = (add_to_hash(hash, (*byte).into()), at + 1);
+            }
+            if bytes.get(at).is_none_or(u8::is_ascii) {
+                break ' ';
+            }
+            let character = text[at..].chars().next().unwrap_or_default();
+            if !is_word_character(character) {
+                break character;
+            }
+            (hash, at) = (add_to_hash(hash, character.into()), at + character.len_utf8());
+        };
+        let previous = previous_unspaced.take().filter(|_| at == start);
+        if at > start {
             emit(finish_hash(hash));
         }
-        let previous = previous_unspaced.take();
-        if !character.is_ascii() && is_unspaced(character) {
-            let single = add_to_hash(HASH_START, character.into());
+        at += separator.len_utf8();
+        if !separator.is_ascii() && is_unspaced(separator) {
+            let single = add_to_hash(HASH_START, separator.into());
             emit(finish_hash(single));
             if let Some(previous) = previous {
-                emit(finish_hash(add_to_hash(previous, character.into())));
+                emit(finish_hash(add_to_hash(previous, separator.into())));
             }
             previous_unspaced = Some(single);
         }
-    }
-    if let Some(hash) = word {
-        emit(finish_hash(hash));
     }
 }
 
@@ -116,7 +133,7 @@ fn skip_colour(text: &str) -> &str {
 }
 
 /// Returns the character that a JSON escape at the start of `text` stands for, and the escape's length.
-fn decode_json_escape(text: &str) -> Option<(char, usize)> {
+pub(crate) fn decode_json_escape(text: &str) -> Option<(char, usize)> {
     let unit = |at: usize| u16::from_str_radix(text.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
     let character = match text.strip_prefix('\\')?.bytes().next()? {
         b'n' => '\n',
