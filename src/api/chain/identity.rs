@@ -32,17 +32,6 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
         bearer: extract_bearer_token(headers),
     };
     let has_credentials = credentials.bearer.is_some() || !credentials.certificates.is_empty();
-    let session_token =
-        credentials.bearer.as_ref().filter(|it| it.starts_with(SESSION_TOKEN_PREFIX));
-    if let Some((token, sessions)) = session_token.zip(api.sessions()) {
-        let Session { user, credential } =
-            sessions.find(token).await?.ok_or_else(Status::unauthorized)?;
-        // A session ends with the certificate or token that created it.
-        let certificates = credential.certificates.into_iter().map(Into::into).collect();
-        Box::pin(authenticate(api, &Credentials { certificates, bearer: credential.bearer }))
-            .await?;
-        return Ok(user);
-    }
     if has_credentials {
         return authenticate(api, &credentials).await;
     }
@@ -51,6 +40,18 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
         groups: vec![UNAUTHENTICATED.to_owned()],
         ..User::default()
     })
+}
+
+/// Resolves a dashboard session's token. Returns the user who created the session, and the user that it acts
+/// as, who differs after impersonation.
+pub(super) async fn identify_session(api: &Api, headers: &HeaderMap) -> Result<Option<(User, User)>> {
+    let token = extract_bearer_token(headers).filter(|it| it.starts_with(SESSION_TOKEN_PREFIX));
+    let Some((token, sessions)) = token.zip(api.sessions()) else { return Ok(None) };
+    let Session { user, credential } = sessions.find(&token).await?.ok_or_else(Status::unauthorized)?;
+    // A session ends with the certificate or token that created it.
+    let certificates = credential.certificates.into_iter().map(Into::into).collect();
+    let credentials = Credentials { certificates, bearer: credential.bearer };
+    Ok(Some((Box::pin(authenticate(api, &credentials)).await?, user)))
 }
 
 async fn authenticate(api: &Api, credentials: &Credentials) -> Result<User> {

@@ -37,6 +37,19 @@ pub async fn impersonate(api: &Api, user: User, headers: &HeaderMap) -> Result<U
     Ok(wanted)
 }
 
+/// Returns the user of a session that was created by impersonation, as long as `creator` may impersonate them.
+pub(super) async fn continue_session(api: &Api, creator: User, user: User) -> Result<User> {
+    let mut implied = User { name: user.name.clone(), ..User::default() };
+    add_implied_groups(&mut implied);
+    let mut requested = user.clone();
+    let has_only_implied_groups = user.groups == implied.groups;
+    requested.groups.retain(|group| !has_only_implied_groups && group != AUTHENTICATED);
+    for permission in required_permissions(&Arc::new(creator), &requested) {
+        authorize(api, &permission).await.map_err(|_| Status::unauthorized())?;
+    }
+    Ok(user)
+}
+
 /// Parses the impersonation headers. Even an empty one counts as a request to impersonate: ignoring it
 /// would run the request with the sender's own permissions.
 fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {

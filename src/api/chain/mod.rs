@@ -74,6 +74,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
         record: record.as_deref(),
     };
     let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
+    let needs_sandbox = service.is_none() && service::needs_sandbox(&peer, &request);
     let start = api.clock.monotonic();
     let Route { verb, gvr, subresource, namespace, name, .. } = &route;
     let span = request_span(&id, verb, gvr.as_ref(), subresource, namespace, name, path);
@@ -109,6 +110,9 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let headers = reply.headers_mut();
     if let Ok(id) = HeaderValue::from_str(&id) {
         headers.insert(audit::AUDIT_ID, id);
+    }
+    if needs_sandbox {
+        headers.append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     }
     headers.insert(REVISION, HeaderValue::from(api.data.cached().revision()));
     let cache = HeaderValue::from_static("no-cache, private");
@@ -146,7 +150,6 @@ async fn run_filters(
     }
     identity::strip_credentials(&mut parts.headers);
     let path = parts.uri.path();
-    let needs_sandbox = user.name == identity::ANONYMOUS && !identity::is_open(path);
 
     let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
     let permit = if long_running { None } else { Some(api.in_flight.take(reads)?) };
@@ -183,7 +186,7 @@ async fn run_filters(
         tokio::time::timeout(limit, handled).await.unwrap_or_else(|_| Err(timeout_error()))
     };
     drop(permit);
-    if needs_sandbox { reply.map(service::sandbox) } else { reply }
+    reply
 }
 
 /// Authenticates a request, and applies its impersonation headers.
@@ -199,11 +202,19 @@ async fn effective_user(
             "this master is still starting; retry, or use another master",
         ));
     }
-    let user = identity::identify(api, peer, &parts.headers, path).await;
+    let (user, session_user) = match identity::identify_session(api, &parts.headers).await {
+        Ok(Some((creator, session_user))) => (Ok(creator), Some(session_user)),
+        Ok(None) => (identity::identify(api, peer, &parts.headers, path).await, None),
+        Err(status) => (Err(status), None),
+    };
     if let Some(record) = record {
         record.record_authentication(user.as_ref().ok());
     }
-    let user = impersonate::impersonate(api, user?, &parts.headers).await?;
+    let mut user = user?;
+    if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {
+        user = impersonate::continue_session(api, user, wanted).await?;
+    }
+    let user = impersonate::impersonate(api, user, &parts.headers).await?;
     if let Some(record) = record {
         record.record_effective_user(&user);
     }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use http::request::Parts;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt;
 
-use super::identity::ANONYMOUS;
+use super::Peer;
+use super::identity::{ANONYMOUS, is_open, presented_credential};
 use crate::api::body::{self, Body, Reply};
 use crate::api::state::Api;
 use crate::api::state::services::{MountedService, Services};
@@ -119,10 +120,10 @@ pub(super) fn redirect_to_dashboard(api: &Api, parts: &Parts) -> Option<Reply> {
     Some(reply)
 }
 
-/// Gives a response an origin of its own in browsers. A namespace's administrator can open `pods/proxy` to
-/// anonymous users, and that pod's scripts would otherwise run in the dashboard's origin.
-pub(super) fn sandbox(mut reply: Reply) -> Reply {
-    let policy = HeaderValue::from_static("sandbox allow-scripts allow-forms allow-downloads");
-    reply.headers_mut().append(header::CONTENT_SECURITY_POLICY, policy);
-    reply
+/// Returns whether browsers must give the response an origin of its own. A namespace's administrator can open
+/// `pods/proxy` to anonymous users, and that pod's scripts would otherwise run in the dashboard's origin.
+pub(super) fn needs_sandbox(peer: &Peer, request: &Request<Body>) -> bool {
+    peer.certificates.is_empty()
+        && presented_credential(peer, request.headers()).bearer.is_none()
+        && !is_open(request.uri().path())
 }

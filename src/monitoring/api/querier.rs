@@ -155,6 +155,9 @@ impl ClusterQuerier {
         let merge = move || {
             let Selected { items, warnings } = concatenate::<T>(gathered);
             let unique: BTreeSet<T> = items.into_iter().collect();
+            if unique.len() > SERIES_MAX {
+                return Err(QueryError::Execution(protocol::too_many_series(SERIES_MAX)));
+            }
             Ok(Selected { items: unique.into_iter().collect(), warnings })
         };
         running.compute(merge).await
