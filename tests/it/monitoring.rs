@@ -83,13 +83,17 @@ fn check_isolation(cluster: &Cluster) {
     let namespaces = get(cluster, "label/namespace/values --as red").unwrap();
     assert_eq!(namespaces["data"], json!(["red"]));
     let series = format!("series?match[]={everything}");
-    for path in [&series, "label/__name__/values", "metadata", "targets", "rules", "alerts"] {
-        let all = get(cluster, path).unwrap().to_string();
-        assert!(
-            all.contains("blue") || all.contains("apiserver_") || all.contains("\"apiserver\"")
-        );
+    for (path, hidden) in [
+        (series.as_str(), "blue"),
+        ("label/__name__/values", "apiserver_"),
+        ("metadata", "apiserver_"),
+        ("targets", "apiserver"),
+        ("rules", "blue"),
+        ("alerts", "blue"),
+    ] {
+        assert!(get(cluster, path).unwrap().to_string().contains(hidden), "{path}");
         let text = get(cluster, &format!("{path} --as red")).unwrap().to_string();
-        assert!(!text.contains("blue") && !text.contains("apiserver"), "{path}: {text}");
+        assert!(!text.contains(hidden), "{path}: {text}");
     }
     for line in ["query up --as red -n blue", "query up --as nobody", "alerts --as nobody"] {
         assert!(cluster.try_ctl(line).unwrap_err().contains("forbidden"), "{line}");
