@@ -124,11 +124,6 @@ impl Parameters {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns a boolean parameter. A parameter without a value is true.
-    pub(crate) fn flag(&self, name: &str) -> bool {
-        self.all(name).next().is_some_and(|value| !matches!(value, "false" | "0"))
-    }
-
     pub(crate) fn pairs(&self) -> &[(String, String)] {
         &self.0
     }
@@ -213,9 +208,8 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded_and_may_repeat() {
-        let parameters = Parameters::parse("match%5B%5D=a+b&match[]=c%2Bd&on&off=false");
+        let parameters = Parameters::parse("match%5B%5D=a+b&match[]=c%2Bd");
         assert_eq!(parameters.all("match[]").collect::<Vec<_>>(), ["a b", "c+d"]);
         assert_eq!((parameters.get("match[]"), parameters.get("none")), ("a b", ""));
-        assert!(parameters.flag("on") && !parameters.flag("off") && !parameters.flag("none"));
     }
 }

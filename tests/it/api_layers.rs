@@ -49,6 +49,7 @@ const LAYERS: &[&[&str]] = &[
     &["local"],
     &["crd_controller"],
     &["aggregation"],
+    &["server_metrics"],
     &["server_info"],
     &["discovery"],
     &["openapi"],

@@ -44,10 +44,14 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
 
 /// Resolves a dashboard session's token. Returns the user who created the session, and the user that it acts
 /// as, who differs after impersonation.
-pub(super) async fn identify_session(api: &Api, headers: &HeaderMap) -> Result<Option<(User, User)>> {
+pub(super) async fn identify_session(
+    api: &Api,
+    headers: &HeaderMap,
+) -> Result<Option<(User, User)>> {
     let token = extract_bearer_token(headers).filter(|it| it.starts_with(SESSION_TOKEN_PREFIX));
     let Some((token, sessions)) = token.zip(api.sessions()) else { return Ok(None) };
-    let Session { user, credential } = sessions.find(&token).await?.ok_or_else(Status::unauthorized)?;
+    let Session { user, credential } =
+        sessions.find(&token).await?.ok_or_else(Status::unauthorized)?;
     // A session ends with the certificate or token that created it.
     let certificates = credential.certificates.into_iter().map(Into::into).collect();
     let credentials = Credentials { certificates, bearer: credential.bearer };

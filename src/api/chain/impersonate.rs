@@ -37,7 +37,7 @@ pub async fn impersonate(api: &Api, user: User, headers: &HeaderMap) -> Result<U
     Ok(wanted)
 }
 
-/// Returns the user of a session that was created by impersonation, as long as `creator` may impersonate them.
+/// Returns the impersonated user of a session, as long as its `creator` may impersonate them.
 pub(super) async fn continue_session(api: &Api, creator: User, user: User) -> Result<User> {
     let mut implied = User { name: user.name.clone(), ..User::default() };
     add_implied_groups(&mut implied);

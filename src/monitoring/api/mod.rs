@@ -18,7 +18,6 @@ mod querier;
 mod response;
 mod service;
 
-pub(crate) use self::error::QueryError;
 pub(super) use self::node::NodeQueries;
 pub(crate) use self::protocol::NODE_SERVICE;
 pub(crate) use self::querier::ClusterQuerier;

@@ -20,7 +20,7 @@ use crate::client::fan_out::{
 };
 use crate::monitoring::promql::{self, Limits, Output, Query, Steps};
 use crate::monitoring::rules;
-use crate::monitoring::storage::{Labels, Selected, Selection, Series, Visibility, merge_series};
+use crate::monitoring::storage::{Selected, Selection, Series, Visibility, merge_series};
 use crate::object::Status;
 
 type Result<T> = std::result::Result<T, QueryError>;
@@ -223,20 +223,6 @@ impl ClusterQuerier {
         let body = serde_json::to_vec(request).map_err(Status::internal)?.into();
         let bytes_max = LABEL_BYTES_MAX + self.samples_max * BYTES_PER_SAMPLE_MAX;
         Ok(NodeCall { service: NODE_SERVICE, path, body, timeout, bytes_max })
-    }
-
-    /// Returns the label sets of the selected series.
-    pub(crate) async fn series(&self, selection: Selection) -> Result<Selected<Labels>> {
-        self.list(&self.begin().await?, protocol::SERIES, vec![selection], "").await
-    }
-
-    /// Returns the values that the label `name` has in the selected series.
-    pub(crate) async fn label_values(
-        &self,
-        name: &str,
-        selection: Selection,
-    ) -> Result<Selected<String>> {
-        self.list(&self.begin().await?, protocol::LABEL_VALUES, vec![selection], name).await
     }
 }
 
