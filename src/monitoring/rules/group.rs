@@ -33,7 +33,7 @@ const COUNTERS: [&str; 3] = [
     "prometheus_rule_group_iterations_missed_total",
 ];
 
-/// A writer that is created with its first sample, and is idle while there are none.
+/// A writer that is created with its first sample. It then stays, because dropping one syncs a block to disk.
 #[derive(Default)]
 pub(super) struct LazyWriter(Option<Writer>);
 
@@ -45,15 +45,14 @@ impl LazyWriter {
         time: i64,
         samples: Vec<(Labels, f64)>,
     ) -> Result<(), String> {
-        if samples.is_empty() {
-            self.0.take().into_iter().for_each(|writer| writer.finish(time));
+        if samples.is_empty() && self.0.is_none() {
             return Ok(());
         }
         let writer = self.0.get_or_insert_with(|| storage.writer(Labels::default()));
         writer.write(time, samples).map_err(|error| format!("cannot store the result: {error}"))
     }
 
-    /// Like [`Self::write`], for series whose loss matters to nobody at the moment.
+    /// Like [`Self::write`], on a blocking thread. An error is only logged.
     pub(super) async fn write_quietly(
         &mut self,
         storage: &Storage,
