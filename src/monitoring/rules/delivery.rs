@@ -32,6 +32,7 @@ const WEBHOOK_REPEAT: i64 = 4 * 3_600_000;
 const VALID_FOR: i64 = 5 * 60_000;
 /// For this long a resolution is retried.
 const RESOLVED_RETENTION: i64 = 24 * 3_600_000;
+const REJECTION_WARNING_PERIOD: i64 = 3_600_000;
 const ALERTS_PER_REQUEST: usize = 256;
 
 /// An alert as a receiver sees it. Times are in Unix milliseconds.
@@ -53,6 +54,9 @@ struct Delivery<'a> {
     connection: Option<Connection>,
     /// The firing alerts, and the resolved ones that the receiver still takes as firing.
     notifications: BTreeMap<Labels, Notification>,
+    /// Alerts that fired before this time may have been announced by the previous leader.
+    started_at: i64,
+    last_rejection: Option<i64>,
     sent: usize,
     errors: usize,
 }
@@ -65,6 +69,8 @@ pub(super) async fn run(shared: &Shared, receiver: Receiver) {
         receiver,
         connection: None,
         notifications: BTreeMap::new(),
+        started_at: shared.now(),
+        last_rejection: None,
         sent: 0,
         errors: 0,
     };
@@ -108,7 +114,8 @@ impl Delivery<'_> {
                 let defaults = external.iter().map(|(name, value)| (name.as_str(), value.as_str()));
                 let labels: Labels = defaults.chain(alert.labels.iter()).collect();
                 let old = previous.remove(&labels);
-                let is_announced = old.as_ref().is_some_and(|old| old.is_announced);
+                let is_announced =
+                    fired_at < self.started_at || old.as_ref().is_some_and(|old| old.is_announced);
                 let old = old.filter(|old| old.fired_at == fired_at && old.resolved_at.is_none());
                 self.notifications.entry(labels).or_insert_with(|| Notification {
                     rule: rule.clone(),
@@ -130,7 +137,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// Returns the alerts of each request that is due. A webhook gets one per alert name and namespace.
+    /// Returns the alerts of each request that is due: one per namespace, and for a webhook per alert name.
     fn due_requests(&self, now: i64) -> Vec<Vec<Labels>> {
         let is_webhook = self.receiver.protocol == Protocol::Webhook;
         let repeat = if is_webhook { WEBHOOK_REPEAT } else { ALERTMANAGER_REPEAT };
@@ -140,7 +147,11 @@ impl Delivery<'_> {
         };
         let mut groups: BTreeMap<Labels, Vec<Labels>> = BTreeMap::new();
         for labels in self.notifications.keys().filter(|labels| is_webhook || is_due(labels)) {
-            let group = if is_webhook { group_labels(labels) } else { Labels::default() };
+            let group = if is_webhook {
+                group_labels(labels)
+            } else {
+                labels.filtered(|name| name == NAMESPACE)
+            };
             groups.entry(group).or_default().push(labels.clone());
         }
         let requests = groups.values().flat_map(|group| group.chunks(ALERTS_PER_REQUEST));
@@ -171,11 +182,15 @@ impl Delivery<'_> {
                 Protocol::Webhook => self.webhook_json(&request, now),
             };
             let status = connection.post(&body).await?;
-            if !status.is_success() {
-                result = Err(anyhow!("the receiver answered {status}"));
-                continue;
+            match status.as_u16() {
+                200..300 => self.sent += request.len(),
+                // A retry cannot help. Alertmanager has kept the valid alerts of the request.
+                400 | 413 | 422 => self.report_rejection(status, now),
+                _ => {
+                    result = Err(anyhow!("the receiver answered {status}"));
+                    continue;
+                }
             }
-            self.sent += request.len();
             for labels in request {
                 match self.notifications.get_mut(&labels) {
                     Some(firing) if firing.resolved_at.is_none() => {
@@ -187,6 +202,15 @@ impl Delivery<'_> {
         }
         self.connection = Some(connection);
         result
+    }
+
+    fn report_rejection(&mut self, status: http::StatusCode, now: i64) {
+        self.errors += 1;
+        if self.last_rejection.is_none_or(|last| now - last >= REJECTION_WARNING_PERIOD) {
+            self.last_rejection = Some(now);
+            let receiver = self.receiver.name();
+            tracing::warn!(receiver, %status, "the receiver rejected alerts as invalid or too large");
+        }
     }
 
     fn alert_json(&self, labels: &Labels, now: i64) -> Value {
