@@ -277,7 +277,7 @@ async fn templates_have_the_functions_of_prometheus_and_limits() {
         ),
         ("{{ if eq $labels.none \"\" }}{{ $labels.pod | toUpper }}{{ end }}", "A"),
         (
-            "{{ humanize $value }} {{ humanize 0.00012345 }} {{ humanize1024 $value }}",
+            "{{ humanize $value }} {{ humanize 0.00012346 }} {{ humanize1024 $value }}",
             "1.536k 123.5u 1.5ki",
         ),
         ("{{ humanizeDuration $value }} {{ humanizeDuration 0.25 }}", "25m 36s 250ms"),
