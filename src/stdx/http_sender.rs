@@ -122,12 +122,12 @@ fn printable(text: &str) -> String {
     visible.take(MESSAGE_CHARS_MAX).collect::<String>().trim_end_matches([' ', ':']).to_owned()
 }
 
-fn read_file(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
     text::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Reads a file of headers. Errors do not quote it, because it holds secrets.
-fn read_headers(path: &Path) -> anyhow::Result<HeaderMap> {
+pub(crate) fn read_headers(path: &Path) -> anyhow::Result<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (index, line) in read_file(path)?.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with('#') {
@@ -181,8 +181,13 @@ impl Destination {
         config.with_context(|| format!("cannot use {}", path.display()))
     }
 
-    /// Builds a client, with blocking I/O. Proxies come from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+    /// Builds a client, with blocking I/O.
     fn build_client(&self) -> anyhow::Result<reqwest::Client> {
+        Ok(self.client_builder()?.build()?)
+    }
+
+    /// Configures a client, with blocking I/O. Proxies come from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+    pub(crate) fn client_builder(&self) -> anyhow::Result<reqwest::ClientBuilder> {
         let builder = reqwest::Client::builder()
             .tls_backend_preconfigured(self.tls_config()?)
             .user_agent(concat!("clusterd/", env!("CARGO_PKG_VERSION")))
@@ -195,7 +200,7 @@ impl Destination {
             Some(Host::Ipv6(ip)) => ip.is_loopback(),
             host => host == Some(Host::Domain("localhost")),
         };
-        Ok(if is_local { builder.no_proxy() } else { builder }.build()?)
+        Ok(if is_local { builder.no_proxy() } else { builder })
     }
 }
 

@@ -25,7 +25,7 @@ fn prometheus_data(master: &Master, path: &str) -> Option<Value> {
     Some(serde_json::from_slice::<Value>(&output.stdout).ok()?.get("data")?.clone())
 }
 
-/// Answers the next request with `status`. Returns its request line and body.
+/// Answers the next request with `status`. Returns its head and body.
 fn receive(listener: &TcpListener, status: u16) -> (String, Value) {
     let (stream, _) = eventually("the webhook is called", || listener.accept().ok());
     let mut reader = BufReader::new(&stream);
@@ -36,7 +36,7 @@ fn receive(listener: &TcpListener, status: u16) -> (String, Value) {
     reader.read_exact(&mut body).unwrap();
     write!(&stream, "HTTP/1.1 {status} X\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
         .unwrap();
-    (head[0].clone(), serde_json::from_slice(&body).unwrap())
+    (head.join("\n"), serde_json::from_slice(&body).unwrap())
 }
 
 fn rule_file() -> Value {
@@ -63,9 +63,13 @@ fn an_alert_reaches_the_webhook_and_outlives_the_leader() {
     listener.set_nonblocking(true).unwrap();
     let url_file = lan.masters[0].path("webhook");
     std::fs::write(&url_file, "http://10.96.8.200:8080/secret-path\n").unwrap();
+    let headers_file = lan.masters[0].path("headers");
+    std::fs::write(&headers_file, "Authorization: Bearer secret-token\r\n").unwrap();
     let flags = format!(
-        "{QUICK} --disable-default-alerts all --alert-external-labels cluster=test --alert-webhook-url-file {}",
-        url_file.display()
+        "{QUICK} --disable-default-alerts all --alert-external-labels cluster=test \
+         --alert-webhook-url-file {} --alert-webhook-headers-file {}",
+        url_file.display(),
+        headers_file.display()
     );
     lan.masters[0].start(&flags);
     lan.masters[0].ready();
@@ -80,16 +84,14 @@ fn an_alert_reaches_the_webhook_and_outlives_the_leader() {
     let refused = receive(&listener, 503);
     let (request, firing) = receive(&listener, 200);
     assert_eq!(refused.1["alerts"], firing["alerts"]);
-    assert_eq!(
-        (request.as_str(), &firing["status"]),
-        ("POST /secret-path HTTP/1.1", &json!("firing"))
-    );
+    assert!(request.starts_with("POST /secret-path ") && request.contains("Bearer secret-token"));
+    assert_eq!(firing["status"], "firing");
     let labels = json!({"alertname": "LargeAnswer", "namespace": "default", "cluster": "test"});
     assert_eq!(firing["commonLabels"], labels);
     assert_eq!(firing["alerts"][0]["annotations"]["summary"], "The answer is 42.");
     let leader = lan.leader();
     let log = std::fs::read_to_string(lan.masters[leader].path("log")).unwrap();
-    assert!(log.contains("failed to deliver alerts") && !log.contains("secret-path"), "{log}");
+    assert!(log.contains("failed to deliver alerts") && !log.contains("secret-"), "{log}");
 
     let follower = (leader + 1) % 3;
     let before = prometheus_data(&lan.masters[follower], "alerts").unwrap();
@@ -123,7 +125,11 @@ impl Drop for Process {
 fn start_alertmanager(master: &Master) -> Process {
     let config = "route: {receiver: none}\nreceivers: [{name: none}]\n";
     std::fs::write(master.path("alertmanager.yaml"), config).unwrap();
-    let mut command = Command::new(ALERTMANAGER);
+    // Debian's build reads its templates from /usr/share, also if the package is unpacked elsewhere.
+    let script =
+        r#"mount --bind "$(dirname "$(command -v "$0")")/../share" /usr/share && exec "$0" "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script, ALERTMANAGER]);
     command.args(["--config.file=alertmanager.yaml", "--storage.path=alertmanager"]);
     command.args(["--web.listen-address=127.0.0.1:9093", "--cluster.listen-address="]);
     command.current_dir(master.dir.path()).stderr(Stdio::null());
@@ -156,10 +162,7 @@ fn a_crash_loop_and_a_prometheus_rule_fire_in_alertmanager() {
         "state": {"waiting": {"reason": "CrashLoopBackOff"}}});
     let status = json!({"status": {"containerStatuses": [container]}});
     master.must(&format!("ctl patch pod app --subresource status --type merge -p {status}"));
-    master.must(&format!(
-        "ctl apply -f {}/examples/monitoring-crds.yaml",
-        env!("CARGO_MANIFEST_DIR")
-    ));
+    master.must(&format!("ctl apply -f {}/docs/monitoring-crds.yaml", env!("CARGO_MANIFEST_DIR")));
     master.must("ctl wait --for condition=Established crd/prometheusrules.monitoring.coreos.com");
     let rule = json!({"alert": "PodExists", "expr": "kube_pod_info"});
     let object = json!({"apiVersion": "monitoring.coreos.com/v1", "kind": "PrometheusRule",

@@ -7,8 +7,9 @@ use clap::Args;
 use url::Url;
 
 use super::definition::{ALL_DEFAULT_ALERTS, default_alert_names};
-use super::receiver::{Address, Protocol, Receiver, parse_http_url};
+use super::receiver::{Address, Protocol, Receiver};
 use crate::monitoring::promql::parse_duration;
+use crate::stdx::http_sender::parse_url;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -16,20 +17,24 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RuleOptions {
     /// Alertmanagers that all get every alert, such as http://alertmanager.monitoring.svc:9093
-    #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = parse_public_url)]
+    #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = parse_url)]
     pub alertmanager_url: Vec<Url>,
 
-    /// File with the value of the Authorization header for the Alertmanagers, such as "Bearer TOKEN"
+    /// File with HTTP headers for the Alertmanagers, one a line, such as "Authorization: Bearer TOKEN"
     #[arg(long, value_name = "FILE", requires = "alertmanager_url")]
-    pub alertmanager_authorization_file: Option<PathBuf>,
+    pub alertmanager_headers_file: Option<PathBuf>,
 
     /// Webhook that gets firing and resolved alerts in the format of Alertmanager's webhooks
-    #[arg(long, value_name = "URL", value_parser = parse_public_url)]
+    #[arg(long, value_name = "URL", value_parser = parse_url)]
     pub alert_webhook_url: Option<Url>,
 
     /// File with the URL of the webhook, for a URL that contains a secret
     #[arg(long, value_name = "FILE", conflicts_with = "alert_webhook_url")]
     pub alert_webhook_url_file: Option<PathBuf>,
+
+    /// File with HTTP headers for the webhook, one a line
+    #[arg(long, value_name = "FILE")]
+    pub alert_webhook_headers_file: Option<PathBuf>,
 
     /// CA certificates of the Alertmanagers and the webhook [default: the system's]
     #[arg(long, value_name = "FILE")]
@@ -40,7 +45,7 @@ pub(crate) struct RuleOptions {
     pub alert_external_labels: Vec<(String, String)>,
 
     /// Address of the cluster's API in links from alerts to the dashboard, such as https://example.com:6443
-    #[arg(long, value_name = "URL", value_parser = parse_public_url)]
+    #[arg(long, value_name = "URL", value_parser = parse_url)]
     pub alert_external_url: Option<Url>,
 
     /// Time between evaluations of a rule group that sets no interval
@@ -56,9 +61,10 @@ impl Default for RuleOptions {
     fn default() -> Self {
         Self {
             alertmanager_url: Vec::new(),
-            alertmanager_authorization_file: None,
+            alertmanager_headers_file: None,
             alert_webhook_url: None,
             alert_webhook_url_file: None,
+            alert_webhook_headers_file: None,
             alert_ca_file: None,
             alert_external_labels: Vec::new(),
             alert_external_url: None,
@@ -71,23 +77,29 @@ impl Default for RuleOptions {
 impl RuleOptions {
     /// Checks the files that the flags name, with blocking I/O.
     pub(crate) fn validate(&self) -> anyhow::Result<()> {
-        self.receivers().iter().try_for_each(|receiver| receiver.read_settings().map(drop))
+        let has_webhook = self.alert_webhook_url.is_some() || self.alert_webhook_url_file.is_some();
+        anyhow::ensure!(
+            has_webhook || self.alert_webhook_headers_file.is_none(),
+            "--alert-webhook-headers-file needs --alert-webhook-url or --alert-webhook-url-file"
+        );
+        self.receivers().iter().try_for_each(Receiver::validate)
     }
 
     pub(super) fn receivers(&self) -> Vec<Receiver> {
-        let receiver = |protocol, address, authorization_file| Receiver {
+        let receiver = |protocol, address, headers_file| Receiver {
             protocol,
             address,
-            authorization_file,
+            headers_file,
             ca_file: self.alert_ca_file.clone(),
         };
         let alertmanagers = self.alertmanager_endpoints().map(|url| {
-            let authorization = self.alertmanager_authorization_file.clone();
-            receiver(Protocol::Alertmanager, Address::Url(url), authorization)
+            let headers = self.alertmanager_headers_file.clone();
+            receiver(Protocol::Alertmanager, Address::Url(url), headers)
         });
         let webhook = (self.alert_webhook_url.clone().map(Address::Url))
             .or_else(|| self.alert_webhook_url_file.clone().map(Address::File));
-        alertmanagers.chain(webhook.map(|url| receiver(Protocol::Webhook, url, None))).collect()
+        let headers = self.alert_webhook_headers_file.clone();
+        alertmanagers.chain(webhook.map(|url| receiver(Protocol::Webhook, url, headers))).collect()
     }
 
     /// Returns the URLs to which alerts are posted. A flag may already end with the API's path.
@@ -103,16 +115,6 @@ impl RuleOptions {
     /// Returns `--alert-external-url` without a final slash, or "".
     pub(super) fn external_url(&self) -> &str {
         self.alert_external_url.as_ref().map_or("", |url| url.as_str().trim_end_matches('/'))
-    }
-}
-
-fn parse_public_url(text: &str) -> Result<Url, String> {
-    let url = parse_http_url(text)?;
-    match url.username().is_empty() && url.password().is_none() {
-        true => Ok(url),
-        false => Err("credentials belong in --alertmanager-authorization-file or \
-                      --alert-webhook-url-file"
-            .to_owned()),
     }
 }
 

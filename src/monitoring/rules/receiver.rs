@@ -1,27 +1,23 @@
 //! The HTTP connection to an Alertmanager or a webhook.
 //!
-//! Files are read again for each delivery, so that credentials can change without a restart. A URL may
-//! contain a secret, so errors never include it.
+//! The URL and the headers are read again for each delivery, and the CA certificates after a failure. A URL
+//! may contain a secret, so errors never include it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
-use http::HeaderValue;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use anyhow::{Context as _, ensure};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
-use url::{Host, Url};
+use url::Url;
 
 use crate::object::Value;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
-use crate::stdx::text;
+use crate::stdx::http_sender::{Destination, read_file, read_headers};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,42 +37,15 @@ pub(super) enum Address {
 pub(super) struct Receiver {
     pub(super) protocol: Protocol,
     pub(super) address: Address,
-    pub(super) authorization_file: Option<PathBuf>,
+    pub(super) headers_file: Option<PathBuf>,
     pub(super) ca_file: Option<PathBuf>,
 }
 
 /// The contents of a receiver's files.
-#[derive(Clone, PartialEq)]
-pub(super) struct Settings {
+#[derive(PartialEq)]
+struct Settings {
     url: Url,
-    authorization: Option<HeaderValue>,
-    roots: Vec<CertificateDer<'static>>,
-}
-
-pub(super) fn parse_http_url(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    url.ok_or_else(|| "use a URL that starts with http:// or https://".to_owned())
-}
-
-fn read(path: &Path) -> anyhow::Result<String> {
-    text::read(path).with_context(|| format!("cannot read {}", path.display()))
-}
-
-fn read_authorization(path: &Path) -> anyhow::Result<HeaderValue> {
-    let text = read(path)?;
-    let value = HeaderValue::from_str(text.trim()).ok().filter(|_| text.trim().contains(' '));
-    let mut value = value.with_context(|| {
-        format!("{} must have one line such as \"Bearer TOKEN\"", path.display())
-    })?;
-    value.set_sensitive(true);
-    Ok(value)
-}
-
-fn read_roots(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let pem = read(path)?;
-    let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let roots = roots.ok().filter(|roots| !roots.is_empty());
-    roots.with_context(|| format!("{} must contain certificates in PEM format", path.display()))
+    headers: HeaderMap,
 }
 
 impl Receiver {
@@ -88,22 +57,46 @@ impl Receiver {
         }
     }
 
-    /// Reads the files, with blocking I/O.
-    pub(super) fn read_settings(&self) -> anyhow::Result<Settings> {
+    /// Checks the files, with blocking I/O.
+    pub(super) fn validate(&self) -> anyhow::Result<()> {
+        self.new_connection(self.read_settings()?, Vec::new()).map(drop)
+    }
+
+    fn read_settings(&self) -> anyhow::Result<Settings> {
         let url = match &self.address {
             Address::Url(url) => url.clone(),
-            Address::File(path) => parse_http_url(&read(path)?)
-                .map_err(|error| anyhow!("{}: {error}", path.display()))?,
+            Address::File(path) => {
+                let url = Url::parse(read_file(path)?.trim()).ok();
+                url.filter(|url| matches!(url.scheme(), "http" | "https")).with_context(|| {
+                    format!(
+                        "{} must have a URL that starts with http:// or https://",
+                        path.display()
+                    )
+                })?
+            }
         };
-        Ok(Settings {
-            url,
-            authorization: self
-                .authorization_file
-                .as_deref()
-                .map(read_authorization)
-                .transpose()?,
-            roots: self.ca_file.as_deref().map(read_roots).transpose()?.unwrap_or_default(),
-        })
+        let mut headers =
+            self.headers_file.as_deref().map(read_headers).transpose()?.unwrap_or_default();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Ok(Settings { url, headers })
+    }
+
+    fn new_connection(
+        &self,
+        settings: Settings,
+        addresses: Vec<SocketAddr>,
+    ) -> anyhow::Result<Connection> {
+        let destination = Destination {
+            url: settings.url.clone(),
+            headers_file: None,
+            ca_file: self.ca_file.clone(),
+            certificate_file: None,
+        };
+        let mut builder = destination.client_builder()?.timeout(REQUEST_TIMEOUT);
+        if let Some(name) = settings.url.domain().filter(|_| !addresses.is_empty()) {
+            builder = builder.resolve_to_addrs(name, &addresses).no_proxy();
+        }
+        Ok(Connection { client: builder.build()?, settings, addresses })
     }
 
     /// Returns a connection with the current settings, which is `previous` if they have not changed.
@@ -115,9 +108,13 @@ impl Receiver {
         let receiver = self.clone();
         let settings = tokio::task::spawn_blocking(move || receiver.read_settings()).await??;
         let addresses = resolve_service(settings.url.domain().unwrap_or(""), informers).await?;
+        let receiver = self.clone();
         match previous {
             Some(old) if old.settings == settings && old.addresses == addresses => Ok(old),
-            _ => tokio::task::spawn_blocking(move || Connection::new(settings, addresses)).await?,
+            _ => {
+                tokio::task::spawn_blocking(move || receiver.new_connection(settings, addresses))
+                    .await?
+            }
         }
     }
 }
@@ -157,42 +154,15 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    fn new(settings: Settings, addresses: Vec<SocketAddr>) -> anyhow::Result<Self> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(settings.roots.iter().cloned());
-        if settings.roots.is_empty() && settings.url.scheme() == "https" {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        let tls =
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
-        let mut builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .user_agent(concat!("clusterd/", env!("CARGO_PKG_VERSION")))
-            .http1_only()
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(REQUEST_TIMEOUT);
-        builder = match settings.url.host() {
-            Some(Host::Domain(name)) if !addresses.is_empty() => {
-                builder.resolve_to_addrs(name, &addresses).no_proxy()
-            }
-            Some(Host::Domain("localhost")) => builder.no_proxy(),
-            Some(Host::Ipv4(ip)) if ip.is_loopback() => builder.no_proxy(),
-            Some(Host::Ipv6(ip)) if ip.is_loopback() => builder.no_proxy(),
-            _ => builder,
-        };
-        Ok(Self { client: builder.build()?, settings, addresses })
-    }
-
     /// Posts JSON, and returns the status of the response.
     pub(super) async fn post(&self, body: &Value) -> anyhow::Result<http::StatusCode> {
-        let mut request = self.client.post(self.settings.url.clone());
-        if let Some(authorization) = &self.settings.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
-        Ok(request.send().await.map_err(reqwest::Error::without_url)?.status())
+        let request =
+            self.client.post(self.settings.url.clone()).headers(self.settings.headers.clone());
+        Ok(request
+            .body(body.to_string())
+            .send()
+            .await
+            .map_err(reqwest::Error::without_url)?
+            .status())
     }
 }
