@@ -18,7 +18,7 @@ use super::meta_labels::{self, sanitize_name};
 use super::monitor::{Endpoint, Monitor, MonitorKind};
 use super::relabel::{LabelMap, relabel, value_of};
 use super::target::{Source, TargetSpec};
-use super::{INTERVAL_MIN, ScrapeConfig, TIMEOUT_DEFAULT};
+use super::{INTERVAL_MIN, ScrapeConfig, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::monitoring::storage::{Labels, NAMESPACE};
 use crate::reconcile::Object;
 
@@ -352,7 +352,7 @@ impl Discovery {
             source: http_source(port.ip, endpoint, &labels)
                 .map_or_else(Source::Invalid, Source::Http),
             interval,
-            timeout: duration(TIMEOUT).unwrap_or(TIMEOUT_DEFAULT).min(interval),
+            timeout: duration(TIMEOUT).unwrap_or(TIMEOUT_DEFAULT).min(interval).min(TIMEOUT_MAX),
             rules: endpoint.rules.clone(),
         })
     }

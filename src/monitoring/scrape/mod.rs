@@ -43,6 +43,8 @@ use crate::stdx::tasks::Tasks;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// A slow target with a large response delays others for at most this long.
+const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// Changes of objects within this time are handled together.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// How many responses are parsed at a time.

@@ -273,6 +273,9 @@ impl Monitor {
         if !matches!(endpoint.scheme.as_str(), "" | "http" | "https") {
             return Err(fields.error("scheme", "must be http or https"));
         }
+        if endpoint.timeout.is_some_and(|timeout| timeout > super::TIMEOUT_MAX) {
+            self.warnings.push(fields.error("scrapeTimeout", "is limited to 2m"));
+        }
         if endpoint.interval.is_some_and(|interval| interval < super::INTERVAL_MIN) {
             return Err(fields.error("interval", "must be at least 1s"));
         }

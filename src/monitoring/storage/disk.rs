@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::Duration;
 
-use super::frame::Frame;
+use super::frame::TimeRange;
 use super::segments::Segment;
 use super::wal::{self, Replay};
 use super::{HeadFrame, Shared, block};
@@ -23,6 +23,8 @@ const UNWRITTEN_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A segment takes at most this fraction of the size limit and of the retention period.
 const SEGMENTS_MIN: u32 = 16;
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
+/// Blocks are appended together until they have this size.
+const APPEND_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// The least time between two warnings about the disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -114,42 +116,67 @@ impl Shared {
         let mut open = self.open_segment.lock();
         let mut finished = self.frames.lock().clone();
         finished.retain(|head| head.is_finished.load(Acquire));
-        for (index, head) in finished.iter().enumerate() {
-            if let Err(error) = self.write_block(&head.frame.read(), &mut open) {
-                self.report_write_failure(&error);
-                self.drop_oldest_frames(&finished[index..]);
-                break;
+        let mut unwritten = finished.as_slice();
+        while !unwritten.is_empty() {
+            match self.write_blocks(unwritten, &mut open) {
+                Ok(count) => {
+                    unwritten[..count].iter().for_each(|head| self.remove_frame(head));
+                    unwritten = &unwritten[count..];
+                }
+                Err(error) => {
+                    self.report_write_failure(&error);
+                    self.drop_oldest_frames(unwritten);
+                    break;
+                }
             }
-            self.remove_frame(head);
         }
         if let Err(error) = self.delete_old_segments() {
             self.report_write_failure(&error);
         }
     }
 
-    fn write_block(&self, frame: &Frame, open: &mut Option<OpenSegment>) -> io::Result<()> {
-        if frame.range.max < self.oldest_retained_time() {
-            return Ok(());
-        }
+    /// Writes the first of these frames with one sync, and returns how many they are.
+    fn write_blocks(
+        &self,
+        frames: &[Arc<HeadFrame>],
+        open: &mut Option<OpenSegment>,
+    ) -> io::Result<usize> {
         self.create_directory()?;
-        self.check_free_space(frame.byte_len() as u64)?;
-        let bytes = block::encode(frame)?;
-        let segment = match open.take().filter(|open| self.has_room(open)) {
-            Some(segment) => segment,
-            None => OpenSegment {
-                number: self.segments.create(frame.range)?,
-                created: self.clock.monotonic(),
-            },
-        };
-        if let Err(error) = self.segments.append(segment.number, &bytes, frame.range) {
-            self.segments
-                .list()
-                .iter()
-                .filter(|it| it.length == 0)
-                .try_for_each(|empty| self.segments.delete(empty.number))?;
-            return Err(error);
+        self.check_free_space(0)?;
+        let bytes_max = APPEND_BYTES_MAX.min(self.config.max_bytes / u64::from(SEGMENTS_MIN));
+        let (mut bytes, mut range, mut count) = (Vec::new(), TimeRange::EMPTY, 0);
+        while count < frames.len() && bytes.len() as u64 <= bytes_max {
+            let frame = frames[count].frame.read();
+            if frame.range.max >= self.oldest_retained_time() {
+                bytes.append(&mut block::encode(&frame)?);
+                range = range.union(frame.range);
+            }
+            count += 1;
         }
-        *open = Some(segment);
+        if !bytes.is_empty() {
+            self.append_blocks(&bytes, range, open)?;
+        }
+        Ok(count)
+    }
+
+    fn append_blocks(
+        &self,
+        bytes: &[u8],
+        range: TimeRange,
+        open: &mut Option<OpenSegment>,
+    ) -> io::Result<()> {
+        let (segment, is_new) = match open.take().filter(|open| self.has_room(open)) {
+            Some(segment) => (segment, false),
+            None => {
+                let number = self.segments.create(range)?;
+                (OpenSegment { number, created: self.clock.monotonic() }, true)
+            }
+        };
+        match self.segments.append(segment.number, bytes, range) {
+            Ok(()) => *open = Some(segment),
+            Err(error) if is_new => return self.segments.delete(segment.number).and(Err(error)),
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 

@@ -48,6 +48,10 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often retention is applied and failed writes are retried.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+/// Frames that finish within this time share one sync, as when many pods are deleted.
+const BLOCK_DELAY: Duration = Duration::from_secs(10);
+/// Series count towards limits by their size if their labels are longer than this on average.
+const BYTES_PER_COUNTED_SERIES: usize = 512;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StorageConfig {
@@ -207,7 +211,7 @@ async fn run_maintenance(shared: Arc<Shared>) -> anyhow::Result<()> {
         let storage = shared.clone();
         tokio::task::spawn_blocking(move || storage.maintain()).await?;
         tokio::select! {
-            () = shared.has_finished_frames.notified() => {}
+            () = shared.has_finished_frames.notified() => tokio::time::sleep(BLOCK_DELAY).await,
             () = tokio::time::sleep(MAINTENANCE_INTERVAL) => {}
         }
     }

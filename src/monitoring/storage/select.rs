@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use foldhash::{HashMap, HashSet};
 
-use super::Storage;
 use super::cells::{STRIPE_SERIES, StripeState, set_bits};
 use super::frame::TimeRange;
 use super::labels::{Labels, find_value, pairs};
@@ -12,6 +11,7 @@ use super::scan::{Found, Scan};
 use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows};
 use super::series::{Sample, Series, sort_samples};
 use super::varint::Reader;
+use super::{BYTES_PER_COUNTED_SERIES, Storage};
 
 impl Storage {
     /// Returns the selected series that have samples in the time range.
@@ -21,19 +21,25 @@ impl Storage {
         limits: &SelectLimits,
     ) -> Result<Selected<Series>, SelectError> {
         let (mut all, mut count) = (HashMap::<Labels, Vec<Sample>>::default(), 0);
+        let mut label_bytes = 0;
         let mut columns = vec![Vec::new(); STRIPE_SERIES];
         let mut visit = |found: &Found<'_>| {
             decode_columns(found, selection.windows, &mut columns);
             for &(index, own) in found.series {
                 if !columns[index].is_empty() {
                     count += columns[index].len();
-                    all.entry(found.common.overlaid(own)).or_default().append(&mut columns[index]);
+                    let samples =
+                        all.entry(found.common.overlaid(own)).or_insert_with_key(|labels| {
+                            label_bytes += labels.byte_len();
+                            Vec::new()
+                        });
+                    samples.append(&mut columns[index]);
                 }
             }
             if count > limits.samples {
                 return Err(SelectError::TooManySamples(limits.samples));
             }
-            check_result_size(all.len(), limits)
+            check_result_size(all.len(), label_bytes, limits)
         };
         let warnings = Scan::new(selection, limits.deadline, true, &mut visit).run(&self.shared)?;
         let mut items: Vec<Series> =
@@ -50,10 +56,13 @@ impl Storage {
         selection: &Selection,
         limits: &SelectLimits,
     ) -> Result<Selected<Labels>, SelectError> {
-        let mut all = HashSet::<Labels>::default();
+        let (mut all, mut label_bytes) = (HashSet::<Labels>::default(), 0);
         let mut visit = |found: &Found<'_>| {
-            all.extend(found.series.iter().map(|(_, own)| found.common.overlaid(own)));
-            check_result_size(all.len(), limits)
+            for labels in found.series.iter().map(|(_, own)| found.common.overlaid(own)) {
+                let size = labels.byte_len();
+                label_bytes += if all.insert(labels) { size } else { 0 };
+            }
+            check_result_size(all.len(), label_bytes, limits)
         };
         let warnings =
             Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
@@ -70,7 +79,7 @@ impl Storage {
         self.collect_strings(selection, limits, &|common, own, names| {
             let inherited = common.iter().filter(|(name, _)| find_value(own, name).is_none());
             for (name, _) in pairs(own).chain(inherited).filter(|(_, value)| !value.is_empty()) {
-                insert_string(names, name);
+                names.insert(name);
             }
         })
     }
@@ -82,7 +91,7 @@ impl Storage {
         limits: &SelectLimits,
     ) -> Result<Selected<String>, SelectError> {
         self.collect_strings(selection, limits, &|common, own, values| {
-            insert_string(values, find_value(own, name).unwrap_or_else(|| common.value(name)));
+            values.insert(find_value(own, name).unwrap_or_else(|| common.value(name)));
         })
     }
 
@@ -90,26 +99,37 @@ impl Storage {
         &self,
         selection: &Selection,
         limits: &SelectLimits,
-        add_series: &dyn Fn(&Labels, &str, &mut BTreeSet<String>),
+        add_series: &dyn Fn(&Labels, &str, &mut Strings),
     ) -> Result<Selected<String>, SelectError> {
-        let mut all = BTreeSet::new();
+        let mut all = Strings::default();
         let mut visit = |found: &Found<'_>| {
             found.series.iter().for_each(|(_, own)| add_series(found.common, own, &mut all));
-            check_result_size(all.len(), limits)
+            check_result_size(all.set.len(), all.bytes, limits)
         };
         let warnings =
             Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
-        Ok(Selected { items: all.into_iter().collect(), warnings })
+        Ok(Selected { items: all.set.into_iter().collect(), warnings })
     }
 }
 
-fn insert_string(all: &mut BTreeSet<String>, text: &str) {
-    if !text.is_empty() && !all.contains(text) {
-        all.insert(text.to_owned());
+/// Distinct strings, and their size.
+#[derive(Default)]
+struct Strings {
+    set: BTreeSet<String>,
+    bytes: usize,
+}
+
+impl Strings {
+    fn insert(&mut self, text: &str) {
+        if !text.is_empty() && !self.set.contains(text) {
+            self.set.insert(text.to_owned());
+            self.bytes += text.len();
+        }
     }
 }
 
-fn check_result_size(size: usize, limits: &SelectLimits) -> Result<(), SelectError> {
+fn check_result_size(count: usize, bytes: usize, limits: &SelectLimits) -> Result<(), SelectError> {
+    let size = count.max(bytes / BYTES_PER_COUNTED_SERIES);
     if size > limits.series { Err(SelectError::TooManySeries(limits.series)) } else { Ok(()) }
 }
 

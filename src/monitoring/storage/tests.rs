@@ -193,6 +193,9 @@ fn limits_refuse_queries_and_new_series() {
     ] {
         assert_eq!(fixture.storage.select(&matching(""), &limits).unwrap_err(), error);
     }
+    let mut long = fixture.storage.writer(Labels::default());
+    let huge = Labels::from_iter([("n", "x".repeat(2000))]);
+    assert_eq!(long.write(START, [(huge, 1.0)]), Err(WriteError::SeriesLimit(3)));
     writer.finish(START);
     assert!(fixture.select(&matching("n=0"))[0].samples[2].is_stale());
     fixture.storage.writer(Labels::default()).write(START + 9, row(3)).unwrap();

@@ -13,7 +13,7 @@ use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
 use super::labels::{Labels, push_string};
 use super::series::Sample;
 use super::varint::{put_bytes, put_signed};
-use super::{HeadFrame, Shared, wal};
+use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
 
 /// A frame is finished after this many rows. The first is shorter by chance, so that the frames of all
 /// targets are not full at the same time.
@@ -26,8 +26,6 @@ const FRAME_ROW_BYTES_MAX: usize = 16 * 1024 * 1024;
 const ENDED_SERIES_MAX: usize = 1024;
 const SERIES_BYTES_MAX: usize = 16 * 1024;
 const NEW_SERIES_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Series count towards the limit by their size if their labels are longer than this on average.
-const BYTES_PER_COUNTED_SERIES: usize = 512;
 /// How far a sample's own timestamp may be from the time of its row, in milliseconds.
 const OFFSETS: Range<i64> = -3_600_000..600_000;
 
@@ -98,7 +96,8 @@ impl Writer {
         }
     }
 
-    /// Writes one row. Of several samples of a series the first is kept.
+    /// Writes one row. Of several samples of a series the first is kept. It may exceed the limit on series
+    /// by a tenth, so that targets cannot prevent rules from storing their results.
     pub(crate) fn write(
         &mut self,
         time: i64,
@@ -109,7 +108,7 @@ impl Writer {
             let slot = batch.slot(&labels)?;
             batch.set(slot, value, time);
         }
-        batch.check_series_limit()?;
+        batch.check_series_limit_with(batch.writer.shared.config.max_series / 10)?;
         batch.commit();
         Ok(())
     }
@@ -324,9 +323,14 @@ impl Batch<'_> {
 
     /// Fails if this row adds series beyond the storage's limit.
     pub(crate) fn check_series_limit(&self) -> Result<(), WriteError> {
+        self.check_series_limit_with(0)
+    }
+
+    fn check_series_limit_with(&self, allowance: usize) -> Result<(), WriteError> {
         let shared = &self.writer.shared;
+        let limit = shared.config.max_series.saturating_add(allowance);
         let added = self.counted_series().saturating_sub(self.writer.counted_series);
-        if added > 0 && shared.active_series.load(Relaxed) + added > shared.config.max_series {
+        if added > 0 && shared.active_series.load(Relaxed) + added > limit {
             return Err(WriteError::SeriesLimit(shared.config.max_series));
         }
         Ok(())
