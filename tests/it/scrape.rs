@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::net::namespace::{Namespace, command};
 use crate::support::ingress::{Cluster, eventually, in_namespace};
+use crate::support::prometheus::{FAST_SCRAPES, get, query};
 
-const INTERVAL: &str = "--monitoring-scrape-interval=1s";
 const METRICS: &str = "# HELP orders_total Orders.\n# TYPE orders_total counter\n\
     orders_total{namespace=\"other\"} 42\ndebug_info 1\n";
 
@@ -36,27 +36,20 @@ fn start_pod(cluster: &Cluster, annotations: Value) {
     });
 }
 
-fn api(cluster: &Cluster, path: &str) -> Option<Value> {
-    let text = cluster.try_ctl(&format!("get --raw /clusterd/v1/prometheus/api/v1/{path}")).ok()?;
-    Some(serde_json::from_str::<Value>(&text).ok()?["data"].take())
-}
-
-/// Waits until a query has `count` series, and returns them.
-fn wait_for_series(cluster: &Cluster, query: &str, count: usize) -> Vec<Value> {
-    let encoded: String = url::form_urlencoded::byte_serialize(query.as_bytes()).collect();
-    eventually(&format!("{query} has {count} series"), || {
-        let data = api(cluster, &format!("query?query={encoded}"))?;
-        data["result"].as_array().filter(|all| all.len() == count).cloned()
+/// Waits until a query has `count` series, and returns their labels and values.
+fn wait_for_count(cluster: &Cluster, expression: &str, count: usize) -> Vec<(Value, f64)> {
+    eventually(&format!("{expression} has {count} series"), || {
+        Some(query(cluster, expression)).filter(|all| all.len() == count)
     })
 }
 
 #[test]
 fn an_annotated_pod_is_scraped_and_its_samples_outlive_it() {
     in_namespace(|| {
-        let mut cluster = Cluster::start("scrape", &[INTERVAL]);
+        let mut cluster = Cluster::start("scrape", &[FAST_SCRAPES]);
         start_pod(&cluster, json!({"prometheus.io/scrape": "true"}));
-        let series = wait_for_series(&cluster, "orders_total", 1).remove(0);
-        assert_eq!(series["value"][1], "42");
+        let (labels, value) = wait_for_count(&cluster, "orders_total", 1).remove(0);
+        assert_eq!(value, 42.0);
         for (name, value) in [
             ("job", "kubernetes-pods"),
             ("namespace", "default"),
@@ -64,16 +57,16 @@ fn an_annotated_pod_is_scraped_and_its_samples_outlive_it() {
             ("pod", "web"),
             ("app", "web"),
         ] {
-            assert_eq!(series["metric"][name], value, "{name}");
+            assert_eq!(labels[name], value, "{name}");
         }
-        let metadata = api(&cluster, "metadata?metric=orders_total").unwrap();
-        assert_eq!(metadata["orders_total"][0]["help"], "Orders.");
+        let metadata = get(&cluster, "metadata?metric=orders_total").unwrap();
+        assert_eq!(metadata["data"]["orders_total"][0]["help"], "Orders.");
 
         cluster.ctl("delete pod web");
-        wait_for_series(&cluster, r#"{job="kubernetes-pods"}"#, 0);
-        cluster.restart(&[INTERVAL]);
-        let series = wait_for_series(&cluster, "max_over_time(orders_total[1h])", 1);
-        assert_eq!(series[0]["value"][1], "42");
+        wait_for_count(&cluster, r#"{job="kubernetes-pods"}"#, 0);
+        cluster.restart(&[FAST_SCRAPES]);
+        let series = wait_for_count(&cluster, "max_over_time(orders_total[1h])", 1);
+        assert_eq!(series[0].1, 42.0);
     });
 }
 
@@ -101,12 +94,12 @@ fn monitors_work_on_an_agent_with_credentials_and_report_their_problems() {
             monitor("PodMonitor", "refused", "podMetricsEndpoints", json!({"path": "/private"})),
             monitor("ServiceMonitor", "file", "endpoints", json!({"bearerTokenFile": "/token"})),
         ]);
-        wait_for_series(&cluster, r#"orders_total{job="shop",service="shop",container="app"}"#, 1);
-        wait_for_series(&cluster, "debug_info", 0);
+        wait_for_count(&cluster, r#"orders_total{job="shop",service="shop",container="app"}"#, 1);
+        wait_for_count(&cluster, "debug_info", 0);
         cluster.wait_for_event("file", "bearerTokenFile: files of the node are not read");
         eventually("the target without a token is down", || {
-            let data = api(&cluster, "targets")?;
-            let mut targets = data["activeTargets"].as_array()?.iter();
+            let response = get(&cluster, "targets").ok()?;
+            let mut targets = response["data"]["activeTargets"].as_array()?.iter();
             let target = targets.find(|it| it["scrapePool"] == "podMonitor/default/refused/0")?;
             (target["lastError"] == "server returned HTTP status 401 Unauthorized").then_some(())
         });
@@ -117,7 +110,7 @@ fn monitors_work_on_an_agent_with_credentials_and_report_their_problems() {
         );
 
         cluster.ctl("delete crd servicemonitors.monitoring.coreos.com");
-        wait_for_series(&cluster, r#"{job="shop"}"#, 0);
+        wait_for_count(&cluster, r#"{job="shop"}"#, 0);
         eventually("the grant is removed", || cluster.get(grant).is_null().then_some(()));
     });
 }

@@ -39,7 +39,7 @@ pub(crate) use self::selection::{SelectError, SelectLimits, Selected, Selection,
 pub(crate) use self::series::{
     STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
 };
-pub(crate) use self::writer::{Batch, Slot, WriteError, Writer};
+pub(crate) use self::writer::{Batch, Slot, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
 use crate::stdx::clock::SharedClock;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::writer::WriteError;
 use super::*;
 use crate::stdx::clock::{Clock, ManualClock};
 
