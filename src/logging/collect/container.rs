@@ -23,6 +23,8 @@ pub(super) const POSITION_PREFIX: &str = "container/";
 #[serde(default)]
 struct Progress {
     position: Position,
+    /// The time of the last record that was read.
+    time: i64,
     #[serde(skip_serializing_if = "Assembler::is_empty")]
     stdout: Assembler,
     #[serde(skip_serializing_if = "Assembler::is_empty")]
@@ -48,6 +50,8 @@ pub(super) struct ContainerReader {
     fields: [Arc<Fields>; 2],
     /// Entries up to this time were stored before the read position was lost.
     stored_until: i64,
+    /// Records up to this time were read before, in a file that no longer has the position.
+    read_until: i64,
 }
 
 impl ContainerReader {
@@ -57,7 +61,9 @@ impl ContainerReader {
         let progress: Progress = saved.unwrap_or_default();
         let files = LogFiles::open(path, file, progress.position);
         let stored_until = writer.stored_until().unwrap_or(i64::MIN);
-        Self { key, files, progress, fields: Default::default(), stored_until }
+        // A power failure can cut Docker's file before the position. The files are then read from the start.
+        let read_until = if files.gaps > 0 { progress.time } else { i64::MIN };
+        Self { key, files, progress, fields: Default::default(), stored_until, read_until }
     }
 
     /// Sets the fields of later entries.
@@ -89,7 +95,10 @@ impl ContainerReader {
                 to.counts.damaged += 1;
                 continue;
             };
-            newest = Some(record.time);
+            if record.time <= self.read_until {
+                continue;
+            }
+            (newest, self.progress.time) = (Some(record.time), record.time);
             self.assemble(record.is_stderr.into(), to, |assembler, mut emit| {
                 assembler.push(record.time, record.text, &mut emit);
             });

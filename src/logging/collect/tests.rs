@@ -144,6 +144,19 @@ fn lines_that_docker_removed_first_are_counted_as_a_gap() {
 }
 
 #[test]
+fn a_file_that_a_power_failure_has_cut_is_not_stored_again() {
+    let mut fixture = Fixture::new(0);
+    fixture.write_numbered_lines(2);
+    let synced = fs::read(fixture.path(0)).unwrap();
+    fixture.write_numbered_lines(2);
+    fixture.collect(Vec::new());
+    fs::write(fixture.path(0), synced).unwrap();
+    fixture.restart();
+    fixture.write_numbered_lines(1);
+    assert_eq!(fixture.messages(), numbers(0..5));
+}
+
+#[test]
 fn a_removed_container_is_read_to_its_end() {
     let mut fixture = Fixture::new(0);
     fixture.write_numbered_lines(3);

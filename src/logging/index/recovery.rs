@@ -38,7 +38,7 @@ pub(super) fn recover(directory: &Path, now: i64) -> io::Result<Recovered> {
         (_, Some(end)) => {
             journal.discard();
             damaged_files += 1;
-            stored_until = segments.iter().map(|segment| segment.newest).max();
+            stored_until = segments.iter().map(|segment| segment.newest.min(now)).max();
             (Block::starting_at(end + LOST_SEQUENCES_MAX), Positions::new())
         }
         // Numbers start at the time in microseconds, so that they do not repeat after a wipe.

@@ -211,7 +211,7 @@ fn damage_costs_only_its_block_or_the_journal() {
     edit(&directory.path().join("journal"), |bytes| bytes.fill(0));
     let fixture = Fixture::open(directory.path(), LIMITS);
     assert_eq!(fixture.search("request").0, Vec::from_iter((100..600).chain(700..1000)));
-    assert_eq!(fixture.writer.stored_until(), Some(NOW + 999));
+    assert_eq!(fixture.writer.stored_until(), Some(NOW));
 }
 
 #[test]
