@@ -26,6 +26,7 @@ spec:
       containers:
       - name: web
         image: browser-test/shell:v1
+        imagePullPolicy: Never
         command: [sh, -c, "${script}"]
         readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
         resources: {requests: {cpu: 10m, memory: 8Mi}, limits: {memory: 32Mi}}

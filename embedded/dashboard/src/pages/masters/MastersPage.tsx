@@ -3,7 +3,7 @@ import { requestJson } from "@/api/client";
 import { useAsync } from "@/api/hooks";
 import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
-import { Async, Badge, Card, type Column, Page, Status, Table } from "@/ui";
+import { Async, Badge, Card, type Column, Notice, Page, Status, Table } from "@/ui";
 import { Tile } from "../shared/Tile";
 import { SnapshotsCard } from "./SnapshotsCard";
 
@@ -17,6 +17,10 @@ const m = defineMessages({
   leader: ["Leader", "领导者"],
   reachable: ["Reachable", "在线"],
   noLeader: ["No leader can be reached, so writes fail", "无法访问领导者，写入会失败"],
+  quorumHint: [
+    'The masters may have lost their quorum. Run "clusterd member list" on a master.',
+    "主节点可能已不足法定人数。请在主节点上运行“clusterd member list”。",
+  ],
   tolerance: ["Failures tolerated", "可容忍的故障数"],
   quorum: [(n: number) => `The quorum is ${n}`, (n: number) => `法定人数为 ${n}`],
   addMasters: ["Three masters would tolerate one", "三个主节点可容忍一个故障"],
@@ -126,6 +130,16 @@ export function MastersPage() {
     [],
     REFRESH_MS,
   );
+  // An earlier list would show a healthy leader just when the quorum is lost.
+  if (state.error && state.error.code >= 500) {
+    return (
+      <Page title={m.title}>
+        <Notice tone="error" title={state.error.message}>
+          {m.quorumHint}
+        </Notice>
+      </Page>
+    );
+  }
   return (
     <Page title={m.title} subtitle={state.data && m.clusterId(state.data.clusterId)}>
       <Async state={state}>

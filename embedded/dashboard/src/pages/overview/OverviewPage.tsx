@@ -54,6 +54,7 @@ const m = defineMessages({
 });
 
 const PROBLEMS_SHOWN = 6;
+const PROBLEMS_WITH_LOGS = 24;
 const WARNINGS_SHOWN = 6;
 const ALERTS_REFRESH_MS = 15_000;
 const CHART_HEIGHT = 120;
@@ -180,7 +181,7 @@ function ProblemsCard({
         <ProblemItem
           key={refKey(problem.object)}
           problem={problem}
-          showLogs={index < PROBLEMS_SHOWN}
+          showLogs={index < PROBLEMS_WITH_LOGS}
         />
       ))}
       {problems.length > limit && (

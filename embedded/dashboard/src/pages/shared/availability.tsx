@@ -3,7 +3,7 @@ import { PowerOff } from "lucide-react";
 import type { ReactNode } from "react";
 import type { Loaded } from "@/api/hooks";
 import { defineMessages } from "@/i18n";
-import { Async, Empty, Notice } from "@/ui";
+import { Async, Badge, Empty, Notice } from "@/ui";
 
 const m = defineMessages({
   monitoring: ["Monitoring is disabled", "监控已停用"],
@@ -12,6 +12,7 @@ const m = defineMessages({
     (feature: string) => `To use it, remove "${feature}" from --disable on the masters.`,
     (feature: string) => `如需使用，请从主节点的 --disable 中移除“${feature}”。`,
   ],
+  partialBadge: ["Partial", "不完整"],
   partial: ["This result may be incomplete", "结果可能不完整"],
 });
 
@@ -31,11 +32,25 @@ export function FeatureAsync<T>({ feature, state, children }: FeatureProps<T>) {
   );
 }
 
+function warningText(warnings: string[]): string {
+  return [...new Set(warnings)].map((text) => text.replace(/^partial result: /, "")).join("\n");
+}
+
+/** For places that have no room for `Warnings`. */
+export function WarningsBadge({ warnings }: { warnings: string[] }) {
+  if (warnings.length === 0) return null;
+  return (
+    <span role="status" title={warningText(warnings)}>
+      <Badge tone="warn">{m.partialBadge}</Badge>
+    </span>
+  );
+}
+
 export function Warnings({ warnings = [] }: { warnings: string[] | undefined }) {
   if (warnings.length === 0) return null;
   return (
     <Notice tone="warn" title={m.partial}>
-      {[...new Set(warnings)].join("\n")}
+      {warningText(warnings)}
     </Notice>
   );
 }

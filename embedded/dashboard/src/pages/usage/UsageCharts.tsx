@@ -8,7 +8,7 @@ import { defineMessages } from "@/i18n";
 import { Link } from "@/router";
 import { Card, Empty, Toolbar } from "@/ui";
 import { Chart, type ChartData, type Line } from "../shared/Chart";
-import { FeatureAsync, Warnings } from "../shared/availability";
+import { FeatureAsync, WarningsBadge } from "../shared/availability";
 import {
   explorerPath,
   queryRange,
@@ -96,16 +96,18 @@ export function UsageCard({ spec, height = 190 }: { spec: ChartSpec; height?: nu
   return (
     <Card
       title={spec.title}
-      actions={state.data && <Link to={explorerPath(expression)}>{m.explore}</Link>}
+      actions={
+        state.data && (
+          <>
+            <WarningsBadge warnings={state.data.warnings} />
+            <Link to={explorerPath(expression)}>{m.explore}</Link>
+          </>
+        )
+      }
     >
       <div className="usage-chart" style={{ minHeight: height + 22 }}>
         <FeatureAsync feature="monitoring" state={state}>
-          {(data) => (
-            <>
-              <LoadedChart spec={spec} data={data} height={height} />
-              <Warnings warnings={data.warnings} />
-            </>
-          )}
+          {(data) => <LoadedChart spec={spec} data={data} height={height} />}
         </FeatureAsync>
       </div>
     </Card>
