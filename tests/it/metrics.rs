@@ -10,6 +10,7 @@ use crate::support::ingress::{
     Cluster, NODE_IP, eventually, in_namespace, ingress, wait_for_reply,
 };
 use crate::support::installed;
+use crate::support::prometheus::{self, FAST_SCRAPES};
 use crate::support::wait::text;
 
 /// Returns the sum of the samples of `name` whose labels contain `labels`.
@@ -68,7 +69,7 @@ fn sample_objects() -> Vec<Value> {
 
 const MASTER_SERIES: &[(&str, &str)] = &[
     ("apiserver_request_total", r#"resource="deployments""#),
-    ("apiserver_request_sli_duration_seconds_bucket", r#"le="30.0""#),
+    ("apiserver_request_sli_duration_seconds_bucket", r#"le="30""#),
     ("apiserver_storage_objects", r#"resource="deployments.apps""#),
     ("etcd_server_is_leader", ""),
     ("etcd_disk_wal_fsync_duration_seconds_count", ""),
@@ -105,10 +106,33 @@ const MACHINE_SERIES: &[(&str, &str)] = &[
     ("node_network_transmit_packets_total", r#"device="out""#),
 ];
 
+/// Queries in the style of kube-prometheus' dashboards and rules, which must have a result.
+const STORED_SERIES: &[&str] = &[
+    r#"count(count by (job) (up{job=~"apiserver|etcd|kube-.*|kubelet|coredns|node-exporter"} == 1)) == 9"#,
+    r#"container_memory_working_set_bytes{job="kubelet",metrics_path="/metrics/cadvisor",image!=""}
+        / on (namespace, pod, container, node) kube_pod_container_resource_limits{resource="memory"} < 1"#,
+    r#"kube_pod_info{job="kube-state-metrics"} * on (node) group_left kubelet_node_name{job="kubelet"}"#,
+    r#"kube_replicaset_owner{owner_kind="Deployment",owner_name="web"}"#,
+    r#"kube_deployment_status_replicas_available{deployment="web"} == 1"#,
+    r#"kube_pod_status_unschedulable{pod="unschedulable"}"#,
+    r#"etcd_server_has_leader{job="etcd"} == 1"#,
+];
+
+/// Returns a page that has one sample of each stored family of a kube-state-metrics name.
+fn state_metrics_page(cluster: &Cluster) -> String {
+    let response = prometheus::get(cluster, "metadata").unwrap();
+    let families = response["data"].as_object().unwrap().iter();
+    let page = families.filter(|(name, _)| name.starts_with("kube_")).map(|(name, metadata)| {
+        let [help, kind] = ["help", "type"].map(|key| metadata[0][key].as_str().unwrap());
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} 1\n")
+    });
+    page.collect()
+}
+
 #[test]
 fn every_component_reports_its_work_under_the_standard_names() {
     in_namespace(|| {
-        let cluster = Cluster::start("metrics", &[]);
+        let cluster = Cluster::start("metrics", &[FAST_SCRAPES]);
         cluster.apply(&sample_objects());
         wait_for_reply(&format!("http://{NODE_IP}/"), &["-H", "Host: web.test"], |reply| {
             reply.status == 200
@@ -137,8 +161,14 @@ fn every_component_reports_its_work_under_the_standard_names() {
             assert!(cluster.try_ctl(&format!("get --raw {path}?job=typo")).is_err());
         }
 
+        for expression in STORED_SERIES {
+            prometheus::wait_for_series(&cluster, expression);
+        }
+        let objects = state_metrics_page(&cluster);
+        assert!(objects.contains("# TYPE kube_pod_container_status_restarts_total counter\n"));
+
         if installed("promtool") {
-            for page in &pages {
+            for page in pages.iter().chain([&objects]) {
                 assert_eq!(promtool_remarks(page), [""; 0]);
             }
             // node-exporter's own names, such as node_memory_MemTotal_bytes, break this rule.

@@ -22,6 +22,10 @@ use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// How long a volume's measured disk usage is cached (as upstream).
 const AGE_MAX: Duration = Duration::from_secs(60);
+/// A slow measurement is cached for this many times its duration, up to [`SLOW_AGE_MAX`]. Monitoring asks
+/// constantly, and walking millions of files each minute would keep a core and the disk busy.
+const SLOW_AGE_FACTOR: u32 = 100;
+const SLOW_AGE_MAX: Duration = Duration::from_secs(3600);
 /// How long a stats request waits for new volume usage measurements.
 const WAIT: Duration = Duration::from_secs(1);
 /// Limits concurrent directory walks.
@@ -80,6 +84,7 @@ fn start_measurement_if_due(
     let (tasks, host, record) = (&host.tasks, host.clone(), record.clone());
     let stop = tasks.stop_token();
     tasks.spawn_once("volume usage", async move {
+        let started = host.clock.monotonic();
         let Some(usage) = stop.run_until_cancelled(measure_volume_usage(&host, &record)).await
         else {
             return;
@@ -90,12 +95,17 @@ fn start_measurement_if_due(
             None
         });
         let usage = usage.map(|usage| (usage, host.clock.now()));
-        let entry =
-            CachedVolumeUsage { usage, expires: host.clock.monotonic() + AGE_MAX, running: false };
+        let now = host.clock.monotonic();
+        let age_max = usage.map_or(AGE_MAX, |_| cache_duration(now.saturating_sub(started)));
+        let entry = CachedVolumeUsage { usage, expires: now + age_max, running: false };
         host.volume_manager().usage.0.lock().insert(record.id(), entry);
         done.send(()).ok();
     });
     Some(ended)
+}
+
+fn cache_duration(measurement: Duration) -> Duration {
+    measurement.saturating_mul(SLOW_AGE_FACTOR).clamp(AGE_MAX, SLOW_AGE_MAX)
 }
 
 async fn measure_volume_usage(host: &Host, record: &MountRecord) -> Result<Option<Disk>> {
@@ -166,4 +176,15 @@ pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
         family.write(&mut text);
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_measurement_is_repeated_less_often() {
+        let cached = [0, 3, 600].map(|seconds| cache_duration(Duration::from_secs(seconds)));
+        assert_eq!(cached.map(|it| it.as_secs()), [60, 300, 3600]);
+    }
 }

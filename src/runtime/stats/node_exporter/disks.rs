@@ -1,7 +1,9 @@
 //! node-exporter's series of file systems and block devices.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{StatVfs, StatVfsMountFlags};
 
 use crate::runtime::stats::machine;
@@ -18,6 +20,11 @@ const IGNORED_DIRECTORIES: [&str; 7] =
 const VOLUME_PATH_PARTS: [&str; 4] = ["/pods/", "/plugins/", "/containers/", "/overlay2/"];
 /// `/proc/diskstats` always counts in sectors of this size.
 const SECTOR_BYTES: f64 = 512.0;
+/// How long a scrape waits for another one's `statvfs` calls before it leaves out the file systems.
+const STATVFS_WAIT: Duration = Duration::from_secs(1);
+
+/// Held during `statvfs`, so that a device that does not respond blocks one thread, not one per scrape.
+static STATVFS_LOCK: Mutex<()> = Mutex::new(());
 
 const FILESYSTEM_METRICS: [(&str, &str, fn(&StatVfs) -> u64); 6] = [
     ("size_bytes", "Size of the file system.", |it| it.f_blocks.saturating_mul(it.f_frsize)),
@@ -61,6 +68,7 @@ pub(super) fn write(out: &mut String) {
 }
 
 fn write_filesystems(out: &mut String) {
+    let Some(_lock) = STATVFS_LOCK.try_lock_for(STATVFS_WAIT) else { return };
     let table = std::fs::read("/proc/self/mounts").unwrap_or_default();
     let mut mounts = Vec::new();
     for (path, (device, kind)) in parse_local_mounts(&String::from_utf8_lossy(&table)) {
