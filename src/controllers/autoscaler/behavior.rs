@@ -30,8 +30,8 @@ pub(super) struct History {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
     DesiredWithinRange,
-    ScaleUpLimit,
-    ScaleDownLimit,
+    ScaleUpRate,
+    ScaleDownRate,
     TooManyReplicas,
     TooFewReplicas,
 }
@@ -43,11 +43,11 @@ impl Limit {
             Self::DesiredWithinRange => {
                 ("DesiredWithinRange", "the desired count is within the acceptable range")
             }
-            Self::ScaleUpLimit => (
+            Self::ScaleUpRate => (
                 "ScaleUpLimit",
                 "the desired replica count is increasing faster than the maximum scale rate",
             ),
-            Self::ScaleDownLimit => (
+            Self::ScaleDownRate => (
                 "ScaleDownLimit",
                 "the desired replica count is decreasing faster than the maximum scale rate",
             ),
@@ -145,11 +145,11 @@ impl History {
         };
         let lowest = down.map_or(0, |rules| current - self.allowed_change(rules, current, -1, now));
         if desired > highest && highest < max {
-            (highest, Limit::ScaleUpLimit)
+            (highest, Limit::ScaleUpRate)
         } else if desired > max {
             (max, Limit::TooManyReplicas)
         } else if desired < lowest && lowest > min {
-            (lowest, Limit::ScaleDownLimit)
+            (lowest, Limit::ScaleDownRate)
         } else if desired < min {
             (min, Limit::TooFewReplicas)
         } else {
