@@ -38,10 +38,6 @@ impl Labels {
         pairs(&self.0)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The size of the names and values in memory.
     pub(crate) fn byte_len(&self) -> usize {
         self.0.len()
