@@ -65,6 +65,9 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
         }
         "list" => {
             let items = component_statuses(api).await;
+            if let Shape::Table(version) = &negotiated.shape {
+                return Ok(component_status_table(items, version));
+            }
             let list = json!({"kind": format!("{}List", gvk.kind), "metadata": {},
                 "apiVersion": gvk.api_version(), "items": items});
             let list_gvk = Gvk { kind: format!("{}List", gvk.kind), ..gvk };
@@ -75,6 +78,9 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let found = component_statuses(api).await.into_iter().find(|it| meta::name(it) == name);
             let gvr = attributes.gvr.clone().ok_or_else(Status::no_such_path)?;
             let it = found.ok_or_else(|| Status::not_found(&gvr, name))?;
+            if let Shape::Table(version) = &negotiated.shape {
+                return Ok(component_status_table(vec![it], version));
+            }
             encode::value(&query, &negotiated, StatusCode::OK, &gvk, it)
         }
     }
@@ -126,6 +132,25 @@ pub async fn create(
     let hook_request = HookRequest { attributes, request, view: &view, now, dry_run };
     let response = hook.create(&hook_request, object).await?;
     Ok((Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2), response))
+}
+
+/// Responds with the columns of `kubectl get componentstatuses`.
+fn component_status_table(items: Vec<Value>, version: &str) -> Reply {
+    let column = |name: &str| {
+        let format = if name == "Name" { "name" } else { "" };
+        json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0})
+    };
+    let row = |item: Value| {
+        let condition = &item["conditions"][0];
+        let status = if condition["status"] == "True" { "Healthy" } else { "Unhealthy" };
+        let cells = json!([meta::name(&item), status, condition["message"]]);
+        json!({"cells": cells, "object": super::table::metadata(item, version)})
+    };
+    let columns = ["Name", "Status", "Message"].map(column);
+    let rows: Vec<Value> = items.into_iter().map(row).collect();
+    let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
+        "metadata": {}, "columnDefinitions": columns, "rows": rows});
+    body::json(StatusCode::OK, &table)
 }
 
 /// Reports each health check of this process as a ComponentStatus.

@@ -174,3 +174,13 @@ fn a_disabled_dashboard_is_not_served() {
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && message.contains("--disable dashboard"), "{message}");
 }
+
+#[test]
+fn component_statuses_have_a_row_each() {
+    let Some(lan) = Lan::start(1) else { return };
+    for line in ["ctl get componentstatuses", "ctl get componentstatuses store"] {
+        let table = lan.masters[0].must(line);
+        let words: Vec<&str> = table.split_whitespace().collect();
+        assert!(words.windows(3).any(|row| row == ["store", "Healthy", "ok"]), "{table}");
+    }
+}

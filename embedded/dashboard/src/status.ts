@@ -5,7 +5,7 @@ export type Tone = "ok" | "warn" | "error" | "info" | "muted";
 
 const TONES: [RegExp, Tone][] = [
   [/Err|BackOff|Fail|Invalid|OOMKilled|Evicted|NotReady|Lost|Unknown|Exceeded|Denied/, "error"],
-  [/ExitCode|Signal|CannotRun|OutOf|Unschedulable/, "error"],
+  [/Unhealthy|ExitCode|Signal|CannotRun|OutOf|Unschedulable/, "error"],
   [/Pending|Creating|Initializing|^Init:|Terminating|SchedulingDisabled|Gated|Warning/, "warn"],
   [/^(Running|Ready|Active|Bound|Available|Approved|Healthy|True)/, "ok"],
 ];

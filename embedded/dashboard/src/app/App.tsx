@@ -15,10 +15,11 @@ import { ObjectPage } from "@/objects/ObjectPage";
 import { Link, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
 import { theme } from "@/theme";
-import { Async, Empty, Notice, Page, Spinner, Toasts, toast } from "@/ui";
+import { Empty, ErrorNotice, Notice, Page, Spinner, Toasts, toast } from "@/ui";
 import { Login } from "./Login";
 import { lastNamespace } from "./NamespaceSelect";
 import { PAGES } from "./navigation";
+import { Brand } from "./Preferences";
 import { Shell } from "./Shell";
 
 const DISCOVERY_MS = 60_000;
@@ -26,6 +27,11 @@ const m = defineMessages({
   notFound: ["Page not found", "页面不存在"],
   notFoundHint: ["This cluster has no such page or kind.", "此集群没有该页面或资源类型。"],
   allKinds: ["Show all kinds", "查看所有类型"],
+  unavailable: ["The cluster does not answer", "集群没有响应"],
+  unavailableHint: [
+    "The dashboard needs more than half of the masters. It keeps trying to connect.",
+    "控制台需要半数以上的主节点正常运行。正在持续尝试连接。",
+  ],
   crashed: ["This page could not be displayed", "无法显示此页面"],
 });
 
@@ -92,27 +98,35 @@ function SignedIn() {
   const user = useAsync(start, []);
   const path = usePath();
   const appearance = `${useStore(theme)} ${locale()}`;
-  const { error, reload } = user;
+  const { error, loading, reload } = user;
   useEffect(() => {
     const refresh = () => document.hidden || discover().catch(() => undefined);
-    const timer = error
-      ? setInterval(reload, 3000)
-      : setInterval(() => void refresh(), DISCOVERY_MS);
+    const timer =
+      error && !loading
+        ? setInterval(reload, 3000)
+        : setInterval(() => void refresh(), DISCOVERY_MS);
     return () => clearInterval(timer);
-  }, [error, reload]);
-  if (user.data === undefined) {
-    return (
-      <div className="page">
-        <Async state={user}>{() => null}</Async>
-      </div>
-    );
-  }
+  }, [error, loading, reload]);
+  if (user.data === undefined) return error ? <Unavailable error={error} /> : <Spinner />;
   return (
     <Shell user={user.data}>
       <ErrorBoundary key={`${path} ${appearance}`}>
         <Route path={path} />
       </ErrorBoundary>
     </Shell>
+  );
+}
+
+function Unavailable({ error }: { error: ApiError }) {
+  return (
+    <main className="login">
+      <div className="card stack">
+        <Brand />
+        <h1>{m.unavailable}</h1>
+        <ErrorNotice error={error} />
+        <p className="muted">{m.unavailableHint}</p>
+      </div>
+    </main>
   );
 }
 
