@@ -1,6 +1,6 @@
 // The live details of one object of any kind.
 import { SearchX } from "lucide-react";
-import { type ReactElement, type ReactNode, useMemo } from "react";
+import { type ReactElement, useMemo } from "react";
 import { useList, useObject, useTable } from "@/api/hooks";
 import { NAMESPACES, NODES, PODS, SERVICES, type ServedResource, isOneOf } from "@/api/resources";
 import type { KubeObject, Pod } from "@/api/types";
@@ -90,7 +90,7 @@ function Details({
 }: {
   resource: ServedResource;
   object: KubeObject;
-  summary: ReactNode;
+  summary: ReactElement;
 }) {
   const [requested] = useParam("tab");
   const selection = podSelection(resource, object);
