@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
 import { ctl, launch, newPage, screenshot } from "./browser";
+import { OBJECT_STEPS } from "./objects";
 
 /** If the dashboard rendered this as markup, the page would have an element with this ID. */
 const MARKUP = "<img id=injected src=x>";
@@ -174,6 +175,8 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
     await button(page, "Save a snapshot").click();
     await page.getByRole("cell", { name: /-manual\.snapshot$/ }).waitFor();
   },
+
+  ...OBJECT_STEPS,
 
   "switch to Chinese and the dark theme": async (page) => {
     await page.evaluate(() => {
