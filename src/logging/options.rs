@@ -36,6 +36,10 @@ pub struct LoggingOptions {
 }
 
 impl LoggingOptions {
+    pub(crate) fn has_export(&self) -> bool {
+        self.export.log_export_url.is_some()
+    }
+
     pub(super) fn limits(&self) -> Limits {
         Limits { bytes: self.logging_max_size, age: self.logging_retention.as_nanos() as i64 }
     }

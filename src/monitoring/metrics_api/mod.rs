@@ -195,7 +195,7 @@ impl CustomMetrics {
             items.push(item);
         }
         if items.is_empty() {
-            let detail = format!(" with a {label:?} label for the requested {resource}");
+            let detail = format!(" with the label {label:?} for the requested {resource}");
             return Err(metric_not_found(metric, namespace, &detail));
         }
         Ok(json!({"kind": "MetricValueList", "apiVersion": format!("{CUSTOM_GROUP}/{version}"),

@@ -85,6 +85,12 @@ impl Telemetry {
             has_logging: !flags.disable.contains(LOGGING),
             trusted_namespaces: cluster_flags.monitoring_trusted_namespaces.clone(),
         };
+        if !settings.has_monitoring && flags.monitoring.remote_write.remote_write_url.is_some() {
+            tracing::warn!("--remote-write-url has no effect with --disable monitoring");
+        }
+        if !settings.has_logging && flags.logging.has_export() {
+            tracing::warn!("--log-export-url has no effect with --disable logging");
+        }
         let admin = component_client_factory(api)(&apiserver_user().name, None);
         let informers = Informers::new(admin, tasks);
         let node_services = Arc::new(NodeServices::default());
