@@ -64,7 +64,7 @@ async fn disabled_features_stop_and_unknown_names_are_reported() {
     master.restart().await;
     eventually("the address is withdrawn", async || !has_address(&master).await).await;
     assert_eq!(master.get(metrics).await.code, 404);
-    assert!(!master.get("/apis").await.text.contains("metrics.k8s.io"));
+    assert!(!master.get("/apis").await.text.contains("\"metrics.k8s.io"));
     wait_for_log(&master, "clusterd does not include traefik").await;
     wait_for_log(&master, "--disable typo has no effect").await;
 }

@@ -149,6 +149,14 @@ impl Lan {
     }
 }
 
+/// Returns whether a socket in this thread's namespace listens on 10.43.0.10:10053.
+fn is_dns_port_bound() -> bool {
+    ["udp", "tcp"].iter().any(|protocol| {
+        let sockets = std::fs::read_to_string(format!("/proc/thread-self/net/{protocol}")).unwrap();
+        sockets.contains("0A002B0A:2745 00000000:0000")
+    })
+}
+
 /// A simulated host and its network stack.
 pub struct Host {
     pub space: Namespace,
@@ -162,6 +170,8 @@ pub struct Host {
 impl Host {
     /// Starts the network as a new process would.
     pub fn start(&mut self, lan: &Lan) {
+        // A process that another test forks shares the previous sockets until it calls exec.
+        until(false, || self.space.run(is_dns_port_bound));
         let tasks = Tasks::new();
         let config = Config {
             node_name: self.name.clone(),
