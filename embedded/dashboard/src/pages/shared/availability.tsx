@@ -33,7 +33,7 @@ export function FeatureAsync<T>({ feature, state, children }: FeatureProps<T>) {
 }
 
 function warningText(warnings: string[]): string {
-  return [...new Set(warnings)].map((text) => text.replace(/^partial result: /, "")).join("\n");
+  return [...new Set(warnings)].map((text) => text.replace(/^partial result: /, "")).join("; ");
 }
 
 /** For places that have no room for `Warnings`. */
