@@ -8,10 +8,11 @@ use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
 use super::registry::NodeRegistry;
+use super::stream::NodeStream;
 use super::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
@@ -103,14 +104,15 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
 }
 
 impl TunnelledNode {
-    async fn open_connect_stream(&self, to: &str) -> std::result::Result<Upgraded, String> {
+    async fn open_connect_stream(&self, to: &str) -> std::result::Result<Connection, String> {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = to.parse().map_err(|error| format!("{to}: {error}"))?;
         let sent = self.requests.clone().send_request(request).await;
         let mut response = sent.map_err(|error| error.to_string())?;
         if response.status().is_success() {
-            return hyper::upgrade::on(&mut response).await.map_err(|error| error.to_string());
+            let stream = hyper::upgrade::on(&mut response).await.map_err(|it| it.to_string())?;
+            return Ok(Box::new(NodeStream::new(TokioIo::new(stream))));
         }
         let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
         let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
@@ -133,7 +135,8 @@ impl TunnelledNode {
     async fn send_upgrade(&self, mut request: Request<NodeBody>) -> Result<Response<Incoming>> {
         let client = request.extensions_mut().remove::<OnUpgrade>();
         let stream = self.open_connect_stream(KUBELET).await.map_err(connection_failed)?;
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(connection_failed)?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(connection_failed)?;
         self.tasks.spawn_once("node stream", async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "stream to node failed");
@@ -177,8 +180,6 @@ impl NodeStreams for TunnelledNode {
     }
 
     async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        let stream =
-            self.open_connect_stream(&to.to_string()).await.map_err(std::io::Error::other)?;
-        Ok(Box::new(TokioIo::new(stream)))
+        self.open_connect_stream(&to.to_string()).await.map_err(std::io::Error::other)
     }
 }

@@ -13,6 +13,7 @@ pub mod directory;
 pub mod master;
 pub mod node;
 pub mod registry;
+mod stream;
 
 use std::time::Duration;
 
