@@ -60,6 +60,8 @@ class Cluster:
 
     def seconds_until_found(self, word: str) -> float:
         """Lets the pod print a word, and waits until a search finds it."""
+        # The server may have closed the idle connection.
+        self.client.close()
         start = time.monotonic()
         self.pod.sendall(f"{word}\n".encode())
         while not self.get("search", query=word)["entries"]:
