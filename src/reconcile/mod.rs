@@ -8,8 +8,10 @@
 
 pub mod change;
 pub(crate) mod container_logs;
+pub(crate) mod definitions;
 pub mod driver;
 pub(crate) mod errors;
+pub(crate) mod grants;
 pub mod informer;
 pub mod local_path;
 pub(crate) mod network_policy;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::networking::v1::Ingress;
-use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::api::rbac::v1::{Role, RoleBinding, Subject};
 
 use super::caches::secret_names;
 use super::{Caches, GatewayDemand};
@@ -15,12 +14,12 @@ use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
+use crate::reconcile::grants::{all_nodes_subject, node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::{Action, Change, Controller, Informer, Informers, Object, ObjectKey, Queue};
+use crate::reconcile::{Action, Controller, Informer, Informers, Object, ObjectKey, Queue};
 
 /// The name of the Role and of the RoleBinding.
 const NAME: &str = "clusterd:ingress-secrets";
-const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 #[derive(Clone)]
 pub(super) struct GrantController {
@@ -32,52 +31,6 @@ pub(super) struct GrantController {
 
 fn grant_key(namespace: &str) -> ObjectKey {
     ObjectKey::new(namespace, NAME)
-}
-
-fn new_metadata(key: &ObjectKey) -> ObjectMeta {
-    let (name, namespace) = (Some(key.name.clone()), Some(key.namespace.clone()));
-    ObjectMeta { name, namespace, ..ObjectMeta::default() }
-}
-
-fn plan_role(key: &ObjectKey, old: Option<&Role>, secrets: BTreeSet<String>) -> Option<Change> {
-    // A rule without names would grant every Secret.
-    if secrets.is_empty() {
-        return old.map(Change::delete);
-    }
-    let rules = Some(vec![PolicyRule {
-        api_groups: Some(vec![String::new()]),
-        resources: Some(vec!["secrets".to_owned()]),
-        resource_names: Some(secrets.into_iter().collect()),
-        verbs: ["get", "list", "watch"].map(str::to_owned).into(),
-        non_resource_urls: None,
-    }]);
-    match old {
-        None => Some(Change::create(&Role { metadata: new_metadata(key), rules })),
-        Some(old) if old.rules == rules => None,
-        Some(old) => Some(Change::update(&Role { metadata: old.metadata.clone(), rules })),
-    }
-}
-
-fn plan_binding(
-    key: &ObjectKey,
-    old: Option<&RoleBinding>,
-    subjects: Vec<Subject>,
-) -> Option<Change> {
-    if subjects.is_empty() {
-        return old.map(Change::delete);
-    }
-    let role_ref = RoleRef {
-        api_group: Some(RBAC_GROUP.to_owned()),
-        kind: "Role".to_owned(),
-        name: NAME.to_owned(),
-    };
-    let new = RoleBinding { metadata: new_metadata(key), role_ref, subjects: Some(subjects) };
-    match old {
-        None => Some(Change::create(&new)),
-        Some(old) if old.role_ref != new.role_ref => Some(Change::delete(old)),
-        Some(old) if old.subjects == new.subjects => None,
-        Some(old) => Some(Change::update(&RoleBinding { metadata: old.metadata.clone(), ..new })),
-    }
 }
 
 impl GrantController {
@@ -110,19 +63,13 @@ impl GrantController {
     }
 
     fn serving_subjects(&self) -> Vec<Subject> {
-        let subject = |kind: &str, name: String| Subject {
-            api_group: Some(RBAC_GROUP.to_owned()),
-            kind: kind.to_owned(),
-            name,
-            namespace: None,
-        };
         let nodes = self.caches.nodes.list("");
         if nodes.iter().all(|node| serving_label(node).is_none()) {
-            return vec![subject("Group", "system:nodes".to_owned())];
+            return vec![all_nodes_subject()];
         }
         let serving = ServingNodes::new(&nodes);
         let nodes = nodes.iter().filter(|node| serving.contains(node));
-        nodes.map(|node| subject("User", format!("system:node:{}", node.name()))).collect()
+        nodes.map(|node| node_subject(node.name())).collect()
     }
 }
 
@@ -194,7 +141,12 @@ impl Controller for GrantController {
         let secrets = self.needed_secrets(&key.namespace, role.as_deref());
         let subjects = if secrets.is_empty() { Vec::new() } else { self.serving_subjects() };
         let changes = [
-            plan_role(key, role.as_deref(), secrets),
+            plan_role(
+                key,
+                role.as_deref(),
+                &["get", "list", "watch"],
+                [("secrets", secrets)].into(),
+            ),
             plan_binding(key, binding.as_deref(), subjects),
         ];
         match pass.apply_all(changes.into_iter().flatten().collect::<Vec<_>>()).await {

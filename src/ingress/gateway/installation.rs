@@ -5,16 +5,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending, select_all};
 
 use super::GROUP;
-use super::resources::Definition;
-use crate::client::{SharedClient, Target};
+use crate::client::SharedClient;
 use crate::object::Gvr;
+use crate::reconcile::definitions::{self, Definition};
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::reflector::{self, Scope, Sink};
+use crate::reconcile::reflector::Sink;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -52,8 +51,7 @@ impl Installation {
     }
 
     pub(super) fn watch_resource(&self, resource: &Gvr, cache: Arc<dyn Sink>) {
-        let scope = Scope::all(Target::all(resource, ""));
-        reflector::start(&self.tasks, self.client.clone(), scope, Arc::new(OptionalSink(cache)));
+        definitions::watch_objects(&self.tasks, self.client.clone(), resource, cache);
     }
 }
 
@@ -104,11 +102,8 @@ impl Definitions {
             let mut changes: Vec<_> = self.informers.iter().map(Informer::changes).collect();
             let has_classes = self.informers.first().is_some_and(|first| !first.is_empty());
             if self.informers.len() < if has_classes { RESOURCES.len() } else { 1 } {
-                let selector =
-                    format!("metadata.name={}.{GROUP}", RESOURCES[self.informers.len()].0);
-                let client = self.client.clone();
-                let informer = Informer::start_optional(&self.tasks, client, "", "", &selector);
-                self.informers.push(informer);
+                let name = format!("{}.{GROUP}", RESOURCES[self.informers.len()].0);
+                self.informers.push(Definition::watch(&self.tasks, self.client.clone(), &name));
                 continue;
             }
             if self.informers.iter().all(|informer| CacheSync::progress(informer).synced) {
@@ -127,48 +122,11 @@ impl Definitions {
         let mut served = ServedVersions::new();
         for ((resource, versions), informer) in RESOURCES.into_iter().zip(&self.informers) {
             if let Some(definition) = informer.list("").pop()
-                && let Some(version) = versions.iter().find(|name| is_served(&definition, name))
+                && let Some(version) = versions.iter().find(|name| definition.serves(name))
             {
                 served.insert(resource, (*version, definition.uid().to_owned()));
             }
         }
         served
-    }
-}
-
-fn is_served(definition: &Definition, version: &str) -> bool {
-    let mut conditions = definition.status.conditions.iter().flatten();
-    conditions.any(|condition| condition.type_ == "Established" && condition.status == "True")
-        && !definition.is_deleting()
-        && definition.spec.versions.iter().any(|own| own.served && own.name == version)
-}
-
-/// A cache whose resource may be refused for a while: another master may not serve a new definition yet,
-/// and a deleted one is noticed only afterwards.
-struct OptionalSink(Arc<dyn Sink>);
-
-impl Sink for OptionalSink {
-    fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        self.0.replace(items, revision);
-    }
-
-    fn upsert(&self, object: Bytes) {
-        self.0.upsert(object);
-    }
-
-    fn remove(&self, object: Bytes) {
-        self.0.remove(object);
-    }
-
-    fn progress(&self, revision: u64) {
-        self.0.progress(revision);
-    }
-
-    fn revision(&self) -> u64 {
-        self.0.revision()
-    }
-
-    fn is_optional(&self) -> bool {
-        true
     }
 }

@@ -57,11 +57,6 @@ macro_rules! resource {
 }
 
 resource! {
-    /// A CustomResourceDefinition without its schemas.
-    Definition, "apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions",
-    ClusterResourceScope, DefinitionSpec, DefinitionStatus
-}
-resource! {
     GatewayClass, "gateway.networking.k8s.io", "GatewayClass", "gatewayclasses",
     ClusterResourceScope, ClassSpec, ClassStatus
 }
@@ -105,25 +100,6 @@ impl RouteKind {
 }
 
 pub(super) type RouteKey = (RouteKind, ObjectKey);
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct DefinitionSpec {
-    pub(super) versions: Vec<DefinitionVersion>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct DefinitionVersion {
-    pub(super) name: String,
-    pub(super) served: bool,
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct DefinitionStatus {
-    pub(super) conditions: Option<Vec<Condition>>,
-}
 
 /// A reference to an object. The defaults of `group` and `kind` depend on the field that holds it.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]

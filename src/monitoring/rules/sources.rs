@@ -9,9 +9,10 @@ use tokio::sync::Notify;
 
 use super::RuleContext;
 use super::definition::{GroupDefinition, Origin, decode_file, default_alerts, parse_groups};
-use crate::monitoring::scrape::custom::{PrometheusRule, watch_when_defined};
+use crate::monitoring::scrape::custom::PrometheusRule;
 use crate::object::Value;
 use crate::reconcile::change::reference_to;
+use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{EventType, Informer, Object, Recorder};
 use crate::stdx::tasks::Tasks;

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, Service};
-use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use parking_lot::Mutex;
 
 use super::discovery::service_selects;
@@ -18,6 +17,7 @@ use crate::client::SharedClient;
 use crate::object::status::{Result, Status};
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
+use crate::reconcile::grants::{node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{
     Action, Change, Controller, EventType, Executor, Informer, Informers, Object, ObjectKey, Queue,
@@ -30,7 +30,6 @@ use crate::stdx::tasks::Tasks;
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:clusterd-scrape";
 /// The name of the Role and of the RoleBinding in each namespace.
 const GRANT_NAME: &str = "clusterd:monitoring-credentials";
-const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 #[derive(Clone)]
 pub(crate) struct LeaderContext {
@@ -154,64 +153,10 @@ impl MonitorController {
             }
         }
         let mut changes = self.plan_events(&key.namespace, &monitors);
-        changes.extend(plan_role(key, self.roles.get_by_key(key).as_deref(), names));
-        changes.extend(plan_binding(key, self.bindings.get_by_key(key).as_deref(), nodes));
+        changes.extend(plan_role(key, self.roles.get_by_key(key).as_deref(), &["get"], names));
+        let subjects = nodes.iter().map(|node| node_subject(node)).collect();
+        changes.extend(plan_binding(key, self.bindings.get_by_key(key).as_deref(), subjects));
         changes
-    }
-}
-
-fn new_metadata(key: &ObjectKey) -> ObjectMeta {
-    let (name, namespace) = (Some(key.name.clone()), Some(key.namespace.clone()));
-    ObjectMeta { name, namespace, ..ObjectMeta::default() }
-}
-
-/// `names` has no empty set, whose rule would grant every object of the resource.
-fn plan_role(
-    key: &ObjectKey,
-    old: Option<&Role>,
-    names: BTreeMap<&'static str, BTreeSet<String>>,
-) -> Option<Change> {
-    if names.is_empty() {
-        return old.map(Change::delete);
-    }
-    let rule = |(resource, names): (&str, BTreeSet<String>)| PolicyRule {
-        api_groups: Some(vec![String::new()]),
-        resources: Some(vec![resource.to_owned()]),
-        resource_names: Some(names.into_iter().collect()),
-        verbs: vec!["get".to_owned()],
-        non_resource_urls: None,
-    };
-    let rules = Some(names.into_iter().map(rule).collect::<Vec<_>>());
-    match old {
-        None => Some(Change::create(&Role { metadata: new_metadata(key), rules })),
-        Some(old) if old.rules == rules => None,
-        Some(old) => Some(Change::update(&Role { metadata: old.metadata.clone(), rules })),
-    }
-}
-
-fn plan_binding(
-    key: &ObjectKey,
-    old: Option<&RoleBinding>,
-    nodes: BTreeSet<String>,
-) -> Option<Change> {
-    if nodes.is_empty() {
-        return old.map(Change::delete);
-    }
-    let api_group = Some(RBAC_GROUP.to_owned());
-    let subject = |node: String| Subject {
-        api_group: api_group.clone(),
-        kind: "User".to_owned(),
-        name: format!("system:node:{node}"),
-        namespace: None,
-    };
-    let subjects = Some(nodes.into_iter().map(subject).collect());
-    let role_ref = RoleRef { api_group, kind: "Role".to_owned(), name: GRANT_NAME.to_owned() };
-    let new = RoleBinding { metadata: new_metadata(key), role_ref, subjects };
-    match old {
-        None => Some(Change::create(&new)),
-        Some(old) if old.role_ref != new.role_ref => Some(Change::delete(old)),
-        Some(old) if old.subjects == new.subjects => None,
-        Some(old) => Some(Change::update(&RoleBinding { metadata: old.metadata.clone(), ..new })),
     }
 }
 

@@ -7,11 +7,12 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 
 use super::ScrapeConfig;
-use super::custom::{PodMonitor, ServiceMonitor, watch_when_defined};
+use super::custom::{PodMonitor, ServiceMonitor};
 use super::monitor::{Monitor, MonitorKind};
 use crate::client::SharedClient;
 use crate::object::Value;
 use crate::reconcile::change::reference_to;
+use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::Tasks;
