@@ -11,6 +11,8 @@ use crate::monitoring::storage::METRIC_NAME;
 use crate::stdx::duration::split_while;
 
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
+/// Every whole number with this many digits is exact in an `f64`.
+const EXACT_DIGITS_MAX: usize = 15;
 
 /// What was expected where parsing failed.
 pub(super) type Expected = &'static str;
@@ -120,7 +122,7 @@ pub(super) fn parse_sample(
     text: &str,
     is_open_metrics: bool,
 ) -> Result<(f64, Option<i64>), Expected> {
-    if let Some(value) = text.strip_prefix(' ').and_then(|number| number.parse().ok()) {
+    if let Some(value) = text.strip_prefix(' ').and_then(parse_number) {
         return Ok((value, None));
     }
     // OpenMetrics puts exemplars after a `#`.
@@ -134,6 +136,18 @@ pub(super) fn parse_sample(
         (Some(None), _) | (_, Some(_)) => Err("a timestamp or the end of the line after the value"),
         (time, None) => Ok((value, time.flatten())),
     }
+}
+
+/// Most values are small whole numbers, which need no floating-point parser.
+fn parse_number(text: &str) -> Option<f64> {
+    let add_digit =
+        |whole: i64, byte: u8| byte.is_ascii_digit().then(|| whole * 10 + i64::from(byte - b'0'));
+    if (1..=EXACT_DIGITS_MAX).contains(&text.len())
+        && let Some(whole) = text.bytes().try_fold(0, add_digit)
+    {
+        return Some(whole as f64);
+    }
+    text.parse().ok()
 }
 
 /// Reads the metadata in comment lines, of all families or of one.
@@ -195,6 +209,14 @@ mod tests {
             ["<html>", "a", "1a 1", "a x", "a 1 2 3", "a{b} 1", "a{b=c} 1", r#"a{b="1",b="2"} 1"#]
         {
             assert!(parse(invalid, false).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn whole_numbers_have_the_value_that_the_general_parser_gives() {
+        for text in ["", "0", "007", "-0", "1 ", "1.5", "999999999999999", "99999999999999999999"] {
+            let bits = |value: Option<f64>| value.map(f64::to_bits);
+            assert_eq!(bits(parse_number(text)), bits(text.parse().ok()), "{text}");
         }
     }
 

@@ -30,6 +30,9 @@ const ACCEPT: &str =
 pub(super) const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A body above this size needs a permit, so that few of them are in memory at a time.
 const LARGE_BODY_BYTES: usize = 2 * 1024 * 1024;
+/// The read buffer takes a whole response if it can, because each read wakes the task once more.
+const READ_BYTES_MIN: usize = 32 * 1024;
+const READ_BYTES_MAX: usize = 256 * 1024;
 const REDIRECTS_MAX: usize = 10;
 /// How long credentials are used before their Secrets are read again.
 const CREDENTIALS_AGE_MAX: Duration = Duration::from_secs(60);
@@ -50,6 +53,7 @@ pub(super) struct Fetcher {
     client: SharedClient,
     large_bodies: Arc<Semaphore>,
     idle: Option<Connection>,
+    last_body_bytes: usize,
     credentials: Credentials,
     credentials_loaded: Option<Instant>,
     /// Held from the reading of a large body until [`Self::release_body`].
@@ -63,6 +67,7 @@ impl Fetcher {
             client,
             large_bodies,
             idle: None,
+            last_body_bytes: 0,
             credentials,
             credentials_loaded: None,
             permit: None,
@@ -161,8 +166,10 @@ impl Fetcher {
         request: Request<Empty<Bytes>>,
         bytes_max: usize,
     ) -> anyhow::Result<Response<Vec<u8>>> {
-        let (mut sender, driver) =
-            hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
+        let read_bytes = (self.last_body_bytes + READ_BYTES_MIN).min(READ_BYTES_MAX);
+        let mut builder = hyper::client::conn::http1::Builder::new();
+        builder.read_buf_exact_size(Some(read_bytes));
+        let (mut sender, driver) = builder.handshake(TokioIo::new(connection)).await?;
         let sent = sender.send_request(request);
         let receive = Box::pin(async {
             let (parts, body) = sent.await?.into_parts();
@@ -180,13 +187,16 @@ impl Fetcher {
     async fn read_body(&mut self, mut body: Incoming, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         self.admit(announced, bytes_max).await?;
-        let mut bytes = Vec::with_capacity(announced);
+        let expected =
+            if announced > 0 { announced } else { self.last_body_bytes.min(LARGE_BODY_BYTES) };
+        let mut bytes = Vec::with_capacity(expected);
         while let Some(frame) = body.frame().await {
             if let Some(data) = frame?.data_ref().cloned() {
                 self.admit(bytes.len() + data.len(), bytes_max).await?;
                 bytes.extend_from_slice(&data);
             }
         }
+        self.last_body_bytes = bytes.len();
         Ok(bytes)
     }
 

@@ -19,6 +19,9 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The first scrape of a target comes within this many milliseconds, whatever its interval.
 const FIRST_SCRAPE_DELAYS: std::ops::Range<u64> = 1000..5000;
+/// Phases are multiples of this many milliseconds, or of a tenth of a shorter interval. Targets with the
+/// same phase share the cost of waking threads and of filling the CPU's caches.
+const PHASE_STEP_MAX: u64 = 1000;
 
 /// Produces metrics in the text format, in this process.
 pub(crate) type Collect = Arc<dyn Fn() -> BoxFuture<'static, anyhow::Result<String>> + Send + Sync>;
@@ -229,7 +232,9 @@ fn delay_until_next_scrape(
     phase: u64,
 ) -> Duration {
     let period = (interval.as_millis() as u64).max(1);
-    let delay = Duration::from_millis(period - (now as u64 % period + phase % period) % period);
+    let step = (period / 10).clamp(1, PHASE_STEP_MAX);
+    let phase = phase % period / step * step;
+    let delay = Duration::from_millis(period - (now as u64 % period + phase) % period);
     if since_last + delay < interval / 2 { delay + interval } else { delay }
 }
 
@@ -241,7 +246,7 @@ mod tests {
     fn scrapes_keep_their_phase_and_their_distance() {
         let delay = |now: i64, since_last: u64| {
             let since_last = Duration::from_millis(since_last);
-            delay_until_next_scrape(now, since_last, Duration::from_secs(30), 20_000).as_millis()
+            delay_until_next_scrape(now, since_last, Duration::from_secs(30), 20_345).as_millis()
         };
         assert_eq!(delay(10_050, 50), 29_950);
         assert_eq!(delay(39_990, 5), 30_010);

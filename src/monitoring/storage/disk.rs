@@ -25,6 +25,8 @@ const SEGMENTS_MIN: u32 = 16;
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
 /// Blocks are appended together until they have this size.
 const APPEND_BYTES_MAX: u64 = 2 * 1024 * 1024;
+/// Smaller appends to logs share one check of the free space in each second.
+const UNCHECKED_APPEND_BYTES_MAX: u64 = 64 * 1024;
 /// The least time between two warnings about the disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -92,7 +94,11 @@ impl Shared {
             if is_new {
                 self.create_directory()?;
             }
-            self.check_free_space(length)?;
+            let second = self.clock.monotonic().as_secs();
+            if length > UNCHECKED_APPEND_BYTES_MAX || self.had_space_at.load(Relaxed) != second {
+                self.check_free_space(length)?;
+                self.had_space_at.store(second, Relaxed);
+            }
             head.log_bytes.fetch_add(length, Relaxed);
             self.log_bytes.fetch_add(length, Relaxed);
             wal::append(&head.log_path, is_new, bytes)

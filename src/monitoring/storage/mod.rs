@@ -77,6 +77,8 @@ pub(crate) struct Storage {
 struct Shared {
     config: StorageConfig,
     free_bytes_min: u64,
+    /// The last second on the monotonic clock in which the disk had enough free space.
+    had_space_at: AtomicU64,
     clock: SharedClock,
     recovered: OnceLock<()>,
     /// The frames that are not yet blocks, oldest first.
@@ -136,6 +138,7 @@ impl Storage {
             segments: Segments::new(&config.dir),
             config,
             free_bytes_min,
+            had_space_at: AtomicU64::new(u64::MAX),
             clock,
             recovered: OnceLock::new(),
             frames: Mutex::default(),

@@ -68,8 +68,9 @@ impl<'a> Scan<'a> {
             if !self.overlaps(segment.range) {
                 continue;
             }
+            let start = shared.segments.skip_older(segment.number, self.range.min);
             let is_intact = match shared.segments.open(segment.number) {
-                Some(Ok(file)) => self.scan_segment(&file, segment.length)?,
+                Some(Ok(file)) => self.scan_segment(&file, start, segment.length)?,
                 Some(Err(_)) => false,
                 None => true,
             };
@@ -97,9 +98,9 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns whether all parts that were read are intact.
-    fn scan_segment(&mut self, file: &File, length: u64) -> Result<bool, SelectError> {
+    fn scan_segment(&mut self, file: &File, start: u64, length: u64) -> Result<bool, SelectError> {
         let Ok(mut decompressor) = Decompressor::new() else { return Ok(false) };
-        let (mut position, mut is_intact) = (0, true);
+        let (mut position, mut is_intact) = (start, true);
         while position < length {
             self.check_deadline()?;
             let Some(header) = BlockHeader::read(file, position) else {

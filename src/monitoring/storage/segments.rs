@@ -38,11 +38,20 @@ impl Segment {
 pub(super) struct Segments {
     dir: PathBuf,
     by_number: Mutex<BTreeMap<u64, Segment>>,
+    last_appends: Mutex<Appends>,
+}
+
+/// The appends to the newest segment, with which a query of recent samples skips its older blocks.
+#[derive(Default)]
+struct Appends {
+    number: u64,
+    /// The segment's length and its latest time after each append. Both ascend.
+    ends: Vec<(u64, i64)>,
 }
 
 impl Segments {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), by_number: Mutex::default() }
+        Self { dir: dir.to_owned(), by_number: Mutex::default(), last_appends: Mutex::default() }
     }
 
     fn path(&self, segment: &Segment) -> PathBuf {
@@ -64,16 +73,25 @@ impl Segments {
         Some(File::open(self.path(segments.get(&number)?)))
     }
 
+    /// Returns a position in a segment before which all samples are older than `time`.
+    pub(super) fn skip_older(&self, number: u64, time: i64) -> u64 {
+        let appends = self.last_appends.lock();
+        let older = &appends.ends[..appends.ends.partition_point(|(_, latest)| *latest < time)];
+        older.last().filter(|_| appends.number == number).map_or(0, |(length, _)| *length)
+    }
+
     /// Creates an empty segment and returns its number.
     pub(super) fn create(&self, range: TimeRange) -> io::Result<u64> {
         let number = self.list().last().map_or(1, |last| last.number + 1);
         let segment = Segment { number, range, length: 0 };
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(self.path(&segment))?;
+        *self.last_appends.lock() = Appends { number, ends: Vec::new() };
         self.insert(segment);
         Ok(number)
     }
 
-    /// Durably appends blocks whose samples are in `range`. If that fails, the segment keeps its blocks.
+    /// Durably appends blocks whose samples are in `range` to the segment that was created last. If that
+    /// fails, the segment keeps its blocks.
     pub(super) fn append(&self, number: u64, blocks: &[u8], range: TimeRange) -> io::Result<()> {
         let mut segment = {
             let mut segments = self.by_number.lock();
@@ -91,6 +109,7 @@ impl Segments {
         }
         segment.length += blocks.len() as u64;
         self.insert(segment);
+        self.last_appends.lock().ends.push((segment.length, segment.range.max));
         Ok(())
     }
 

@@ -180,6 +180,20 @@ fn windows_thin_the_samples() {
 }
 
 #[test]
+fn a_query_of_recent_samples_skips_older_blocks_unread() {
+    let fixture = Fixture::new(|_| {});
+    for job in ["a", "b", "c"] {
+        fixture.write_block(job, 1);
+    }
+    let path = fixture.files("blocks").remove(0);
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[0] ^= 1;
+    fs::write(path, bytes).unwrap();
+    let recent = fixture.select(&Selection { start: START + 2000, ..matching("") });
+    assert_eq!(recent.iter().map(|it| it.labels.value("job")).collect::<Vec<_>>(), ["b", "c"]);
+}
+
+#[test]
 fn limits_refuse_queries_and_new_series() {
     let fixture = Fixture::new(|config| config.max_series = 3);
     let row = |count: usize| (0..count).map(|n| (labels(&format!("n={n}")), 1.0));
