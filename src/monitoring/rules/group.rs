@@ -38,17 +38,20 @@ const COUNTERS: [&str; 3] = [
 pub(super) struct LazyWriter(Option<Writer>);
 
 impl LazyWriter {
-    /// Writes samples with blocking I/O. Earlier series that are missing become stale.
+    /// Writes samples with blocking I/O. Earlier series that are missing become stale. They count towards
+    /// the share of `namespace`, unless it is empty.
     pub(super) fn write(
         &mut self,
         storage: &Storage,
+        namespace: &str,
         time: i64,
         samples: Vec<(Labels, f64)>,
     ) -> Result<(), String> {
         if samples.is_empty() && self.0.is_none() {
             return Ok(());
         }
-        let writer = self.0.get_or_insert_with(|| storage.writer(Labels::default()));
+        let new_writer = || storage.writer(Labels::from_iter([(NAMESPACE, namespace)]));
+        let writer = self.0.get_or_insert_with(new_writer);
         writer.write(time, samples).map_err(|error| format!("cannot store the result: {error}"))
     }
 
@@ -61,7 +64,7 @@ impl LazyWriter {
     ) {
         let (mut writer, storage) = (std::mem::take(self), storage.clone());
         let write = tokio::task::spawn_blocking(move || {
-            if let Err(error) = writer.write(&storage, time, samples) {
+            if let Err(error) = writer.write(&storage, "", time, samples) {
                 tracing::debug!(error, "failed to write the series of rule evaluation");
             }
             writer
@@ -296,6 +299,7 @@ impl RuleStep {
         };
         state.writer.write(
             &self.shared.context.storage,
+            self.group.origin.confinement().unwrap_or(""),
             self.now - self.group.query_offset,
             samples,
         )

@@ -16,6 +16,7 @@ mod segments;
 mod select;
 mod selection;
 mod series;
+mod series_limit;
 #[cfg(test)]
 mod tests;
 mod varint;
@@ -24,7 +25,7 @@ mod writer;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub(crate) use self::selection::{SelectError, SelectLimits, Selected, Selection,
 pub(crate) use self::series::{
     STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
 };
+use self::series_limit::ActiveSeries;
 pub(crate) use self::writer::{Batch, Slot, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
@@ -87,7 +89,7 @@ struct Shared {
     segments: Segments,
     open_segment: Mutex<Option<disk::OpenSegment>>,
     observer: OnceLock<Arc<dyn SampleObserver>>,
-    active_series: AtomicUsize,
+    active_series: Mutex<ActiveSeries>,
     log_bytes: AtomicU64,
     counters: Counters,
     last_warning: Mutex<Option<Duration>>,
@@ -145,7 +147,7 @@ impl Storage {
             has_finished_frames: Notify::new(),
             open_segment: Mutex::default(),
             observer: OnceLock::new(),
-            active_series: AtomicUsize::new(0),
+            active_series: Mutex::default(),
             log_bytes: AtomicU64::new(0),
             counters: Counters::default(),
             last_warning: Mutex::default(),
@@ -154,6 +156,7 @@ impl Storage {
     }
 
     /// Returns a writer for one target or rule. `common` are the labels that most of its series have.
+    /// Its series count towards the share of the namespace in `common`.
     pub(crate) fn writer(&self, common: Labels) -> Writer {
         Writer::new(self.shared.clone(), common)
     }
@@ -170,7 +173,7 @@ impl Storage {
             ScrapeTimeFamily::new(name, help).with_sample(&[], value as f64).write(out);
         };
         let block_bytes = segments.list().iter().map(|segment| segment.length).sum();
-        let series = active_series.load(Relaxed) as u64;
+        let series = active_series.lock().total as u64;
         write("prometheus_tsdb_head_series", "Active series.", series);
         write("prometheus_tsdb_storage_blocks_bytes", "Size of the blocks.", block_bytes);
         write("prometheus_tsdb_retention_limit_bytes", "Size limit.", config.max_bytes);

@@ -194,6 +194,25 @@ fn a_query_of_recent_samples_skips_older_blocks_unread() {
 }
 
 #[test]
+fn one_namespace_cannot_take_all_series() {
+    // With their allowance, these writes have room for 110 series.
+    let fixture = Fixture::new(|config| config.max_series = 100);
+    let add_writer = |namespace: &str, count: usize| {
+        let common = Labels::from_iter([(NAMESPACE, namespace)]);
+        let mut writer = fixture.storage.writer(common.clone());
+        let row = (0..count).map(|n| (common.with("n", &n.to_string()), 1.0));
+        writer.write(START, row).map(|()| writer).map_err(|error| error.to_string())
+    };
+    let (first, _second) = (add_writer("a", 80).unwrap(), add_writer("a", 8).unwrap());
+    let error = add_writer("a", 1).err().unwrap();
+    assert!(error.starts_with("namespace a would have 89 active series"), "{error}");
+    assert!(add_writer("b", 19).err().unwrap().contains("its share is 18:"));
+    let _others = [add_writer("b", 18).unwrap(), add_writer("c", 4).unwrap()];
+    drop(first);
+    assert!(add_writer("a", 60).is_ok());
+}
+
+#[test]
 fn limits_refuse_queries_and_new_series() {
     let fixture = Fixture::new(|config| config.max_series = 3);
     let row = |count: usize| (0..count).map(|n| (labels(&format!("n={n}")), 1.0));

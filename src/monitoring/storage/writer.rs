@@ -10,7 +10,7 @@ use foldhash::quality::RandomState;
 
 use super::cells::{RowInput, STRIPE_SERIES, StripeState, set_bits};
 use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
-use super::labels::{Labels, push_string};
+use super::labels::{Labels, NAMESPACE, push_string};
 use super::series::Sample;
 use super::varint::{put_bytes, put_signed};
 use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
@@ -33,6 +33,11 @@ const OFFSETS: Range<i64> = -3_600_000..600_000;
 pub(crate) enum WriteError {
     #[error("the node has reached its limit of {0} active series (--monitoring-max-series)")]
     SeriesLimit(usize),
+    #[error(
+        "namespace {namespace} would have {needed} active series on this node, and its share is \
+         {share}: drop series, or raise --monitoring-max-series"
+    )]
+    NamespaceShare { namespace: String, needed: usize, share: usize },
     #[error("the labels of a series exceed {SERIES_BYTES_MAX} bytes")]
     SeriesTooLong,
     #[error("the labels of the new series exceed {NEW_SERIES_BYTES_MAX} bytes")]
@@ -239,9 +244,10 @@ impl Writer {
     }
 
     fn set_counted_series(&mut self, count: usize) {
-        self.shared.active_series.fetch_add(count, Relaxed);
-        self.shared.active_series.fetch_sub(self.counted_series, Relaxed);
-        self.counted_series = count;
+        let old = std::mem::replace(&mut self.counted_series, count);
+        if old != count {
+            self.shared.active_series.lock().update(self.common.value(NAMESPACE), old, count);
+        }
     }
 }
 
@@ -321,19 +327,18 @@ impl Batch<'_> {
         self.samples().max(label_bytes / BYTES_PER_COUNTED_SERIES)
     }
 
-    /// Fails if this row adds series beyond the storage's limit.
+    /// Fails if this row adds series beyond the storage's limit or its namespace's share of it.
     pub(crate) fn check_series_limit(&self) -> Result<(), WriteError> {
         self.check_series_limit_with(0)
     }
 
     fn check_series_limit_with(&self, allowance: usize) -> Result<(), WriteError> {
-        let shared = &self.writer.shared;
-        let limit = shared.config.max_series.saturating_add(allowance);
-        let added = self.counted_series().saturating_sub(self.writer.counted_series);
-        if added > 0 && shared.active_series.load(Relaxed) + added > limit {
-            return Err(WriteError::SeriesLimit(shared.config.max_series));
+        let Writer { shared, common, counted_series, .. } = &*self.writer;
+        let (namespace, limit) = (common.value(NAMESPACE), shared.config.max_series);
+        match self.counted_series().saturating_sub(*counted_series) {
+            0 => Ok(()),
+            added => shared.active_series.lock().check(namespace, added, limit, allowance),
         }
-        Ok(())
     }
 
     /// Writes the row. Series of the previous row that it lacks get a stale marker.
