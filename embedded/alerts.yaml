@@ -200,3 +200,12 @@ groups:
     annotations:
       summary: Logs cannot be exported.
       description: Node {{ $labels.instance }} cannot send logs to {{ $labels.url }}. Its log has the error.
+  - alert: KubeStateMetricsIncomplete
+    expr: max by (kind) (clusterd_state_metrics_omitted_objects{namespace=""}) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: Some objects have no series.
+      description: >-
+        {{ $value }} objects of the kind {{ $labels.kind }} have no kube_* series, so sums and alerts leave them out.
+        Raise --monitoring-max-series on the masters.

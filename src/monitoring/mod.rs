@@ -11,7 +11,7 @@ pub(crate) mod promql;
 pub(crate) mod remote_write;
 pub(crate) mod rules;
 pub(crate) mod scrape;
-pub(crate) mod state_metrics;
+mod state_metrics;
 pub(crate) mod storage;
 
 use std::path::PathBuf;
@@ -115,7 +115,7 @@ impl Monitoring {
         let collect = move || {
             let mut text = String::new();
             write(&mut text);
-            std::future::ready(anyhow::Ok(text)).boxed()
+            std::future::ready(anyhow::Ok(text.into())).boxed()
         };
         self.scraper.add_local(LocalTarget { labels, collect: Arc::new(collect) }, tasks);
     }
@@ -137,7 +137,10 @@ impl Monitoring {
 
     /// Starts the parts that run only on the leader.
     pub(crate) fn start_leader(&self, leader: &LeaderContext<'_>, tasks: &Tasks) {
-        let NodeContext { informers, clock, .. } = &self.context;
+        let NodeContext { informers, clock, options, .. } = &self.context;
+        // The other half is left to the leader's own pods.
+        let series_max = options.monitoring_max_series / 2;
+        self.scraper.add_local(state_metrics::target(informers, series_max), tasks);
         let monitors = scrape::LeaderContext {
             informers: informers.clone(),
             client: (leader.client_for)(scrape::USER),

@@ -16,10 +16,9 @@ use crate::client::node::{SharedNodeStreams, full_body};
 use crate::client::request_metrics;
 use crate::ingress::proxy::Proxy;
 use crate::membership::alarms::AlarmMetrics;
-use crate::monitoring::scrape::LocalTarget;
-use crate::monitoring::state_metrics::ObjectCaches;
+use crate::monitoring::scrape::{Exposition, LocalTarget};
 use crate::monitoring::storage::Labels;
-use crate::reconcile::{Informers, queue_metrics};
+use crate::reconcile::queue_metrics;
 use crate::runtime::stats::{KUBELET_JOB, node_exporter};
 use crate::store::Store;
 use crate::{net, runtime, scheduler};
@@ -30,7 +29,6 @@ const CONTROLLERS_JOB: &str = "kube-controller-manager";
 const PROXY_JOB: &str = "kube-proxy";
 const DNS_JOB: &str = "coredns";
 const INGRESS_JOB: &str = "clusterd-ingress";
-const STATE_METRICS_JOB: &str = "kube-state-metrics";
 
 struct JobMetrics {
     job: &'static str,
@@ -103,14 +101,6 @@ pub(super) fn node_targets(name: &str, streams: &SharedNodeStreams) -> Vec<Local
     kubelet.into_iter().chain(network).collect()
 }
 
-/// Returns the target with the state of the cluster's objects. Its labels do not name the master, so that
-/// its series continue under the next leader.
-pub(super) fn leader_target(informers: &Informers) -> LocalTarget {
-    let labels = Labels::from_iter([("job", STATE_METRICS_JOB), ("instance", STATE_METRICS_JOB)]);
-    let caches = Arc::new(ObjectCaches::new(informers));
-    LocalTarget { labels, collect: Arc::new(move || caches.clone().collect().boxed()) }
-}
-
 /// An empty `metrics_path` is left out.
 fn target_labels(job: &str, node: &str, metrics_path: &str) -> Labels {
     let labels = [("job", job), ("instance", node), ("node", node), ("metrics_path", metrics_path)];
@@ -123,7 +113,7 @@ fn blocking_target(
 ) -> LocalTarget {
     let collect = move || {
         let render = render.clone();
-        async move { tokio::task::spawn_blocking(render).await? }.boxed()
+        async move { tokio::task::spawn_blocking(render).await?.map(Exposition::from) }.boxed()
     };
     LocalTarget { labels, collect: Arc::new(collect) }
 }
@@ -132,8 +122,8 @@ async fn get_from_kubelet(
     streams: SharedNodeStreams,
     node: String,
     uri: String,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Exposition> {
     let request = http::Request::get(uri).body(full_body(""))?;
     let body = streams.call(&node, request).await?.into_body().collect().await?;
-    Ok(String::from_utf8(body.to_bytes().into())?)
+    Ok(String::from_utf8(body.to_bytes().into())?.into())
 }

@@ -225,6 +225,7 @@ impl Fetcher {
         Ok(Exposition {
             bytes,
             is_open_metrics: content_type.starts_with("application/openmetrics-text"),
+            further_parts: Vec::new(),
         })
     }
 }

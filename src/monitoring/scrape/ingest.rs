@@ -41,10 +41,22 @@ pub(super) struct IngestRules {
     pub(super) label_value_length_limit: Option<usize>,
 }
 
+/// Renders a part of a target's series in the text format. It may block.
+pub(crate) type Part = Box<dyn FnOnce() -> String + Send>;
+
 /// The body of a successful response.
-pub(super) struct Exposition {
-    pub(super) bytes: Vec<u8>,
-    pub(super) is_open_metrics: bool,
+pub(crate) struct Exposition {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) is_open_metrics: bool,
+    /// The rest of a large target in this process. Each part is rendered when the previous one has been
+    /// stored, and has its own writer, so a series must stay in the same part. Its comments are ignored.
+    pub(crate) further_parts: Vec<Part>,
+}
+
+impl From<String> for Exposition {
+    fn from(text: String) -> Self {
+        Self { bytes: text.into(), is_open_metrics: false, further_parts: Vec::new() }
+    }
 }
 
 /// A series of the last response.
@@ -63,12 +75,15 @@ const DROPPED: Slot = Slot::MAX;
 struct Counts {
     scraped: usize,
     kept: usize,
+    added: usize,
 }
 
 /// The state of one target between scrapes. Its methods block.
 pub(super) struct Ingester {
+    storage: Storage,
     writer: Writer,
     parser: Parser,
+    further_parts: Vec<Ingester>,
 }
 
 struct Parser {
@@ -93,7 +108,8 @@ impl Ingester {
             report_slots: Vec::new(),
             comments: None,
         };
-        Self { writer: storage.writer(target), parser }
+        let (storage, writer) = (storage.clone(), storage.writer(target));
+        Self { storage, writer, parser, further_parts: Vec::new() }
     }
 
     pub(super) fn set_rules(&mut self, rules: &Arc<IngestRules>) {
@@ -112,21 +128,46 @@ impl Ingester {
         response: Result<Exposition, String>,
     ) -> Result<(), String> {
         let mut counts = Counts::default();
-        let result = response.and_then(|response| {
-            let mut batch = self.writer.begin(time);
-            if std::mem::replace(&mut self.parser.generation, batch.generation())
-                != batch.generation()
-            {
-                self.parser.forget_series();
-            }
+        let result = response.and_then(|mut response| {
+            self.ingest_parts(time, std::mem::take(&mut response.further_parts), &mut counts)?;
+            let mut batch = self.parser.begin(&mut self.writer, time);
+            self.parser.reserve_report_slots(&mut batch)?;
             self.parser.add_samples(&response, time, &mut batch, &mut counts)?;
             self.parser.commit(batch, time, true, seconds, &counts)
         });
         if result.is_err() {
+            self.finish_parts(0, time);
             self.parser.forget_series();
             self.parser.commit(self.writer.begin(time), time, false, seconds, &counts)?;
         }
         result
+    }
+
+    fn ingest_parts(
+        &mut self,
+        time: i64,
+        parts: Vec<Part>,
+        counts: &mut Counts,
+    ) -> Result<(), String> {
+        self.finish_parts(parts.len(), time);
+        let Parser { target, rules, .. } = &self.parser;
+        let new_part = || Self::new(&self.storage, target.clone(), rules.clone());
+        self.further_parts.resize_with(parts.len(), new_part);
+        for (render, Self { writer, parser, .. }) in parts.into_iter().zip(&mut self.further_parts)
+        {
+            let mut batch = parser.begin(writer, time);
+            parser.add_samples(&Exposition::from(render()), time, &mut batch, counts)?;
+            parser.comments = None;
+            counts.added += batch.new_series();
+            batch.commit();
+        }
+        Ok(())
+    }
+
+    /// Marks the series of the parts after the first `kept` as stale.
+    fn finish_parts(&mut self, kept: usize, time: i64) {
+        let kept = kept.min(self.further_parts.len());
+        self.further_parts.drain(kept..).for_each(|part| part.finish(time));
     }
 
     /// Returns the comment lines of the response, if they may have changed since the last call.
@@ -135,7 +176,8 @@ impl Ingester {
     }
 
     /// Marks all series of the target as stale.
-    pub(super) fn finish(self, time: i64) {
+    pub(super) fn finish(mut self, time: i64) {
+        self.finish_parts(0, time);
         self.writer.finish(time);
     }
 }
@@ -143,6 +185,14 @@ impl Ingester {
 impl Parser {
     fn forget_series(&mut self) {
         (self.known, self.report_slots) = (Vec::new(), Vec::new());
+    }
+
+    fn begin<'a>(&mut self, writer: &'a mut Writer, time: i64) -> Batch<'a> {
+        let batch = writer.begin(time);
+        if std::mem::replace(&mut self.generation, batch.generation()) != batch.generation() {
+            self.forget_series();
+        }
+        batch
     }
 
     /// The slots of the report, which are created before any other so that a response cannot set them.
@@ -163,7 +213,7 @@ impl Parser {
         counts: &Counts,
     ) -> Result<(), String> {
         self.reserve_report_slots(&mut batch)?;
-        let added = if is_up { batch.new_series().min(counts.kept) } else { 0 };
+        let added = if is_up { (counts.added + batch.new_series()).min(counts.kept) } else { 0 };
         let [up, scraped, kept, added] =
             [usize::from(is_up), counts.scraped, counts.kept, added].map(|count| count as f64);
         for (slot, value) in self.report_slots.iter().zip([up, seconds, scraped, kept, added]) {
@@ -185,7 +235,6 @@ impl Parser {
     ) -> Result<(), String> {
         let text = std::str::from_utf8(&response.bytes)
             .map_err(|_| "the response is not UTF-8 text: serve the Prometheus text format")?;
-        self.reserve_report_slots(batch)?;
         let mut cursor = Cursor::default();
         let mut known = Vec::with_capacity(self.known.len());
         for (number, line) in lines(text).enumerate() {

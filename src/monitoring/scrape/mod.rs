@@ -33,6 +33,7 @@ use tokio::sync::Semaphore;
 pub(crate) use self::duration::parse_duration;
 pub(crate) use self::exposition::MetricMetadata;
 use self::ingest::IngestRules;
+pub(crate) use self::ingest::{Exposition, Part};
 pub(crate) use self::leader::{LeaderContext, USER, start_leader};
 pub(crate) use self::target::{Collect, TargetStatus};
 use self::target::{Source, Target, TargetSpec};
@@ -98,7 +99,7 @@ impl Scraper {
         let collect: Collect = Arc::new(move || {
             let mut text = String::new();
             storage.write_metrics(&mut text);
-            std::future::ready(Ok(text)).boxed()
+            std::future::ready(Ok(text.into())).boxed()
         });
         let shared = Shared {
             context,

@@ -24,7 +24,8 @@ const FIRST_SCRAPE_DELAYS: std::ops::Range<u64> = 1000..5000;
 const PHASE_STEP_MAX: u64 = 1000;
 
 /// Produces metrics in the text format, in this process.
-pub(crate) type Collect = Arc<dyn Fn() -> BoxFuture<'static, anyhow::Result<String>> + Send + Sync>;
+pub(crate) type Collect =
+    Arc<dyn Fn() -> BoxFuture<'static, anyhow::Result<Exposition>> + Send + Sync>;
 
 #[derive(Clone)]
 pub(super) enum Source {
@@ -211,9 +212,7 @@ async fn request_metrics(spec: &TargetSpec, fetcher: &mut Fetcher) -> Result<Exp
     let request = async {
         match &spec.source {
             Source::Http(source) => fetcher.fetch(source, spec.timeout).await,
-            Source::Local(collect) => {
-                Ok(Exposition { bytes: collect().await?.into_bytes(), is_open_metrics: false })
-            }
+            Source::Local(collect) => collect().await,
             Source::Invalid(reason) => Err(anyhow::anyhow!("{reason}")),
         }
     };

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::credentials::{Authorization, CredentialsSpec, KeyReference};
 use super::discovery::Discovery;
 use super::fetch::{Fetcher, HttpSource};
-use super::ingest::{Exposition, Ingester};
+use super::ingest::Ingester;
 use super::monitor::{Monitor, MonitorKind};
 use super::*;
 use crate::client::fake::FakeServer;
@@ -192,11 +192,7 @@ impl Scrapes {
 
     fn scrape(&mut self, text: &str) -> Result<(), String> {
         self.time += 1000;
-        self.ingester.ingest(
-            self.time,
-            0.5,
-            Ok(Exposition { bytes: text.into(), is_open_metrics: false }),
-        )
+        self.ingester.ingest(self.time, 0.5, Ok(text.to_owned().into()))
     }
 
     /// The samples at one time, without the `scrape_*` series and the target's own labels.
@@ -244,6 +240,21 @@ async fn series_are_followed_through_changes_and_failures() {
         scrapes.scrape(r#"a{b="1",c="1",d="1",e="1"} 1"#).unwrap_err().starts_with("labelLimit")
     );
     assert!(scrapes.scrape("a 1\n\nb").unwrap_err().starts_with("line 3 "));
+}
+
+#[tokio::test]
+async fn further_parts_are_stored_and_become_stale_when_they_end() {
+    let mut scrapes = Scrapes::new(json!({}));
+    let mut scrape = |time: i64, parts: &[&'static str]| {
+        let part = |&text: &&'static str| Box::new(move || text.to_owned()) as Part;
+        let further_parts = parts.iter().map(part).collect();
+        let response = Exposition { further_parts, .."a 1".to_owned().into() };
+        scrapes.ingester.ingest(time, 0.5, Ok(response)).ok();
+        scrapes.samples_at(time)
+    };
+    assert_eq!(scrape(1000, &["b 2", "c 3"]), ["a 1", "b 2", "c 3", "up 1"]);
+    assert_eq!(scrape(2000, &["b 4"]), ["a 1", "b 4", "c NaN", "up 1"]);
+    assert_eq!(scrape(3000, &["<html>"]), ["a NaN", "b NaN", "up 0"]);
 }
 
 #[tokio::test]

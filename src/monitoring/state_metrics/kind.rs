@@ -29,29 +29,95 @@ pub(super) struct Kind<T: 'static> {
     pub(super) labelled: &'static [Family<fn(&T, &mut Samples<'_>)>],
 }
 
-impl<T: Object> Kind<T> {
-    pub(super) fn write(&self, objects: &[Arc<T>], out: &mut String) {
-        let labels = objects.iter().map(|object| {
-            identifying_labels(object.metadata(), self.name_label, self.has_uid_label)
-        });
-        let mut writer = FamilyWriter { kind: self.name, objects: labels.collect(), out };
-        writer.write("created", "Unix time of the creation.", &|index, samples| {
+/// Is called with the name and help of a family, and a function that adds the samples of the object at
+/// a position.
+pub(super) type FamilyVisitor<'a> = &'a mut dyn FnMut(&str, &str, &dyn Fn(usize, &mut Samples<'_>));
+
+/// The objects of one kind at one time. Only its implementation is compiled for each kind.
+pub(super) trait Objects: Send + Sync {
+    fn kind(&self) -> &'static str;
+    fn count(&self) -> usize;
+    fn metadata(&self, position: usize) -> &ObjectMeta;
+    fn priority(&self, position: usize) -> Priority;
+    fn labels(&self, position: usize) -> Vec<Label<'_>>;
+    fn visit_families(&self, visit: FamilyVisitor<'_>);
+}
+
+/// The order in which objects are reported when not all of them can be.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    Node,
+    Normal,
+    PodWithProblem,
+    /// Other pods and ReplicaSets, which are most of a large cluster's objects.
+    Low,
+}
+
+pub(super) struct Snapshot<T: 'static> {
+    pub(super) kind: &'static Kind<T>,
+    pub(super) priority: fn(&T) -> Priority,
+    pub(super) objects: Vec<Arc<T>>,
+}
+
+impl<T: Object> Objects for Snapshot<T> {
+    fn kind(&self) -> &'static str {
+        self.kind.name
+    }
+
+    fn count(&self) -> usize {
+        self.objects.len()
+    }
+
+    fn metadata(&self, position: usize) -> &ObjectMeta {
+        self.objects[position].metadata()
+    }
+
+    fn priority(&self, position: usize) -> Priority {
+        (self.priority)(&self.objects[position])
+    }
+
+    fn labels(&self, position: usize) -> Vec<Label<'_>> {
+        let metadata = self.objects[position].metadata();
+        identifying_labels(metadata, self.kind.name_label, self.kind.has_uid_label)
+    }
+
+    fn visit_families(&self, visit: FamilyVisitor<'_>) {
+        let Self { kind, objects, .. } = self;
+        visit("created", "Unix time of the creation.", &|index, samples| {
             samples.add_if_set(&[], unix_seconds(&objects[index].metadata().creation_timestamp));
         });
-        for (name, help, count) in self.counts {
-            writer.write(name, help, &|index, samples| {
+        for (name, help, count) in kind.counts {
+            visit(name, help, &|index, samples| {
                 samples.add(&[], count(&objects[index]).unwrap_or(0));
             });
         }
-        for (name, help, value) in self.values {
-            writer.write(name, help, &|index, samples| {
-                samples.add_if_set(&[], value(&objects[index]));
-            });
+        for (name, help, value) in kind.values {
+            visit(name, help, &|index, samples| samples.add_if_set(&[], value(&objects[index])));
         }
-        for (name, help, add) in self.labelled {
-            writer.write(name, help, &|index, samples| add(&objects[index], samples));
+        for (name, help, add) in kind.labelled {
+            visit(name, help, &|index, samples| add(&objects[index], samples));
         }
     }
+}
+
+/// Appends every family of a kind, with the samples of the objects at `positions`.
+pub(super) fn write_families(objects: &dyn Objects, positions: &[usize], out: &mut String) {
+    let labels: Vec<_> = positions.iter().map(|position| objects.labels(*position)).collect();
+    objects.visit_families(&mut |name, help, add| {
+        let separator = if name.is_empty() { "" } else { "_" };
+        let mut family =
+            ScrapeTimeFamily::new(format!("kube_{}{separator}{name}", objects.kind()), help);
+        for (position, object) in positions.iter().zip(&labels) {
+            add(*position, &mut Samples { family: Some(&mut family), object, count: 0 });
+        }
+        family.write(out);
+    });
+}
+
+pub(super) fn count_series(objects: &dyn Objects, position: usize) -> usize {
+    let mut samples = Samples { family: None, object: &[], count: 0 };
+    objects.visit_families(&mut |_, _, add| add(position, &mut samples));
+    samples.count
 }
 
 fn identifying_labels<'a>(
@@ -67,35 +133,20 @@ fn identifying_labels<'a>(
     labels.into_iter().filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// The part of [`Kind::write`] that is compiled once for all kinds.
-struct FamilyWriter<'a> {
-    kind: &'static str,
-    /// The identifying labels of each object.
-    objects: Vec<Vec<Label<'a>>>,
-    out: &'a mut String,
-}
-
-impl FamilyWriter<'_> {
-    fn write(&mut self, name: &str, help: &str, add: &dyn Fn(usize, &mut Samples<'_>)) {
-        let separator = if name.is_empty() { "" } else { "_" };
-        let mut family =
-            ScrapeTimeFamily::new(format!("kube_{}{separator}{name}", self.kind), help);
-        for (index, object) in self.objects.iter().enumerate() {
-            add(index, &mut Samples { family: &mut family, object });
-        }
-        family.write(self.out);
-    }
-}
-
 /// Collects the samples of one object in one family.
 pub(super) struct Samples<'a> {
-    family: &'a mut ScrapeTimeFamily,
+    /// `None` if the samples are only counted.
+    family: Option<&'a mut ScrapeTimeFamily>,
     object: &'a [Label<'a>],
+    count: usize,
 }
 
 impl Samples<'_> {
     pub(super) fn add(&mut self, labels: &[Label<'_>], value: impl Into<f64>) {
-        self.family.add_extended_sample(self.object, labels, value.into());
+        self.count += 1;
+        if let Some(family) = &mut self.family {
+            family.add_extended_sample(self.object, labels, value.into());
+        }
     }
 
     pub(super) fn add_if_set(&mut self, labels: &[Label<'_>], value: Option<i64>) {

@@ -1,11 +1,12 @@
 //! The commonly used series of kube-state-metrics, computed from the leader's informers.
 //!
 //! Each kind has a [`Kind`] table. Labels and annotations of objects are not exported, which is also
-//! kube-state-metrics' default.
+//! kube-state-metrics' default. The series are limited in number, and rendered in parts ([`partition`]).
 
 mod batch;
 mod cluster;
 mod kind;
+mod partition;
 mod pods;
 mod storage;
 #[cfg(test)]
@@ -14,53 +15,102 @@ mod workloads;
 
 use std::sync::Arc;
 
-use self::kind::Kind;
+use futures::FutureExt;
+use parking_lot::Mutex;
+
+use self::kind::{Kind, Objects, Priority, Snapshot, write_families};
+use self::partition::{Members, Partition};
+use super::scrape::{Exposition, LocalTarget, Part};
+use super::storage::Labels;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
+use crate::stdx::metrics::ScrapeTimeFamily;
 
-/// The informer of one kind, and a function that appends the metrics of its objects.
-type KindCache = (Arc<dyn CacheSync>, Box<dyn Fn(&mut String) + Send + Sync>);
+const JOB: &str = "kube-state-metrics";
 
-/// The informers of all reported kinds. The controllers use the same ones.
-pub(crate) struct ObjectCaches(Vec<KindCache>);
+/// The informer of one kind, and a function that lists its objects.
+type KindCache = (Arc<dyn CacheSync>, Box<dyn Fn() -> Box<dyn Objects> + Send + Sync>);
 
-impl ObjectCaches {
-    pub(crate) fn new(informers: &Informers) -> Self {
-        Self(vec![
-            watch(informers, &pods::PODS),
-            watch(informers, &workloads::DEPLOYMENTS),
-            watch(informers, &workloads::REPLICA_SETS),
-            watch(informers, &workloads::STATEFUL_SETS),
-            watch(informers, &workloads::DAEMON_SETS),
-            watch(informers, &workloads::AUTOSCALERS),
-            watch(informers, &workloads::DISRUPTION_BUDGETS),
-            watch(informers, &batch::JOBS),
-            watch(informers, &batch::CRON_JOBS),
-            watch(informers, &cluster::NODES),
-            watch(informers, &cluster::NAMESPACES),
-            watch(informers, &cluster::QUOTAS),
-            watch(informers, &cluster::SERVICES),
-            watch(informers, &storage::VOLUMES),
-            watch(informers, &storage::CLAIMS),
-        ])
-    }
+struct Collector {
+    /// The informers of all reported kinds. The controllers use the same ones.
+    caches: Vec<KindCache>,
+    partition: Mutex<Partition>,
+}
 
-    /// Renders all series in the Prometheus text format. It waits for the informers first, so that
-    /// objects do not seem to be deleted after a start.
-    pub(crate) async fn collect(self: Arc<Self>) -> anyhow::Result<String> {
-        for (informer, _) in &self.0 {
+/// Returns the target with the state of the cluster's objects. Its labels do not name the master, so that
+/// its series continue under the next leader.
+pub(super) fn target(informers: &Informers, series_max: usize) -> LocalTarget {
+    let caches = vec![
+        watch(informers, &pods::PODS, pods::priority),
+        watch(informers, &workloads::DEPLOYMENTS, |_| Priority::Normal),
+        watch(informers, &workloads::REPLICA_SETS, |_| Priority::Low),
+        watch(informers, &workloads::STATEFUL_SETS, |_| Priority::Normal),
+        watch(informers, &workloads::DAEMON_SETS, |_| Priority::Normal),
+        watch(informers, &workloads::AUTOSCALERS, |_| Priority::Normal),
+        watch(informers, &workloads::DISRUPTION_BUDGETS, |_| Priority::Normal),
+        watch(informers, &batch::JOBS, |_| Priority::Normal),
+        watch(informers, &batch::CRON_JOBS, |_| Priority::Normal),
+        watch(informers, &cluster::NODES, |_| Priority::Node),
+        watch(informers, &cluster::NAMESPACES, |_| Priority::Normal),
+        watch(informers, &cluster::QUOTAS, |_| Priority::Normal),
+        watch(informers, &cluster::SERVICES, |_| Priority::Normal),
+        watch(informers, &storage::VOLUMES, |_| Priority::Normal),
+        watch(informers, &storage::CLAIMS, |_| Priority::Normal),
+    ];
+    let collector =
+        Arc::new(Collector { caches, partition: Mutex::new(Partition::new(series_max)) });
+    let labels = Labels::from_iter([("job", JOB), ("instance", JOB)]);
+    LocalTarget { labels, collect: Arc::new(move || collector.clone().collect().boxed()) }
+}
+
+fn watch<T: Object>(
+    informers: &Informers,
+    kind: &'static Kind<T>,
+    priority: fn(&T) -> Priority,
+) -> KindCache {
+    let informer = informers.of::<T>();
+    let cache = Arc::new(informer.clone());
+    let list = move || -> Box<dyn Objects> {
+        Box::new(Snapshot { kind, priority, objects: informer.list("") })
+    };
+    (cache, Box::new(list))
+}
+
+impl Collector {
+    /// Waits for the informers first, so that objects do not seem to be deleted after a start.
+    async fn collect(self: Arc<Self>) -> anyhow::Result<Exposition> {
+        for (informer, _) in &self.caches {
             informer.synced().await;
         }
         let render = move || {
-            let mut out = String::new();
-            self.0.iter().for_each(|(_, write)| write(&mut out));
-            out
+            let kinds = self.caches.iter().map(|(_, list)| list()).collect();
+            expose(kinds, &mut self.partition.lock())
         };
         Ok(tokio::task::spawn_blocking(render).await?)
     }
 }
 
-fn watch<T: Object>(informers: &Informers, kind: &'static Kind<T>) -> KindCache {
-    let informer = informers.of::<T>();
-    (Arc::new(informer.clone()), Box::new(move |out| kind.write(&informer.list(""), out)))
+fn expose(kinds: Arc<[Box<dyn Objects>]>, partition: &mut Partition) -> Exposition {
+    let mut parts = partition.divide(&kinds);
+    let help = "Number of objects without series, because of --monitoring-max-series.";
+    let mut omitted = ScrapeTimeFamily::new("clusterd_state_metrics_omitted_objects", help);
+    for (kind, objects) in kinds.iter().enumerate() {
+        let reported: usize = parts.iter().map(|members| members[kind].len()).sum();
+        omitted.add_sample(&[("kind", objects.kind())], (objects.count() - reported) as f64);
+    }
+    let mut text = render_part(&kinds, &parts.remove(0));
+    omitted.write(&mut text);
+    let defer = |members: Members| -> Part {
+        let kinds = kinds.clone();
+        Box::new(move || render_part(&kinds, &members))
+    };
+    Exposition { further_parts: parts.into_iter().map(defer).collect(), ..Exposition::from(text) }
+}
+
+fn render_part(kinds: &[Box<dyn Objects>], members: &[Vec<usize>]) -> String {
+    let mut out = String::new();
+    for (objects, positions) in kinds.iter().zip(members) {
+        write_families(&**objects, positions, &mut out);
+    }
+    out
 }

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateTerminated, ContainerStatus, Pod, PodCondition,
 };
 
-use super::kind::{Kind, Samples, bool_label, text, unix_seconds};
+use super::kind::{Kind, Priority, Samples, bool_label, text, unix_seconds};
 use crate::reconcile::Object;
 
 const PHASES: [&str; 5] = ["Pending", "Succeeded", "Failed", "Unknown", "Running"];
@@ -145,6 +145,16 @@ pub(super) static PODS: Kind<Pod> = Kind {
         ),
     ],
 };
+
+/// Pods about which an alert may fire come first.
+pub(super) fn priority(pod: &Pod) -> Priority {
+    let is_troubled = |it: &ContainerStatus| it.restart_count > 0 || waiting_reason(it).is_some();
+    match pod.status.as_ref().map_or("", |status| text(&status.phase)) {
+        "Succeeded" | "Failed" => Priority::Low,
+        "Running" if !statuses(pod).any(is_troubled) => Priority::Low,
+        _ => Priority::PodWithProblem,
+    }
+}
 
 type Statuses<'a> = std::slice::Iter<'a, ContainerStatus>;
 

@@ -5,12 +5,57 @@ use serde_json::{Value, json};
 use super::*;
 use crate::stdx::metrics::assert_lines;
 
-fn render<T: Object>(kind: &Kind<T>, mut object: Value) -> String {
+fn render<T: Object>(kind: &'static Kind<T>, mut object: Value) -> String {
     object["apiVersion"] = T::API_VERSION.into();
     object["kind"] = T::KIND.into();
+    let objects = vec![Arc::new(T::from_value(object).unwrap())];
+    let snapshot = Snapshot { kind, priority: |_| Priority::Normal, objects };
     let mut out = String::new();
-    kind.write(&[Arc::new(T::from_value(object).unwrap())], &mut out);
+    write_families(&snapshot, &[0], &mut out);
+    assert_eq!(kind::count_series(&snapshot, 0), count_samples(&out));
     out
+}
+
+fn count_samples(text: &str) -> usize {
+    text.lines().filter(|line| line.starts_with("kube_")).count()
+}
+
+/// Returns the text of each part, for pods with these numbers. Pod 999 is pending.
+fn scrape_pods(partition: &mut Partition, numbers: std::ops::Range<usize>) -> Vec<String> {
+    let pod = |number: usize| {
+        let phase = if number == 999 { "Pending" } else { "Running" };
+        let pod = json!({"metadata": {"name": format!("p{number}")}, "status": {"phase": phase}});
+        Arc::new(Object::from_value(pod).unwrap())
+    };
+    let objects = numbers.map(pod).collect();
+    let snapshot: Box<dyn Objects> =
+        Box::new(Snapshot { kind: &pods::PODS, priority: pods::priority, objects });
+    let Exposition { bytes, further_parts, .. } = expose(vec![snapshot].into(), partition);
+    let further = further_parts.into_iter().map(|render| render());
+    [String::from_utf8(bytes).unwrap()].into_iter().chain(further).collect()
+}
+
+#[test]
+fn objects_stay_in_parts_of_bounded_size() {
+    let mut partition = Partition::new(usize::MAX);
+    let first = scrape_pods(&mut partition, 0..1000);
+    let sizes: Vec<usize> = first.iter().map(|text| count_samples(text)).collect();
+    let full = partition::PART_SERIES.next_multiple_of(10);
+    assert_eq!(sizes, [full, 10_000 - full]);
+    let second = scrape_pods(&mut partition, 500..1100);
+    assert!(second[0].contains("\"p1099\"") && second[1] == first[1]);
+    assert_eq!(scrape_pods(&mut partition, 0..0).len(), 1);
+}
+
+#[test]
+fn over_the_limit_pods_with_problems_are_kept_and_the_others_counted() {
+    let text = scrape_pods(&mut Partition::new(35), 990..1000).concat();
+    assert_eq!(count_samples(&text), 30);
+    let lines = [
+        r#"kube_pod_status_phase{pod="p999",phase="Pending"} 1"#,
+        r#"clusterd_state_metrics_omitted_objects{kind="pod"} 7"#,
+    ];
+    assert_lines(&text, &lines);
 }
 
 #[test]

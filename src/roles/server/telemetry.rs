@@ -199,7 +199,6 @@ impl Telemetry {
                 querier: &self.querier,
                 client_for: &|user: &str| (deps.clients)(user, deps.term),
             };
-            monitoring.add_targets(vec![scrape_targets::leader_target(&self.informers)], tasks);
             monitoring.start_leader(&context, tasks);
         }
         if self.settings.has_logging {
