@@ -1,8 +1,8 @@
 //! The tantivy index of a full segment, which finds the blocks that have a term.
 //!
 //! It is built once, without threads, and never merged. Each block is 1,024 documents: the high 10 bits of a
-//! term select the document, and only the low 14 bits are indexed. So the dictionary, which is what costs
-//! tantivy time and memory, has at most 16,384 entries, however many different words the segment has.
+//! term select the document, and only the low 16 bits are indexed. So the dictionary, which is what costs
+//! tantivy time and memory, has at most 65,536 entries, however many different words the segment has.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use super::encoding::damaged;
 use crate::logging::query::text::Term;
 
 const DOCUMENTS_PER_BLOCK: u32 = 1024;
-const INDEXED_BITS: u32 = 14;
+const INDEXED_BITS: u32 = 16;
 /// The only field of the schema.
 const FIELD: Field = Field::from_field_id(0);
 /// The archive's file with the headers of the blocks.

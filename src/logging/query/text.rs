@@ -1,7 +1,7 @@
 //! Normalizes text and splits it into index terms. The index and the queries must agree on both.
 //!
 //! A word is a run of letters and digits. Scripts without spaces, such as Chinese, are split into single
-//! characters and overlapping pairs. A term is a 24-bit hash of a word, so that the index stays small when
+//! characters and overlapping pairs. A term is a 26-bit hash of a word, so that the index stays small when
 //! every line has a unique ID. Matches are verified against the text, so a collision costs only time.
 
 use crate::logging::entry::Level;
@@ -19,7 +19,7 @@ const IS_ASCII_WORD: [bool; 256] = {
     table
 };
 
-/// A hash of a word or field, below 2^24. The hash function is part of the stored format.
+/// A hash of a word or field, below 2^26. The hash function is part of the stored format.
 pub(crate) type Term = u32;
 
 fn add_to_hash(hash: u64, code: u32) -> u64 {
@@ -27,7 +27,7 @@ fn add_to_hash(hash: u64, code: u32) -> u64 {
 }
 
 fn finish_hash(hash: u64) -> Term {
-    ((hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as Term
+    ((hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 38) as Term
 }
 
 /// Returns the term that marks a block with a stream that has this field.
@@ -176,6 +176,6 @@ mod tests {
         let mut terms = Vec::new();
         for_each_term("db_1数据", |term| terms.push(term));
         terms.push(field_term("Pod", "Web"));
-        assert_eq!(terms, [10023398, 16044139, 6044227, 7179726, 15442136, 9012072]);
+        assert_eq!(terms, [40093594, 64176556, 24176908, 28718907, 61768547, 36048291]);
     }
 }
