@@ -12,7 +12,7 @@ use super::container::{ContainerReader, Destination, POSITION_PREFIX};
 use super::rate_limit::RateLimit;
 use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, SECOND, source};
-use crate::logging::index::Writer;
+use crate::logging::index::{Job, Outcome, Writer};
 use crate::logging::{NodeLogs, own_log};
 use crate::reconcile::Object;
 use crate::reconcile::container_logs::{ContainerChange, ContainerLog};
@@ -116,6 +116,15 @@ impl Collector {
         self.counts.is_paused
     }
 
+    /// Returns the store's job that is due after a round, unless one is running.
+    pub(super) fn next_job(&mut self) -> Option<Job> {
+        self.writer.next_job(self.logs.now())
+    }
+
+    pub(super) fn finish_job(&mut self, outcome: Outcome) {
+        self.writer.finish_job(outcome, self.logs.now());
+    }
+
     /// Runs one round, and returns how long to wait before the next.
     pub(super) fn collect(&mut self, changes: Vec<ContainerChange>) -> Duration {
         changes.into_iter().for_each(|change| self.apply(change));
@@ -187,16 +196,13 @@ impl Collector {
 
     fn read_sources(&mut self) -> io::Result<Duration> {
         let now = self.logs.now();
-        let has_more_to_index = self.writer.maintain(now)?;
-        if !self.writer.has_free_space() {
-            return Err(io::Error::other("the file system is almost full"));
-        }
+        self.writer.maintain(now)?;
         self.read_inboxes()?;
         let has_pods = self.logs.0.containers.get().is_some_and(|it| it.pods.progress().synced);
         let may_read = has_pods || now.abs_diff(self.started) > POD_WAIT as u64;
         let has_more_to_read = may_read && self.read_containers()?;
         self.writer.commit()?;
-        Ok(if has_more_to_index || has_more_to_read {
+        Ok(if has_more_to_read {
             Duration::ZERO
         } else if self.containers.values().any(|container| container.reader.has_unfinished_entry())
         {

@@ -17,6 +17,9 @@ use crate::logging::index::Writer;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";
+/// The entry that marks a gap in a container's log.
+pub(super) const GAP_NOTICE: &str =
+    "clusterd may have missed lines of this container: Docker removed them before they were read";
 
 /// What is saved in the store together with the container's entries.
 #[derive(Default, Serialize, Deserialize)]
@@ -87,7 +90,6 @@ impl ContainerReader {
         to: &mut Destination<'_>,
     ) -> io::Result<bool> {
         let lines = self.files.read(buffer)?;
-        to.counts.gaps += std::mem::take(&mut self.files.gaps);
         let (mut start, mut newest, mut text) = (0, None, Vec::new());
         for end in memchr::memchr_iter(b'\n', lines) {
             let line = &lines[std::mem::replace(&mut start, end + 1)..end];
@@ -104,6 +106,10 @@ impl ContainerReader {
             });
         }
         let mut has_changed = !lines.is_empty();
+        if self.files.gaps > 0 {
+            to.counts.gaps += std::mem::take(&mut self.files.gaps);
+            to.writer.append(&self.fields[1], self.progress.time, Level::Warn, GAP_NOTICE);
+        }
         // While the reader is behind, the log's own time tells how long an entry has waited.
         if let Some(now) = if lines.is_empty() { Some(now) } else { newest } {
             for stream in 0..2 {

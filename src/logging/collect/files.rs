@@ -70,6 +70,7 @@ impl LogFiles {
         if let Some(opened) = opened.and_then(|file| OpenFile::new(file).ok())
             && files.files.iter().all(|known| known.inode != opened.inode)
         {
+            files.gaps += u64::from(!files.files.is_empty());
             files.files.push_front(opened);
         }
         match files.files.iter().position(|open| position.is_in(&open.file)) {
@@ -102,8 +103,8 @@ impl LogFiles {
                 newer.push(file);
             }
         }
-        self.gaps +=
-            u64::from(known.is_some() && !has_found_known && newer.len() == ROTATED_FILES_MAX);
+        // Docker has removed the known file, so it may have removed its successor too.
+        self.gaps += u64::from(known.is_some() && !has_found_known && !newer.is_empty());
         self.files.extend(newer.into_iter().rev());
         while self.files.len() > OPEN_FILES_MAX {
             self.files.pop_front();

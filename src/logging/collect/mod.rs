@@ -1,7 +1,8 @@
 //! Collects container logs, events and clusterd's own log into the node's store.
 //!
 //! One task runs rounds of the [`Collector`] on a blocking thread. Container logs are polled: one `stat` for
-//! each costs less than a wake-up for every line, and needs no inotify instance.
+//! each costs less than a wake-up for every line, and needs no inotify instance. The store's slow
+//! jobs run one at a time on a second blocking thread, and a round never waits for them.
 
 mod assemble;
 mod collector;
@@ -20,9 +21,10 @@ use std::time::Duration;
 use anyhow::Context;
 use collector::Collector;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
+use super::index::Outcome;
 use super::{NodeLogs, own_log};
 use crate::reconcile::container_logs::ContainerChange;
 
@@ -33,10 +35,26 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Result<()> {
     let opening = logs.clone();
     let opened = spawn_blocking(move || Collector::open(opening)).await?;
-    let mut collector = opened
+    let collector = opened
         .inspect_err(|_| logs.0.counts.lock().is_paused = true)
         .with_context(|| format!("cannot open the log store in {}", logs.0.directory.display()))?;
     own_log::IS_COLLECTED.store(true, Ordering::Relaxed);
+    let mut job = None;
+    let result = run_rounds(&logs, collector, &mut job, &stop).await;
+    own_log::IS_COLLECTED.store(false, Ordering::Relaxed);
+    // The store must not be opened again while a job changes its files.
+    if let Some(job) = job {
+        job.await?;
+    }
+    result
+}
+
+async fn run_rounds(
+    logs: &NodeLogs,
+    mut collector: Collector,
+    job: &mut Option<JoinHandle<Outcome>>,
+    stop: &CancellationToken,
+) -> anyhow::Result<()> {
     let (mut changes, mut received) = (None, Vec::new());
     loop {
         let is_last = stop.is_cancelled();
@@ -45,22 +63,32 @@ pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Resu
             received.push(change);
         }
         let batch = std::mem::take(&mut received);
-        let pause;
-        (pause, collector) = spawn_blocking(move || (collector.collect(batch), collector)).await?;
+        let round = move || (collector.collect(batch), collector.next_job(), collector);
+        let (pause, due);
+        (pause, due, collector) = spawn_blocking(round).await?;
         if is_last {
-            own_log::IS_COLLECTED.store(false, Ordering::Relaxed);
             return Ok(());
+        }
+        if let Some(due) = due {
+            *job = Some(spawn_blocking(move || due.run()));
         }
         let accepts_entries = !collector.is_paused();
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
+            Some(outcome) = finished(job) => collector.finish_job(outcome?),
             () = std::future::ready(()), if pause.is_zero() => {}
             () = tokio::time::sleep(pause) => {}
             Some(change) = next_change(&mut changes) => received.push(change),
-            () = next_entries(&logs), if accepts_entries => {}
+            () = next_entries(logs), if accepts_entries => {}
         }
     }
+}
+
+async fn finished(job: &mut Option<JoinHandle<Outcome>>) -> Option<Result<Outcome, JoinError>> {
+    let outcome = job.as_mut()?.await;
+    *job = None;
+    Some(outcome)
 }
 
 async fn next_change(

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::Collector;
+use super::container::GAP_NOTICE;
 use crate::logging::NodeLogs;
 use crate::logging::entry::Entry;
 use crate::logging::options::LoggingOptions;
@@ -63,6 +64,9 @@ impl Fixture {
         let collector = self.collector.as_mut().unwrap();
         collector.collect(changes);
         while collector.collect(Vec::new()).is_zero() {}
+        while let Some(job) = collector.next_job() {
+            collector.finish_job(job.run());
+        }
     }
 
     fn write_raw(&self, text: &str) {
@@ -129,18 +133,35 @@ fn rotations_and_restarts_lose_and_repeat_nothing() {
     assert_eq!(fixture.logs.0.counts.lock().gaps, 0);
 }
 
+/// Returns the messages without the notices of gaps, and the number of these.
+fn without_notices(mut messages: Vec<String>) -> (Vec<String>, usize) {
+    let count = messages.len();
+    messages.retain(|message| message != GAP_NOTICE);
+    let notices = count - messages.len();
+    (messages, notices)
+}
+
 #[test]
-fn lines_that_docker_removed_first_are_counted_as_a_gap() {
-    let mut fixture = Fixture::new(0);
-    fixture.write_numbered_lines(1);
-    fixture.collect(Vec::new());
-    for _ in 0..6 {
-        fixture.rotate();
+fn lines_that_docker_removed_first_are_counted_and_marked_as_a_gap() {
+    for (is_restarted, is_rotating) in [(true, false), (false, false), (false, true)] {
+        let mut fixture = Fixture::new(0);
         fixture.write_numbered_lines(1);
+        fixture.collect(Vec::new());
+        for _ in 0..6 {
+            fixture.rotate();
+            fixture.write_numbered_lines(1);
+        }
+        // A rotation starts with the removal of the oldest file.
+        if is_rotating {
+            fs::remove_file(fixture.path(4)).unwrap();
+        }
+        if is_restarted {
+            fixture.restart();
+        }
+        let kept = numbers((0..1).chain(2 + usize::from(is_rotating)..7));
+        assert_eq!(without_notices(fixture.messages()), (kept, 1));
+        assert_eq!(fixture.logs.0.counts.lock().gaps, 1);
     }
-    fixture.restart();
-    assert_eq!(fixture.messages(), numbers((0..1).chain(2..7)));
-    assert_eq!(fixture.logs.0.counts.lock().gaps, 1);
 }
 
 #[test]
@@ -153,7 +174,7 @@ fn a_file_that_a_power_failure_has_cut_is_not_stored_again() {
     fs::write(fixture.path(0), synced).unwrap();
     fixture.restart();
     fixture.write_numbered_lines(1);
-    assert_eq!(fixture.messages(), numbers(0..5));
+    assert_eq!(without_notices(fixture.messages()).0, numbers(0..5));
 }
 
 #[test]

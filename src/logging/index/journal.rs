@@ -3,50 +3,115 @@
 //! A commit appends one frame, so entries and positions are saved together or not at all. A block counts
 //! as stored only once a frame starts after it. Appends are not synced: what a power failure loses is read
 //! from the containers again.
+//!
+//! A checkpoint shortens the journal without a wait for the disk. Appends continue in `journal.next`, whose
+//! first frame holds the whole state. It replaces `journal` once it and the blocks before it are synced.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::block::{Block, Extent};
-use super::encoding::{Decoder, put_bytes, put_frame, put_number};
+use super::encoding::{Decoder, ignore_missing, put_bytes, put_frame, put_number};
 use crate::stdx::files;
 
 const FILE_NAME: &str = "journal";
+const NEXT_FILE_NAME: &str = "journal.next";
 /// The start of the file. The digit is the format version.
 const MAGIC: &[u8; 4] = b"CLJ1";
+/// The growth at which a checkpoint is due.
+const GROWTH_BYTES: u64 = 2 * 1024 * 1024;
 
 /// How far each source has been read, in a form that only the source knows.
 pub(super) type Positions = BTreeMap<String, String>;
 
+/// Whether the blocks up to a sequence number have reached the disk.
+type IsStored<'a> = &'a dyn Fn(u64) -> bool;
+
 pub(super) struct Journal {
-    path: PathBuf,
-    /// `None` until a valid journal exists.
+    directory: PathBuf,
+    /// The file that gets the frames. `None` until a valid journal exists.
     file: Option<File>,
-    pub bytes: u64,
-    /// The size after the last rewrite.
-    pub initial_bytes: u64,
+    bytes: u64,
+    /// The size after the last checkpoint.
+    initial_bytes: u64,
+    /// The sequence number at which the file starts.
+    first_sequence: u64,
+    /// The first sequence number and the size of the former file, until a checkpoint has replaced it.
+    former: Option<(u64, u64)>,
+}
+
+/// The valid frames of a file.
+struct Replayed {
+    first_sequence: u64,
+    bytes: u64,
+    state: (Block, Positions),
+}
+
+impl Replayed {
+    fn read(path: &Path, is_stored: IsStored<'_>) -> Option<Self> {
+        let bytes = fs::read(path).ok()?;
+        let mut input = Decoder(bytes.strip_prefix(MAGIC)?);
+        let (mut state, mut first_sequence, mut valid_bytes) = (None, None, 0);
+        while let Ok(true) = input.frame().and_then(|frame| replay(frame, &mut state, is_stored)) {
+            first_sequence = first_sequence.or(state.as_ref().map(|(head, _)| head.first_sequence));
+            valid_bytes = (bytes.len() - input.0.len()) as u64;
+        }
+        Some(Self { first_sequence: first_sequence?, bytes: valid_bytes, state: state? })
+    }
 }
 
 impl Journal {
-    /// Returns the journal and what it holds, if anything. The stored blocks end at `stored_end`.
-    pub(super) fn open(directory: &Path, stored_end: u64) -> (Self, Option<(Block, Positions)>) {
-        let path = directory.join(FILE_NAME);
-        let bytes = fs::read(&path).unwrap_or_default();
-        let mut input = Decoder(bytes.strip_prefix(MAGIC).unwrap_or_default());
-        let (mut state, mut valid_bytes) = (None, 0);
-        while let Ok(true) = input.frame().and_then(|frame| replay(frame, &mut state, stored_end)) {
-            valid_bytes = (bytes.len() - input.0.len()) as u64;
+    /// Returns the journal and what it holds, if anything.
+    pub(super) fn open(
+        directory: &Path,
+        is_stored: IsStored<'_>,
+    ) -> io::Result<(Self, Option<(Block, Positions)>)> {
+        let mut journal = Self {
+            directory: directory.to_owned(),
+            file: None,
+            bytes: 0,
+            initial_bytes: 0,
+            first_sequence: 0,
+            former: None,
+        };
+        let (mut path, next_path) = (directory.join(FILE_NAME), directory.join(NEXT_FILE_NAME));
+        let Some(mut found) = Replayed::read(&path, is_stored) else {
+            journal.discard()?;
+            return Ok((journal, None));
+        };
+        match Replayed::read(&next_path, is_stored) {
+            Some(next) if next.first_sequence == found.state.0.first_sequence => {
+                journal.former = Some((found.first_sequence, found.bytes));
+                (path, found) = (next_path, next);
+            }
+            _ => journal.discard()?,
         }
-        let file = state.as_ref().and_then(|_| File::options().write(true).open(&path).ok());
-        let file = file.filter(|file| file.set_len(valid_bytes).is_ok());
-        (Self { path, file, bytes: valid_bytes, initial_bytes: 0 }, state)
+        let file = File::options().write(true).open(path)?;
+        file.set_len(found.bytes)?;
+        journal.file = Some(file);
+        (journal.bytes, journal.first_sequence) = (found.bytes, found.first_sequence);
+        Ok((journal, Some(found.state)))
+    }
+
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.bytes + self.former.map_or(0, |(_, bytes)| bytes)
+    }
+
+    pub(super) fn is_long(&self) -> bool {
+        self.bytes > 2 * self.initial_bytes + GROWTH_BYTES
+    }
+
+    /// Whether a recovery could need blocks before `sequence`.
+    pub(super) fn depends_on_blocks_before(&self, sequence: u64) -> bool {
+        self.file.is_some()
+            && self.former.map_or(self.first_sequence, |(first, _)| first) < sequence
     }
 
     /// Saves the part of `head` after `saved`, and the positions that have changed. An empty position is
-    /// removed. Returns false if there is no file yet, which [`Self::rewrite`] creates.
+    /// removed. Returns false if there is no file yet, which [`Self::create`] writes.
     pub(super) fn append<'a>(
         &mut self,
         head: &Block,
@@ -61,22 +126,67 @@ impl Journal {
         Ok(true)
     }
 
-    /// Durably replaces the journal with one frame. The blocks before `head` must have been synced.
-    pub(super) fn rewrite(&mut self, head: &Block, positions: &Positions) -> io::Result<()> {
-        let positions = positions.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut bytes = MAGIC.to_vec();
-        put_frame(&mut bytes, &encode(head, Extent::default(), positions));
-        self.discard();
-        files::replace(&self.path, &bytes)?;
-        self.file = Some(File::options().write(true).open(&self.path)?);
-        (self.bytes, self.initial_bytes) = (bytes.len() as u64, bytes.len() as u64);
+    /// Durably writes the first journal. The blocks before `head` must have been synced.
+    pub(super) fn create(&mut self, head: &Block, positions: &Positions) -> io::Result<()> {
+        let (path, bytes) = (self.directory.join(FILE_NAME), encode_file(head, positions));
+        files::replace(&path, &bytes)?;
+        self.continue_in(File::options().write(true).open(&path)?, head, &bytes);
         Ok(())
     }
 
-    /// Makes the next commit rewrite the file.
-    pub(super) fn discard(&mut self) {
-        self.file = None;
+    fn continue_in(&mut self, file: File, head: &Block, content: &[u8]) {
+        (self.file, self.first_sequence) = (Some(file), head.first_sequence);
+        (self.bytes, self.initial_bytes) = (content.len() as u64, content.len() as u64);
     }
+
+    /// Whether a checkpoint has started and not finished.
+    pub(super) fn is_in_checkpoint(&self) -> bool {
+        self.former.is_some()
+    }
+
+    /// Continues in a new file. Everything in `head` and `positions` must have been appended.
+    pub(super) fn start_checkpoint(
+        &mut self,
+        head: &Block,
+        positions: &Positions,
+    ) -> io::Result<()> {
+        let (path, bytes) = (self.directory.join(NEXT_FILE_NAME), encode_file(head, positions));
+        let file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        file.write_all_at(&bytes, 0)?;
+        self.former = Some((self.first_sequence, self.bytes));
+        self.continue_in(file, head, &bytes);
+        Ok(())
+    }
+
+    /// Records that [`sync_checkpoint`] has succeeded.
+    pub(super) fn finish_checkpoint(&mut self) {
+        self.former = None;
+    }
+
+    /// Makes the next commit create the journal anew.
+    pub(super) fn discard(&mut self) -> io::Result<()> {
+        (self.file, self.former) = (None, None);
+        ignore_missing(fs::remove_file(self.directory.join(NEXT_FILE_NAME)))
+    }
+}
+
+/// Durably replaces the journal with the file of a checkpoint. The blocks before it must have been synced.
+pub(super) fn sync_checkpoint(directory: &Path) -> io::Result<()> {
+    let next = directory.join(NEXT_FILE_NAME);
+    let renamed = File::open(&next)
+        .and_then(|file| file.sync_data())
+        .and_then(|()| fs::rename(&next, directory.join(FILE_NAME)));
+    // An earlier attempt may have failed after the rename.
+    ignore_missing(renamed)?;
+    File::open(directory)?.sync_all()
+}
+
+fn encode_file(head: &Block, positions: &Positions) -> Vec<u8> {
+    let positions = positions.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let mut bytes = MAGIC.to_vec();
+    put_frame(&mut bytes, &encode(head, Extent::default(), positions));
+    bytes
 }
 
 fn encode<'a>(
@@ -99,14 +209,14 @@ fn encode<'a>(
 fn replay(
     frame: &[u8],
     state: &mut Option<(Block, Positions)>,
-    stored_end: u64,
+    is_stored: IsStored<'_>,
 ) -> io::Result<bool> {
     let mut input = Decoder(frame);
     let first_sequence = input.number()?;
     let (head, positions) =
         state.get_or_insert_with(|| (Block::starting_at(first_sequence), Positions::new()));
     if first_sequence != head.first_sequence {
-        if first_sequence > stored_end {
+        if !is_stored(first_sequence) {
             return Ok(false);
         }
         *head = Block::starting_at(first_sequence);

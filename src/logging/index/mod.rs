@@ -6,6 +6,7 @@
 //! | `term_index`, `archive` | the tantivy index of a segment, and its file |
 //! | `journal` | the newest entries and the read positions |
 //! | `writer`, `recovery` | appending, limits, and the start after a crash |
+//! | `job` | syncs, index builds and removals, for which the writer does not wait |
 //! | `scan` | searches, histograms and reading in order |
 //!
 //! Readers work on an immutable [`Snapshot`], so they never delay the writer.
@@ -13,6 +14,7 @@
 mod archive;
 mod block;
 mod encoding;
+mod job;
 mod journal;
 mod recovery;
 mod scan;
@@ -25,6 +27,7 @@ mod writer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub(crate) use job::{Job, Outcome};
 use parking_lot::Mutex;
 pub(crate) use scan::{Batch, Page, Scan};
 use tokio::sync::watch;

@@ -31,12 +31,13 @@ pub(super) fn recover(directory: &Path, now: i64) -> io::Result<Recovered> {
     let stored_end = segments.iter().filter_map(end_of).max();
     let indexed = segments.iter().filter(|it| matches!(it.index, SegmentIndex::File(_)));
     let indexed_end = indexed.filter_map(end_of).max().unwrap_or(0);
-    let (mut journal, saved) = Journal::open(directory, stored_end.unwrap_or(0));
+    let is_stored = |sequence: u64| segments.iter().any(|segment| segment.reaches(sequence));
+    let (mut journal, saved) = Journal::open(directory, &is_stored)?;
     let mut stored_until = None;
     let (head, positions) = match (saved, stored_end) {
         (Some(saved), _) if saved.0.first_sequence >= indexed_end => saved,
         (_, Some(end)) => {
-            journal.discard();
+            journal.discard()?;
             damaged_files += 1;
             stored_until = segments.iter().map(|segment| segment.newest.min(now)).max();
             (Block::starting_at(end + LOST_SEQUENCES_MAX), Positions::new())

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use zstd::bulk::Decompressor;
 
 use super::block::{Block, Extent};
-use super::encoding::{Decoder, damaged};
+use super::encoding::{Decoder, damaged, ignore_missing};
 use super::term_index::TermIndex;
 use crate::logging::entry::Level;
 use crate::logging::query::Expression;
@@ -111,7 +111,7 @@ impl BlockHeader {
 pub(super) enum SegmentIndex {
     /// Nowhere yet, so every block may match.
     Missing,
-    /// In memory, for each block. This is the state of the segment that is being written.
+    /// In memory, for each block. This is the state from the first block until the index is built.
     Memory(Vec<Arc<[Term]>>),
     File(Arc<TermIndex>),
 }
@@ -148,6 +148,16 @@ impl Segment {
         let intact: u64 = blocks.iter().map(|block| block.end_offset() - block.offset).sum();
         let is_damaged = intact < bytes.len() as u64 || index_path.exists();
         (Self::new(path.to_owned(), blocks, SegmentIndex::Missing), is_damaged)
+    }
+
+    pub(super) fn end_sequence(&self) -> u64 {
+        self.blocks.last().map_or(0, BlockHeader::end_sequence)
+    }
+
+    /// Whether the segment has all its blocks up to `sequence`, except for damage between intact ones.
+    pub(super) fn reaches(&self, sequence: u64) -> bool {
+        let first = self.path.file_stem().and_then(|name| name.to_str()?.parse::<u64>().ok());
+        first.is_some_and(|first| first < sequence) && sequence <= self.end_sequence()
     }
 
     pub(super) fn end_offset(&self) -> u64 {
@@ -194,7 +204,7 @@ impl Segment {
     }
 
     /// Computes the terms of each block from its file. A damaged block gets none.
-    pub(super) fn read_terms(&self) -> io::Result<Vec<Arc<[Term]>>> {
+    fn read_terms(&self) -> io::Result<Vec<Arc<[Term]>>> {
         let mut reader = BlockReader::new()?;
         let terms = self.blocks.iter().map(|header| {
             let mut block = reader.rows(&self.path, header)?;
@@ -205,23 +215,22 @@ impl Segment {
     }
 
     /// Writes the index file, with a copy of the headers so that a start need not read every block.
-    pub(super) fn write_index(&self, terms: &[Arc<[Term]>]) -> io::Result<TermIndex> {
+    pub(super) fn write_index(&self) -> io::Result<TermIndex> {
+        let terms = match &self.index {
+            SegmentIndex::Memory(terms) => terms.clone(),
+            _ => self.read_terms()?,
+        };
         let mut headers = Vec::new();
         for block in &self.blocks {
             headers.extend(block.offset.to_le_bytes());
             block.encode(&mut headers);
         }
-        TermIndex::create(&self.path.with_extension(INDEX_EXTENSION), terms, &headers)
+        TermIndex::create(&self.path.with_extension(INDEX_EXTENSION), &terms, &headers)
     }
 
     pub(super) fn remove_files(&self) -> io::Result<()> {
-        for path in [&self.path.with_extension(INDEX_EXTENSION), &self.path] {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-        Ok(())
+        ignore_missing(fs::remove_file(self.path.with_extension(INDEX_EXTENSION)))?;
+        ignore_missing(fs::remove_file(&self.path))
     }
 
     /// Returns for each block whether it meets a condition on terms.

@@ -45,7 +45,10 @@ impl Fixture {
     }
 
     fn maintain(&mut self, now: i64) {
-        while self.writer.maintain(now).unwrap() {}
+        self.writer.maintain(now).unwrap();
+        while let Some(job) = self.writer.next_job(now) {
+            self.writer.finish_job(job.run(), now);
+        }
     }
 
     /// Stores 1,050 entries: an indexed segment of 600, an open one of 400, and 50 in the journal.
@@ -178,6 +181,82 @@ fn a_crash_at_any_point_loses_and_repeats_nothing() {
             );
         }
     }
+}
+
+/// Closes a segment of 300 entries, starts its checkpoint, and stores 250 more.
+fn in_checkpoint(directory: &Path) -> (Fixture, Job) {
+    let mut fixture = Fixture::open(directory, LIMITS);
+    fixture.read_until(300);
+    fixture.maintain(NOW);
+    fixture.writer.maintain(NOW + 2 * DAY).unwrap();
+    let job = fixture.writer.next_job(NOW).unwrap();
+    fixture.read_until(550);
+    (fixture, job)
+}
+
+#[test]
+fn entries_are_stored_while_a_job_is_stuck_and_memory_stays_bounded() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut fixture, job) = in_checkpoint(directory.path());
+    for (day, end) in [(2, 600), (4, 700), (6, 800)] {
+        fixture.read_until(end);
+        fixture.writer.maintain(NOW + day * DAY).unwrap();
+        fixture.writer.maintain(NOW + (day + 2) * DAY).unwrap();
+        assert!(fixture.writer.next_job(NOW).is_none());
+    }
+    fixture.read_until(801);
+    let snapshot = fixture.store.snapshot().unwrap();
+    let has_terms =
+        |it: &Arc<segment::Segment>| matches!(it.index, segment::SegmentIndex::Memory(_));
+    assert_eq!(Vec::from_iter(snapshot.segments.iter().map(has_terms)), [false, false, true, true]);
+    assert_eq!(fixture.search("request").0, Vec::from_iter(0..801));
+    fixture.writer.finish_job(job.run(), NOW);
+    fixture.maintain(NOW);
+    assert_eq!(files(directory.path(), ".index").len(), 4);
+    assert_eq!(fixture.search("id123"), (vec![123], 1));
+}
+
+#[test]
+fn a_crash_during_a_checkpoint_loses_and_repeats_nothing() {
+    // The file that is cut to a percentage of its size, and how many entries need not be read again.
+    for (extension, number, percent, kept) in [
+        ("journal", 0, 100, 550),
+        ("journal", 0, 50, 100),
+        ("journal.next", 0, 0, 300),
+        ("journal.next", 0, 50, 400),
+        (".blocks", 0, 50, 150),
+        (".blocks", 1, 0, 350),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        drop(in_checkpoint(directory.path()));
+        let path = files(directory.path(), extension).remove(number);
+        edit(&path, |bytes| bytes.truncate(bytes.len() * percent / 100));
+        let mut fixture = Fixture::open(directory.path(), LIMITS);
+        assert_eq!(fixture.search("request").0, Vec::from_iter(0..kept), "{extension} {percent}");
+        fixture.read_until(600);
+        fixture.maintain(NOW);
+        drop(fixture);
+        let fixture = Fixture::open(directory.path(), LIMITS);
+        assert_eq!(fixture.search("request").0, Vec::from_iter(0..600), "{extension} {percent}");
+        assert!(files(directory.path(), ".next").is_empty());
+    }
+}
+
+#[test]
+fn a_failed_job_pauses_the_writer_until_it_succeeds() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut fixture, checkpoint) = in_checkpoint(directory.path());
+    fixture.writer.finish_job(checkpoint.run(), NOW);
+    let obstacle = files(directory.path(), ".blocks")[0].with_extension("index.new");
+    fs::create_dir(&obstacle).unwrap();
+    fixture.maintain(NOW);
+    assert!(fixture.writer.maintain(NOW).is_err());
+    fs::remove_dir(&obstacle).unwrap();
+    assert!(fixture.writer.next_job(NOW).is_none());
+    let retry = fixture.writer.next_job(NOW + SECOND).unwrap();
+    fixture.writer.finish_job(retry.run(), NOW + SECOND);
+    fixture.writer.maintain(NOW + SECOND).unwrap();
+    assert_eq!(files(directory.path(), ".index").len(), 1);
 }
 
 #[test]

@@ -1,6 +1,7 @@
-//! The only writer of a store: appends entries, builds the indexes and enforces the limits.
+//! The only writer of a store: appends entries, and decides which [`Job`] is due.
 //!
-//! All methods block. After an error nothing is lost, and the call can be repeated.
+//! All methods block, but only the first commit to a new journal waits for a sync. After an error nothing is
+//! lost, and the call can be repeated.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::block::{Block, Extent};
+use super::job::{Done, Job, Outcome, Work, sync_files};
 use super::journal::{Journal, Positions};
 use super::segment::{BLOCKS_EXTENSION, Segment, SegmentIndex};
 use super::{Snapshot, Store, recovery};
@@ -23,8 +25,11 @@ const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
 const SEGMENT_TERMS: usize = 1_000_000;
 /// Data is removed in whole segments, so a segment has at most this share of the size and age limits.
 const SEGMENTS_MIN: u64 = 8;
-/// The growth at which the journal is rewritten.
-const JOURNAL_BYTES: u64 = 2 * 1024 * 1024;
+/// How many closed segments keep their terms in memory until they are indexed. The terms of further ones
+/// are computed again from their blocks.
+const WAITING_SEGMENTS_MAX: usize = 2;
+/// How long after a failed job the next one starts.
+const RETRY_INTERVAL: i64 = SECOND;
 /// The space that is left free for others, or a tenth of a smaller file system.
 const FREE_BYTES_MIN: u64 = 256 * 1024 * 1024;
 const FREE_SPACE_INTERVAL: i64 = 5 * SECOND;
@@ -59,10 +64,14 @@ pub(crate) struct Writer {
     stored_until: Option<i64>,
     has_free_space: bool,
     free_space_checked: Option<i64>,
+    has_running_job: bool,
+    /// When and why the last job failed.
+    failure: Option<(i64, String)>,
 }
 
 impl Writer {
-    /// Opens or creates a store. It becomes readable with the first [`Self::publish`].
+    /// Opens or creates a store, and closes its last segment. It becomes readable with the first
+    /// [`Self::publish`].
     pub(crate) fn open(
         store: Store,
         directory: &Path,
@@ -75,18 +84,13 @@ impl Writer {
             let (directory, files) = (directory.display(), found.damaged_files);
             tracing::warn!(%directory, files, "stored logs are damaged; some entries may be missing");
         }
-        let open = found
-            .segments
-            .last()
-            .filter(|last| matches!(last.index, SegmentIndex::Missing) && found.damaged_files == 0);
-        let oldest_block = open.and_then(|segment| segment.blocks.first()).map(|it| it.oldest);
         let numbered = found.head.streams.iter().cloned().zip(0..);
         Ok(Self {
             store,
             directory: directory.to_owned(),
             limits,
-            open_file: open.map(|last| File::options().write(true).open(&last.path)).transpose()?,
-            open_since: oldest_block.or(found.head.rows.first().map(|row| row.time)),
+            open_file: None,
+            open_since: found.head.rows.first().map(|row| row.time),
             segments: found.segments.into_iter().map(Arc::new).collect(),
             stream_numbers: numbered.collect(),
             stream_bytes: found.head.streams.iter().map(|fields| fields.as_str().len()).sum(),
@@ -100,6 +104,8 @@ impl Writer {
             stored_until: found.stored_until,
             has_free_space: true,
             free_space_checked: None,
+            has_running_job: false,
+            failure: None,
         })
     }
 
@@ -147,11 +153,6 @@ impl Writer {
         self.head.messages.len() + self.stream_bytes + 16 * self.head.rows.len() >= BLOCK_BYTES
     }
 
-    /// Whether the file system had enough free space at the last check.
-    pub(crate) fn has_free_space(&self) -> bool {
-        self.has_free_space
-    }
-
     /// Saves the appended entries and the positions, and makes the entries searchable.
     pub(crate) fn commit(&mut self) -> io::Result<()> {
         if !self.has_changes {
@@ -164,12 +165,11 @@ impl Writer {
             .changed_positions
             .iter()
             .map(|source| (source.as_str(), self.positions.get(source).map_or("", String::as_str)));
-        let is_long = self.journal.bytes > 2 * self.journal.initial_bytes + JOURNAL_BYTES;
-        let is_appended = self.journal.append(&self.head, self.saved, changed)?;
-        self.saved = self.head.extent();
-        if is_long || !is_appended {
-            self.rewrite_journal()?;
+        if !self.journal.append(&self.head, self.saved, changed)? {
+            sync_files(&self.unsynced_segments())?;
+            self.journal.create(&self.head, &self.positions)?;
         }
+        self.saved = self.head.extent();
         self.changed_positions.clear();
         self.has_changes = false;
         self.publish();
@@ -202,22 +202,23 @@ impl Writer {
         Ok(())
     }
 
-    fn rewrite_journal(&mut self) -> io::Result<()> {
-        self.open_file.as_ref().map_or(Ok(()), File::sync_data)?;
-        self.journal.rewrite(&self.head, &self.positions)
-    }
-
-    /// Commits, removes what exceeds the limits, and builds at most one index. Returns whether it has
-    /// built one, so that there may be more to do. `now` is the Unix time in nanoseconds.
-    pub(crate) fn maintain(&mut self, now: i64) -> io::Result<bool> {
-        // Removal comes first, because it makes room for the writes.
-        self.remove_excess_segments(now)?;
-        self.commit()?;
-        if !self.has_free_space {
-            return Ok(false);
+    /// Commits, and closes the open segment if that is due. It fails while no more should be appended.
+    /// `now` is the Unix time in nanoseconds.
+    pub(crate) fn maintain(&mut self, now: i64) -> io::Result<()> {
+        if self.free_space_checked.is_none_or(|at| (now - at).abs() >= FREE_SPACE_INTERVAL) {
+            let space = rustix::fs::statvfs(&self.directory)?;
+            let reserve = FREE_BYTES_MIN.min(space.f_blocks * space.f_frsize / 10);
+            self.has_free_space = space.f_bavail * space.f_frsize >= reserve;
+            self.free_space_checked = Some(now);
         }
-        self.close_segment_if_due(now)?;
-        self.build_missing_index()
+        self.commit()?;
+        if !self.has_free_space && self.closed_segments().is_empty() {
+            return Err(io::Error::other("the file system is almost full"));
+        }
+        if let Some((_, error)) = &self.failure {
+            return Err(io::Error::other(error.clone()));
+        }
+        self.close_segment_if_due(now)
     }
 
     fn close_segment_if_due(&mut self, now: i64) -> io::Result<()> {
@@ -241,67 +242,103 @@ impl Writer {
             || open.raw_bytes() >= SEGMENT_BYTES
             || open.end_offset() >= (self.limits.bytes / SEGMENTS_MIN).min(SEGMENT_BYTES);
         if is_old || is_full {
-            // Afterwards the journal no longer depends on the segment, which can then be removed.
-            self.rewrite_journal()?;
             (self.open_file, self.open_since) = (None, None);
+            let has_terms = |it: &&mut Arc<Segment>| matches!(it.index, SegmentIndex::Memory(_));
+            for segment in
+                self.segments.iter_mut().rev().filter(has_terms).skip(WAITING_SEGMENTS_MAX)
+            {
+                Arc::make_mut(segment).index = SegmentIndex::Missing;
+            }
         }
         Ok(())
     }
 
-    fn closed_segments(&self) -> usize {
-        self.segments.len() - usize::from(self.open_file.is_some())
+    fn closed_segments(&self) -> &[Arc<Segment>] {
+        &self.segments[..self.segments.len() - usize::from(self.open_file.is_some())]
     }
 
-    fn build_missing_index(&mut self) -> io::Result<bool> {
-        let closed = self.closed_segments();
-        let needs_index = |(number, segment): &(usize, &mut Arc<Segment>)| match &segment.index {
-            SegmentIndex::Missing => true,
-            SegmentIndex::Memory(_) => *number < closed,
-            SegmentIndex::File(index) => index.is_damaged(),
-        };
-        let Some((number, segment)) = self.segments.iter_mut().enumerate().rfind(needs_index)
-        else {
-            return Ok(false);
-        };
-        let terms = match &segment.index {
-            SegmentIndex::Memory(terms) => terms.clone(),
-            _ => segment.read_terms()?,
-        };
-        let index = match number < closed {
-            true => SegmentIndex::File(Arc::new(segment.write_index(&terms)?)),
-            false => SegmentIndex::Memory(terms),
-        };
-        if let SegmentIndex::File(_) = std::mem::replace(&mut Arc::make_mut(segment).index, index) {
-            self.store.count_damage(1);
-            tracing::warn!(path = %segment.path.display(), "rebuilt a damaged log index");
-        }
-        self.publish();
-        Ok(true)
+    /// Returns the segments that may have blocks which are not on the disk yet.
+    fn unsynced_segments(&self) -> Vec<PathBuf> {
+        let unindexed =
+            self.segments.iter().filter(|it| !matches!(it.index, SegmentIndex::File(_)));
+        unindexed.map(|segment| segment.path.clone()).collect()
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.journal.bytes + self.segments.iter().map(|segment| segment.disk_bytes()).sum::<u64>()
+        let segments = self.segments.iter().map(|segment| segment.disk_bytes());
+        self.journal.disk_bytes() + segments.sum::<u64>()
     }
 
-    fn remove_excess_segments(&mut self, now: i64) -> io::Result<()> {
-        loop {
-            if self.free_space_checked.is_none_or(|at| (now - at).abs() >= FREE_SPACE_INTERVAL) {
-                let space = rustix::fs::statvfs(&self.directory)?;
-                let reserve = FREE_BYTES_MIN.min(space.f_blocks * space.f_frsize / 10);
-                self.has_free_space = space.f_bavail * space.f_frsize >= reserve;
-                self.free_space_checked = Some(now);
+    /// Returns the job that is due, unless one is running.
+    pub(crate) fn next_job(&mut self, now: i64) -> Option<Job> {
+        let has_just_failed =
+            self.failure.as_ref().is_some_and(|(at, _)| (now - at).abs() < RETRY_INTERVAL);
+        if self.has_running_job || has_just_failed {
+            return None;
+        }
+        match self.plan(now) {
+            Ok(Some(work)) => {
+                self.has_running_job = true;
+                return Some(Job(work));
             }
-            let is_too_large = !self.has_free_space || self.disk_bytes() > self.limits.bytes;
-            let is_excess = |it: &Arc<Segment>| is_too_large || it.newest < now - self.limits.age;
-            let closed = &self.segments[..self.closed_segments()];
-            let Some(number) = closed.iter().position(is_excess) else { return Ok(()) };
-            self.segments[number].remove_files()?;
-            self.segments.remove(number);
-            self.free_space_checked = None;
-            // Entries that are not saved yet must stay invisible.
-            if !self.has_changes {
-                self.publish();
+            Ok(None) => self.failure = None,
+            Err(error) => self.failure = Some((now, error.to_string())),
+        }
+        None
+    }
+
+    /// Removals come first, because they make room for the rest. Checkpoints and the indexes of new segments
+    /// cannot starve each other, because each of these indexes needs a checkpoint before it.
+    fn plan(&mut self, now: i64) -> io::Result<Option<Work>> {
+        let closed = self.closed_segments();
+        let settled =
+            closed.partition_point(|it| !self.journal.depends_on_blocks_before(it.end_sequence()));
+        let needs_checkpoint = settled < closed.len() || self.journal.is_long();
+        let is_too_large = !self.has_free_space || self.disk_bytes() > self.limits.bytes;
+        let is_excess = |it: &&Arc<Segment>| is_too_large || it.newest < now - self.limits.age;
+        if let Some(excess) = closed[..settled].iter().find(is_excess) {
+            return Ok(Some(Work::Remove(excess.clone())));
+        }
+        let needs_index = |it: &&Arc<Segment>| match &it.index {
+            SegmentIndex::Memory(_) => true,
+            SegmentIndex::Missing => !needs_checkpoint,
+            SegmentIndex::File(index) => !needs_checkpoint && index.is_damaged(),
+        };
+        if let Some(segment) = closed[..settled].iter().rfind(needs_index) {
+            return Ok(Some(Work::Index(segment.clone())));
+        }
+        if !self.journal.is_in_checkpoint() {
+            if !needs_checkpoint || self.has_changes {
+                return Ok(None);
             }
+            self.journal.start_checkpoint(&self.head, &self.positions)?;
+        }
+        Ok(Some(Work::Checkpoint(self.unsynced_segments(), self.directory.clone())))
+    }
+
+    /// Takes over the result of the running job.
+    pub(crate) fn finish_job(&mut self, Outcome(result): Outcome, now: i64) {
+        (self.has_running_job, self.failure) = (false, None);
+        match result {
+            Ok(Done::Removed(path)) => {
+                self.segments.retain(|segment| segment.path != path);
+                self.free_space_checked = None;
+            }
+            Ok(Done::Checkpointed) => self.journal.finish_checkpoint(),
+            Ok(Done::Indexed(path, index)) => {
+                if let Some(segment) = self.segments.iter_mut().find(|it| it.path == path) {
+                    if matches!(segment.index, SegmentIndex::File(_)) {
+                        self.store.count_damage(1);
+                        tracing::warn!(path = %path.display(), "rebuilt a damaged log index");
+                    }
+                    Arc::make_mut(segment).index = SegmentIndex::File(index);
+                }
+            }
+            Err(error) => self.failure = Some((now, error.to_string())),
+        }
+        // Entries that are not saved yet must stay invisible.
+        if !self.has_changes {
+            self.publish();
         }
     }
 }
