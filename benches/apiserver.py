@@ -100,6 +100,18 @@ def spawn(stack: ExitStack, log: Path, command: list[str]) -> subprocess.Popen[b
     return process
 
 
+def admin_tls(process: subprocess.Popen[bytes], work: Path) -> ssl.SSLContext:
+    """Waits for a server's work/kubeconfig, and returns its identity and the CA in work/data."""
+    kubeconfig = work / "kubeconfig"
+    retry(process, kubeconfig.stat)
+    identity = re.findall(r"client-(?:certificate|key)-data: (\S+)", kubeconfig.read_text())
+    (work / "admin.pem").write_bytes(b"\n".join(map(base64.b64decode, identity)))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(work / "data/pki/ca.crt")
+    tls.load_cert_chain(work / "admin.pem")
+    return tls
+
+
 def start_clusterd(stack: ExitStack, work: Path, program: str, port: int) -> Server:
     """Starts a master without a node."""
     kubeconfig = work / "kubeconfig"
@@ -107,13 +119,7 @@ def start_clusterd(stack: ExitStack, work: Path, program: str, port: int) -> Ser
     command += ["--bind-address=127.0.0.1", f"--https-port={port}"]
     command += [f"--data-dir={work}/data", f"--write-kubeconfig={kubeconfig}"]
     process = spawn(stack, work / "clusterd.log", command)
-    retry(process, kubeconfig.stat)
-    identity = re.findall(r"client-(?:certificate|key)-data: (\S+)", kubeconfig.read_text())
-    (work / "admin.pem").write_bytes(b"\n".join(map(base64.b64decode, identity)))
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(work / "data/pki/ca.crt")
-    tls.load_cert_chain(work / "admin.pem")
-    return Server("clusterd", process, port, tls, kubeconfig)
+    return Server("clusterd", process, port, admin_tls(process, work), kubeconfig)
 
 
 def start_upstream(stack: ExitStack, work: Path, ours: Server) -> Server:

@@ -5,25 +5,23 @@ method.
 """
 
 import argparse
-import base64
 import http.client
 import json
 import os
 import random
-import re
 import socket
-import ssl
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from apiserver import Server, retry, spawn
+from apiserver import Server, admin_tls, spawn
 from dns import NODE, prepare_namespace, print_result
 
 NODE_NAME = "bench-logs"
@@ -58,16 +56,20 @@ class Cluster:
             raise OSError(f"{operation} {parameters}: {response.status} {result}")
         return result
 
-    def seconds_until_found(self, word: str) -> float:
-        """Lets the pod print a word, and waits until a search finds it."""
-        # The server may have closed the idle connection.
-        self.client.close()
+    def print_word(self, word: str) -> float:
+        """Lets the pod print a word, and returns the time before it."""
         start = time.monotonic()
         self.pod.sendall(f"{word}\n".encode())
+        return start
+
+    def seconds_until_found(self, word: str, start: float) -> float:
+        """Waits until a search finds a word that was sent at `start`."""
+        # The server may have closed the idle connection.
+        self.client.close()
         while not self.get("search", query=word)["entries"]:
             if time.monotonic() > start + 60:
                 raise TimeoutError(f"{word} was not found")
-            time.sleep(0.02)
+            time.sleep(0.05)
         return time.monotonic() - start
 
 
@@ -104,12 +106,7 @@ def start_cluster(stack: ExitStack, work: Path, program: str) -> Cluster:
     command = [program, "server", *host, f"--node-ip={NODE}", f"--config={work}/config.yaml"]
     command += ["--logging-rate-limit=0", "--logging-max-size=100Gi"]
     process = spawn(stack, work / "clusterd.log", command)
-    retry(process, kubeconfig.stat)
-    identity = re.findall(r"client-(?:certificate|key)-data: (\S+)", kubeconfig.read_text())
-    (work / "admin.pem").write_bytes(b"\n".join(map(base64.b64decode, identity)))
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(work / "data/pki/ca.crt")
-    tls.load_cert_chain(work / "admin.pem")
+    tls = admin_tls(process, work)
     server = Server("clusterd", process, 6443, tls, kubeconfig)
     server.wait_for("/api/v1/namespaces/default/serviceaccounts/default")
     with socket.create_server((NODE, 0)) as listener:
@@ -124,29 +121,47 @@ def start_cluster(stack: ExitStack, work: Path, program: str) -> Cluster:
     return Cluster(server, http.client.HTTPSConnection("127.0.0.1", 6443, context=tls), connection)
 
 
-def measure_collection(cluster: Cluster, raw: Path, size: int, logs: Path) -> None:
-    """Sends `size` bytes through the pod and into the file `raw`."""
-    quiet = [cluster.seconds_until_found(f"quiet{number}") for number in range(5)]
-    busy: list[float] = []
-    written, lines, rare = 0, 0, 0
-    cpu_before, start = cluster.server.cpu_seconds(), time.monotonic()
-    with raw.open("wb") as file:
+def send_lines(cluster: Cluster, raw: Path, size: int, rate: int) -> tuple[int, list[float]]:
+    """Sends `size` bytes through the pod and into `raw`, and never waits for the collector.
+
+    Returns the number of lines, and the seconds until each of ten words among them was found.
+    """
+    searches: list[Future[float]] = []
+    written, lines, rare, due = 0, 0, 0, time.monotonic()
+    with raw.open("wb") as file, ThreadPoolExecutor(1) as searcher:
         for generated in generate_chunks():
             chunk = generated
             while rare < 5 * RARE_WORDS * (written + len(generated)) // size:
                 chunk += f"unexpected token zebra{rare % RARE_WORDS}q\n".encode()
                 rare += 1
+            # Time that Docker has cost is not made up for with a burst.
+            due = max(due + len(chunk) / rate, time.monotonic())
+            time.sleep(max(0, due - time.monotonic()))
             cluster.pod.sendall(chunk)
             written, lines = written + file.write(chunk), lines + chunk.count(b"\n")
-            if written * 10 >= size * (len(busy) + 1):
-                busy.append(cluster.seconds_until_found(f"busy{len(busy)}"))
+            if written * 10 >= size * (len(searches) + 1):
+                word = f"busy{len(searches)}"
+                sent = cluster.print_word(word)
+                searches.append(searcher.submit(cluster.seconds_until_found, word, sent))
             if written >= size:
                 break
+    return lines + len(searches), [search.result() for search in searches]
+
+
+def measure_collection(cluster: Cluster, raw: Path, logs: Path, size: int, rate: int) -> None:
+    """Sends the lines, and fails unless all are stored."""
+    words = [f"quiet{number}" for number in range(5)]
+    quiet = [cluster.seconds_until_found(word, cluster.print_word(word)) for word in words]
+    cpu_before, start = cluster.server.cpu_seconds(), time.monotonic()
+    lines, busy = send_lines(cluster, raw, size, rate)
+    written, seconds = raw.stat().st_size, time.monotonic() - start
+    print(f"{written / 1e6:.0f} MB at {written / 1e6 / seconds:.1f} MB/s")
+    # The last index may still be in the making.
+    time.sleep(2)
     cpu_seconds = cluster.server.cpu_seconds() - cpu_before
-    print(f"{written / 1e6:.0f} MB in {time.monotonic() - start:.0f} s, as fast as Docker allows")
-    counted = cluster.get("histogram", query="source:container", start="1d")["total"]
-    if counted != lines + len(quiet) + len(busy):
-        raise OSError(f"{counted} lines are stored, not {lines + len(quiet) + len(busy)}")
+    counted = cluster.get("histogram", query="source:container stream:stdout", start="1d")["total"]
+    if counted != lines + len(quiet):
+        raise OSError(f"{counted} lines are stored, not {lines + len(quiet)}")
     disk_bytes = sum(path.stat().st_blocks * 512 for path in logs.iterdir())
     print_result("collected MB per CPU second", [written / 1e6 / cpu_seconds], 1)
     print_result("seconds until searchable, quiet", quiet, 2)
@@ -184,12 +199,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench logs")
     parser.add_argument("executable", help=argparse.SUPPRESS)
     parser.add_argument("--megabytes", type=int, default=5000)
+    parser.add_argument("--rate", type=int, default=20, help="MB/s that the pod is offered")
     options = parser.parse_args()
     prepare_namespace()
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="clusterd-bench-")))
         cluster = start_cluster(stack, work, options.executable)
-        measure_collection(cluster, work / "raw", options.megabytes * 10**6, work / "data/logs")
+        os.sched_setaffinity(0, os.sched_getaffinity(0) - {0} or {0})
+        size, rate = options.megabytes * 10**6, options.rate * 10**6
+        measure_collection(cluster, work / "raw", work / "data/logs", size, rate)
         measure_search(cluster, work / "raw")
     print(f"load average: {os.getloadavg()[0]:.2f}")
 

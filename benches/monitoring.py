@@ -5,7 +5,6 @@ the method.
 """
 
 import argparse
-import base64
 import http.client
 import json
 import os
@@ -24,7 +23,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from apiserver import retry, spawn
+from apiserver import admin_tls, retry, spawn
 from dns import NODE, prepare_namespace
 
 FIRST_PORT = 20_000
@@ -166,12 +165,7 @@ def start_clusterd(stack: ExitStack, work: Path, options: argparse.Namespace) ->
     command += [f"--docker-host=unix://{work}/no-docker", f"--config={work}/config.yaml"]
     command += [f"--monitoring-scrape-interval={options.interval}s"]
     process = spawn(stack, work / "clusterd.log", command)
-    retry(process, kubeconfig.stat)
-    identity = re.findall(r"client-(?:certificate|key)-data: (\S+)", kubeconfig.read_text())
-    (work / "admin.pem").write_bytes(b"\n".join(map(base64.b64decode, identity)))
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(work / "data/pki/ca.crt")
-    tls.load_cert_chain(work / "admin.pem")
+    tls = admin_tls(process, work)
     prefix = "/clusterd/v1/prometheus"
     server = Monitor("clusterd", process, 6443, work / "data/monitoring", prefix, tls)
     retry(process, lambda: server.request("/api/v1/namespaces/default/serviceaccounts/default"))
