@@ -20,6 +20,7 @@ pub mod patch;
 pub(crate) mod pod_resources;
 pub mod quantity;
 pub mod quota;
+pub(crate) mod raw_json;
 pub mod schedule;
 pub mod schema;
 pub mod selector;
