@@ -19,6 +19,8 @@ use crate::stdx::tasks::Tasks;
 
 /// Capacity of the queue of unwritten events; further events are dropped.
 const QUEUED_EVENTS_MAX: usize = 1_000;
+/// The number of queued events among which the repeats of an Event are merged into one write.
+const BATCH_EVENTS_MAX: usize = 128;
 /// Capacity of each cache for Event deduplication, aggregation and rate limiting; the oldest entries are
 /// evicted.
 const CACHE_KEYS_MAX: usize = 4_096;
@@ -78,12 +80,18 @@ impl Recorder {
         tasks.spawn_once(format!("events of {component}"), async move {
             let mut correlator = Correlator::new(source);
             loop {
-                let pending = tokio::select! {
-                    pending = receiver.recv() => pending,
+                let mut batch = Vec::new();
+                let received = tokio::select! {
+                    received = receiver.recv_many(&mut batch, BATCH_EVENTS_MAX) => received,
                     () = stop.cancelled() => return,
                 };
-                let Some(pending) = pending else { return };
-                if let Some(write) = correlator.observe(pending, clock.now()) {
+                if received == 0 {
+                    return;
+                }
+                for write in correlator.observe_all(batch, clock.now()) {
+                    if stop.is_cancelled() {
+                        return;
+                    }
                     create_or_patch_event(&client, write).await;
                 }
             }
@@ -180,6 +188,19 @@ impl Correlator {
             recorded: LruMap::default(),
             buckets: LruMap::default(),
         }
+    }
+
+    /// Returns the writes for several events, with one write for each Event.
+    fn observe_all(&mut self, batch: Vec<PendingEvent>, now: Timestamp) -> Vec<EventWrite> {
+        let mut writes: Vec<EventWrite> = Vec::new();
+        for write in batch.into_iter().filter_map(|pending| self.observe(pending, now)) {
+            let is_same = |earlier: &&mut EventWrite| earlier.event.name() == write.event.name();
+            match writes.iter_mut().find(is_same) {
+                Some(earlier) => earlier.event = write.event,
+                None => writes.push(write),
+            }
+        }
+        writes
     }
 
     fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<EventWrite> {
@@ -328,6 +349,14 @@ mod tests {
         assert_eq!(second.event.count, Some(2));
         assert_eq!(second.event.first_timestamp, Some(Time(now)));
         assert_eq!(second.event.last_timestamp, Some(Time(later)));
+    }
+
+    #[test]
+    fn queued_repeats_are_written_once() {
+        let batch = (0..40).map(|number| pending_event(&format!("try {number}"))).collect();
+        let writes = correlator().observe_all(batch, Timestamp::UNIX_EPOCH);
+        assert_eq!(writes.len(), 10);
+        assert_eq!((writes[9].event.count, writes[9].repeated), (Some(16), false));
     }
 
     #[test]
