@@ -19,12 +19,6 @@ pub const ORPHAN: &str = "orphan";
 
 pub type Uid = Arc<str>;
 
-/// An object of which only the metadata is decoded.
-#[derive(Debug, Deserialize)]
-pub struct PartialObject {
-    pub metadata: PartialMeta,
-}
-
 /// The metadata fields that the garbage collector needs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -86,8 +80,11 @@ pub struct Graph {
 }
 
 impl Graph {
+    /// Returns a copy of a node, without its dependents, of which there may be thousands.
     pub fn get(&self, uid: &str) -> Option<Node> {
-        self.nodes.get(uid).cloned()
+        let node = self.nodes.get(uid)?;
+        let (identity, owners) = (node.identity.clone(), node.owners.clone());
+        Some(Node { identity, owners, dependents: BTreeSet::new(), ..*node })
     }
 
     /// The objects with an owner reference to `uid`.
@@ -106,13 +103,18 @@ impl Graph {
     /// Adds or updates an object in the dependency graph. Returns the uids of objects that the garbage
     /// collector must recheck.
     pub fn upsert(&mut self, gvr: &Arc<Gvr>, metadata: &PartialMeta) -> Vec<Uid> {
-        let uid: Uid = metadata.uid.as_str().into();
+        // Reuse the strings of the graph's keys, so that each uid is held once.
+        let shared_uid = |uid: &str| match self.nodes.get_key_value(uid) {
+            Some((known, _)) => known.clone(),
+            None => Uid::from(uid),
+        };
+        let uid = shared_uid(&metadata.uid);
         let mut to_enqueue = Vec::new();
         let owners: Vec<OwnerEdge> = metadata
             .owner_references
             .iter()
             .map(|it| OwnerEdge {
-                owner: it.uid.as_str().into(),
+                owner: shared_uid(&it.uid),
                 blocks: it.block_owner_deletion == Some(true),
             })
             .collect();
@@ -231,6 +233,9 @@ impl Graph {
     /// collector must recheck.
     pub fn remove(&mut self, uid: &str) -> Vec<Uid> {
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return Vec::new() };
+        if self.nodes.len() < self.nodes.capacity() / 8 {
+            self.nodes.shrink_to(self.nodes.len() * 2);
+        }
         let mut to_enqueue: Vec<Uid> = node.dependents.into_iter().collect();
         for edge in &node.owners {
             self.remove_owner_edge(&uid, &edge.owner);

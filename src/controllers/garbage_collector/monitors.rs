@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::SharedCollectorState;
-use super::graph::PartialObject;
+use super::graph::PartialMeta;
 use crate::client::{SharedClient, Target};
 use crate::controllers::ServedKind;
-use crate::object::{Gvk, Gvr, schema};
+use crate::object::{Gvk, Gvr, raw_json, schema};
 use crate::reconcile::ObjectKey;
 use crate::reconcile::informer::{CacheSync, Progress};
 use crate::reconcile::reflector::{self, Scope, Sink};
@@ -42,8 +42,8 @@ struct Monitor {
 }
 
 impl Monitor {
-    fn decode(&self, bytes: &[u8]) -> Option<PartialObject> {
-        match serde_json::from_slice(bytes) {
+    fn decode(&self, bytes: &[u8]) -> Option<PartialMeta> {
+        match serde_json::from_slice(raw_json::member(bytes, "metadata").unwrap_or_default()) {
             Ok(partial) => Some(partial),
             Err(error) => {
                 reflector::Error::Decode(error).log(&self.gvr, 1);
@@ -56,8 +56,8 @@ impl Monitor {
         self.progress.send_modify(|it| it.revision = it.revision.max(revision));
     }
 
-    fn on_object_changed(&self, partial: &PartialObject) {
-        self.advance_revision(partial.metadata.resource_version.parse().unwrap_or(0));
+    fn on_object_changed(&self, partial: &PartialMeta) {
+        self.advance_revision(partial.resource_version.parse().unwrap_or(0));
         if matches!(self.gvr.resource.as_str(), "customresourcedefinitions" | "apiservices") {
             self.shared.enqueue_monitor_resync();
         }
@@ -73,8 +73,8 @@ impl Sink for Monitor {
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
         for bytes in items {
             if let Some(partial) = self.decode(&bytes) {
-                missing.remove(partial.metadata.uid.as_str());
-                let uids = self.shared.graph.lock().upsert(&self.gvr, &partial.metadata);
+                missing.remove(partial.uid.as_str());
+                let uids = self.shared.graph.lock().upsert(&self.gvr, &partial);
                 self.shared.enqueue(uids);
             }
         }
@@ -92,7 +92,7 @@ impl Sink for Monitor {
 
     fn upsert(&self, object: Bytes) {
         if let Some(partial) = self.decode(&object) {
-            let uids = self.shared.graph.lock().upsert(&self.gvr, &partial.metadata);
+            let uids = self.shared.graph.lock().upsert(&self.gvr, &partial);
             self.shared.enqueue(uids);
             self.on_object_changed(&partial);
         }
@@ -100,9 +100,9 @@ impl Sink for Monitor {
 
     fn remove(&self, object: Bytes) {
         if let Some(partial) = self.decode(&object) {
-            let uids = self.shared.graph.lock().remove(&partial.metadata.uid);
+            let uids = self.shared.graph.lock().remove(&partial.uid);
             if self.deadline.is_some() && !uids.is_empty() {
-                self.shared.deleted.lock().insert(&partial.metadata.uid);
+                self.shared.deleted.lock().insert(&partial.uid);
             }
             self.shared.enqueue(uids);
             self.on_object_changed(&partial);
