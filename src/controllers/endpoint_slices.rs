@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 
-use super::common::pods::{is_ready, node_name};
+use super::common::pods::{self, is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -20,7 +20,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 
 /// Maximum number of endpoints in one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
@@ -46,12 +46,14 @@ fn service_address_types(service: &Service) -> Vec<&'static str> {
 
 fn endpoint_for_pod(
     service: &Service,
-    pod: &Pod,
+    pod: &CachedPod,
     zone: Option<String>,
     family: &str,
 ) -> Option<Endpoint> {
-    let addresses: Vec<String> = service_pods::addresses(pod)
-        .into_iter()
+    let addresses: Vec<String> = pod
+        .status
+        .addresses
+        .iter()
         .filter(|address| address.is_ipv6() == (family == "IPv6"))
         .map(|address| address.to_string())
         .collect();
@@ -255,7 +257,7 @@ impl Planner<'_> {
 /// node's zone, and returns `None` if the node does not exist.
 fn plan(
     service: &Service,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     present: &[Arc<EndpointSlice>],
     zone_of: impl Fn(&str) -> Option<Option<String>>,
 ) -> Vec<Change> {
@@ -331,7 +333,7 @@ fn is_placeholder(slice: &EndpointSlice) -> bool {
 /// The EndpointSlice controller.
 pub struct EndpointSliceController {
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
 }
@@ -340,7 +342,9 @@ impl EndpointSliceController {
     pub fn new(informers: &Informers) -> Self {
         let slices: Informer<EndpointSlice> = informers.of();
         slices.add_index(&BY_SERVICE);
-        Self { services: informers.of(), pods: informers.of(), nodes: informers.of(), slices }
+        let pods = informers.of();
+        pods::index_by_node(&pods);
+        Self { services: informers.of(), pods, nodes: informers.of(), slices }
     }
 }
 
@@ -373,19 +377,20 @@ impl Controller for EndpointSliceController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
         let own = queue.clone();
-        subscriptions.push(self.slices.subscribe(move |event| {
-            for key in event.old_and_new().filter_map(|slice| service_of(slice)) {
-                own.add(key);
-            }
+        subscriptions.push(self.slices.subscribe_to_changes(move |event| {
+            let mut keys: Vec<_> = event.old_and_new().filter_map(|it| service_of(it)).collect();
+            keys.dedup();
+            keys.into_iter().for_each(|key| own.add_batched(key));
         }));
-        // Adding or deleting a node, or changing its zone, may affect every Service.
-        let (services, queue) = (self.services.clone(), queue.clone());
-        subscriptions.push(self.nodes.subscribe(move |event| {
-            let zone = |node: &Arc<Node>| node.label(ZONE).map(str::to_owned);
-            if event.old.map(zone) != event.new.map(zone) {
-                for key in services.keys() {
-                    queue.add(key);
-                }
+        // Adding or deleting a node, or changing its zone, affects the endpoints of its pods.
+        let (services, pods, queue) = (self.services.clone(), self.pods.clone(), queue.clone());
+        subscriptions.push(self.nodes.subscribe_to_changes(move |event| {
+            if let Some(node) = event.newest()
+                && event.old.map(|node| node.label(ZONE)) != event.new.map(|node| node.label(ZONE))
+            {
+                let pods = pods::on_node(&pods, node.name());
+                let keys = pods.iter().flat_map(|pod| service_pods::services_of(&services, pod));
+                keys.for_each(|key| queue.add_batched(key));
             }
         }));
         subscriptions
@@ -395,12 +400,13 @@ impl Controller for EndpointSliceController {
         // The garbage collector deletes the slices of a deleted Service.
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
-        let mut pods = self.pods.list(&key.namespace);
-        pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
+        let pods = self.pods.select(&key.namespace, &selector);
+        pass.record_objects(pods.len());
         let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
         let zone_of =
             |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));
         for change in plan(&service, &pods, &present, zone_of) {
+            pass.record_objects(self.nodes.len());
             match pass.apply(change).await {
                 Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
                 other => other?,
@@ -422,7 +428,7 @@ mod tests {
         serde_json::from_value(service).unwrap()
     }
 
-    fn pod(number: usize, ready: bool) -> Arc<Pod> {
+    fn pod(number: usize, ready: bool) -> Arc<CachedPod> {
         let ip = format!("10.0.{}.{}", number / 250, number % 250);
         let status = if ready { "True" } else { "False" };
         let pod = json!({"metadata": {"name": format!("p{number}"), "namespace": "ns",

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service,
 };
 
 use super::common::pods::{is_ready, node_name};
@@ -20,7 +20,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 
 /// Maximum number of addresses in one Endpoints object. Truncation is marked with an annotation.
 const ADDRESSES_MAX: usize = 1000;
@@ -29,7 +29,10 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpoint-controller";
 
 /// Groups a Service's addresses into subsets by their ports. Also returns whether they were truncated.
-fn build_endpoint_subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
+fn build_endpoint_subsets(
+    service: &Service,
+    pods: &[Arc<CachedPod>],
+) -> (Vec<EndpointSubset>, bool) {
     let publish_not_ready = service_pods::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<Port>, [Vec<EndpointAddress>; 2]> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, publish_not_ready)) {
@@ -86,15 +89,22 @@ fn endpoint_port(port: Port) -> EndpointPort {
 }
 
 /// The pod's IP in the Service's primary IP family.
-fn pod_ip_for_service(service: &Service, pod: &Pod) -> Option<String> {
+fn pod_ip_for_service(service: &Service, pod: &CachedPod) -> Option<String> {
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
     let is_ipv6 = families.and_then(|list| list.first()).is_some_and(|family| family == "IPv6");
-    let addresses = service_pods::addresses(pod);
-    addresses.into_iter().find(|address| address.is_ipv6() == is_ipv6).map(|it| it.to_string())
+    pod.status
+        .addresses
+        .iter()
+        .find(|address| address.is_ipv6() == is_ipv6)
+        .map(|it| it.to_string())
 }
 
 /// Returns the desired Endpoints, or `None` if the existing object is up to date.
-fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Option<Endpoints> {
+fn plan(
+    service: &Service,
+    pods: &[Arc<CachedPod>],
+    present: Option<&Endpoints>,
+) -> Option<Endpoints> {
     let (subsets, truncated) = build_endpoint_subsets(service, pods);
     let subsets = non_empty(subsets);
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
@@ -129,7 +139,7 @@ fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Op
 /// The Endpoints controller.
 pub struct EndpointsController {
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     endpoints: Informer<Endpoints>,
 }
 
@@ -165,7 +175,7 @@ impl Controller for EndpointsController {
         let queue = queue.clone();
         subscriptions.push(self.endpoints.subscribe(move |event| {
             if let Some(endpoints) = event.newest() {
-                queue.add(endpoints.key());
+                queue.add_batched(endpoints.key());
             }
         }));
         subscriptions
@@ -182,8 +192,8 @@ impl Controller for EndpointsController {
             return Ok(Action::Await);
         };
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
-        let mut pods = self.pods.list(&key.namespace);
-        pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
+        let pods = self.pods.select(&key.namespace, &selector);
+        pass.record_objects(pods.len());
         let Some(wanted) = plan(&service, &pods, present.as_deref()) else {
             return Ok(Action::Await);
         };
@@ -220,7 +230,7 @@ mod tests {
         .unwrap()
     }
 
-    fn pod(name: &str, ip: &str, port: i32, ready: bool) -> Arc<Pod> {
+    fn pod(name: &str, ip: &str, port: i32, ready: bool) -> Arc<CachedPod> {
         let status = if ready { "True" } else { "False" };
         let ports = json!([{"name": "web", "containerPort": port, "protocol": "TCP"}]);
         let pod = json!({"metadata": {"name": name, "namespace": "ns", "uid": name},

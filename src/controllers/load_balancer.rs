@@ -43,6 +43,10 @@ static BY_SERVICE: IndexBy<EndpointSlice> = IndexBy(|slice| {
     name.map(|name| ObjectKey::new(slice.namespace(), name).to_string()).into_iter().collect()
 });
 
+/// The Services that this controller manages, all under "".
+static MANAGED: IndexBy<Service> =
+    IndexBy(|service| Vec::from_iter(is_managed(service).then(String::new)));
+
 /// Protocol and port number.
 type Port = (String, i32);
 
@@ -202,19 +206,15 @@ impl LoadBalancerController {
     pub fn new(informers: &Informers, api_port: u16) -> Self {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
-        Self {
-            services: informers.of(),
-            nodes: informers.of(),
-            slices,
-            classes: informers.of(),
-            api_port,
-        }
+        let services = informers.of::<Service>();
+        services.add_index(&MANAGED);
+        Self { services, nodes: informers.of(), slices, classes: informers.of(), api_port }
     }
 }
 
 /// All Services that this controller manages.
 fn managed_services(services: &Informer<Service>) -> Vec<Arc<Service>> {
-    services.list("").into_iter().filter(|service| is_managed(service)).collect()
+    services.by_index(&MANAGED, "")
 }
 
 #[async_trait]
@@ -243,7 +243,11 @@ impl Controller for LoadBalancerController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let all = {
             let (services, queue) = (self.services.clone(), queue.clone());
-            move || managed_services(&services).iter().for_each(|service| queue.add(service.key()))
+            move || {
+                managed_services(&services)
+                    .iter()
+                    .for_each(|service| queue.add_batched(service.key()))
+            }
         };
         let (of_service, of_slice, enqueue_all_for_node) =
             (queue.clone(), queue.clone(), all.clone());
@@ -261,7 +265,7 @@ impl Controller for LoadBalancerController {
                     }
                 }
             }),
-            self.nodes.subscribe(move |event| {
+            self.nodes.subscribe_to_changes(move |event| {
                 let relevant_fields = |node: &Arc<Node>| {
                     (to_ingress_node(node), serving_label(node), NodePorts::from_node(node))
                 };
@@ -286,6 +290,7 @@ impl Controller for LoadBalancerController {
         if foreign || service.is_deleting() || (!wants && current.is_empty()) {
             return Ok(Action::Await);
         }
+        pass.record_objects(self.nodes.len());
         let addresses =
             if wants { self.plan_ingress_addresses(&service, key) } else { Ok(Vec::new()) };
         let addresses = addresses.unwrap_or_else(|problem| {

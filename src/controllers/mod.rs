@@ -32,6 +32,8 @@ mod service_account;
 mod service_cidrs;
 mod statefulset;
 mod taint_eviction;
+#[cfg(test)]
+mod tests;
 mod token_cleaner;
 mod volumes;
 

@@ -16,13 +16,13 @@ use super::common::{duration, pods};
 use super::{Kinds, ServedKind};
 use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
 use crate::object::status::Result;
-use crate::object::{Gvr, Status, Value, meta};
+use crate::object::{Gvr, Status, Value, meta, raw_json};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::{is_transient, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// This controller's entry in `spec.finalizers`.
@@ -183,7 +183,7 @@ impl RemainingContent {
 /// The namespace controller.
 pub struct NamespaceController {
     namespaces: Informer<Namespace>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     kinds: Kinds,
     clock: SharedClock,
 }
@@ -200,7 +200,8 @@ impl NamespaceController {
     fn pod_grace_period_seconds(&self, namespace: &Namespace) -> i64 {
         let pods = self.pods.list(namespace.name());
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
-        let graces = live.filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
+        let graces =
+            live.filter_map(|pod| pod.shared().spec.as_ref()?.termination_grace_period_seconds);
         let grace = graces.max().unwrap_or(0);
         if self.seconds_since_deletion(namespace) >= grace { 0 } else { grace }
     }
@@ -246,6 +247,17 @@ async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value
     }
 }
 
+/// Decodes only the metadata that [`RemainingContent`] reads, since a namespace may hold many objects.
+fn deletion_metadata(object: &[u8]) -> Result<Value> {
+    let (metadata, mut kept) = (raw_json::member(object, "metadata"), serde_json::json!({}));
+    for field in ["namespace", "deletionTimestamp", "finalizers"] {
+        if let Some(text) = raw_json::member(metadata.unwrap_or_default(), field) {
+            kept["metadata"][field] = serde_json::from_slice(text).map_err(Status::internal)?;
+        }
+    }
+    Ok(kept)
+}
+
 async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
     let mut items = Vec::new();
     let mut options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
@@ -257,8 +269,9 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
             Err(status) => return Err(status),
         };
         for bytes in &page.items {
-            items.push(serde_json::from_slice(bytes).map_err(Status::internal)?);
+            items.push(deletion_metadata(bytes)?);
         }
+        pass.record_objects(page.items.len());
         if page.continue_token.is_empty() {
             return Ok(items);
         }
@@ -293,11 +306,11 @@ impl Controller for NamespaceController {
         });
         // A terminating namespace waits for its last pod to be deleted.
         let (all, queue) = (self.namespaces.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
+        let pods = self.pods.subscribe_to_changes(move |event| {
             if let (None, Some(pod)) = (event.new, event.old)
                 && all.get("", pod.namespace()).is_some_and(|namespace| namespace.is_deleting())
             {
-                queue.add(ObjectKey::new("", pod.namespace()));
+                queue.add_batched(ObjectKey::new("", pod.namespace()));
             }
         });
         vec![namespaces, pods]
@@ -358,7 +371,7 @@ mod tests {
     fn a_pod_that_outlasts_its_grace_period_is_not_an_error() {
         let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let mut remaining = RemainingContent::default();
-        remaining.add(&Pod::gvr(), &[pod], 0);
+        remaining.add(&CachedPod::gvr(), &[pod], 0);
         assert_eq!((remaining.errors.len(), remaining.estimate), (0, FINALIZERS_SECONDS));
     }
 
@@ -366,11 +379,11 @@ mod tests {
     fn the_combined_error_is_transient_unless_a_deletion_really_failed() {
         let mut remaining = RemainingContent::default();
         assert_eq!(remaining.combined_error(), None);
-        remaining.add(&Pod::gvr(), &[json!({"metadata": {"namespace": "ns"}})], 0);
+        remaining.add(&CachedPod::gvr(), &[json!({"metadata": {"namespace": "ns"}})], 0);
         remaining.errors.push(Status::unavailable("leadership lost"));
         let error = remaining.combined_error().unwrap();
         assert!(is_transient(&error) && !error.message.contains("Internal error"), "{error}");
-        remaining.errors.push(Status::forbidden(&Pod::gvr(), "p", "denied by a webhook"));
+        remaining.errors.push(Status::forbidden(&CachedPod::gvr(), "p", "denied by a webhook"));
         assert!(!is_transient(&remaining.combined_error().unwrap()));
     }
 

@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 
-use super::common::{pods, service_pods};
+use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -22,7 +22,7 @@ use crate::reconcile::network_policy::{
     BY_GROUP, DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
     Policy, SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };
-use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
+use crate::reconcile::{CachedPod, Change, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::cidr::Cidr;
 
 /// The prefix length of the addresses in one slice: the pods of 16 nodes.
@@ -41,7 +41,7 @@ type SliceMembers = BTreeMap<String, Vec<Member>>;
 pub(super) struct NetworkPolicyController {
     /// `None` with `--disable network-policy`.
     policies: Option<Informer<NetworkPolicy>>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     namespaces: Informer<Namespace>,
     slices: Informer<EndpointSlice>,
     groups: Arc<Mutex<UsedGroups>>,
@@ -71,7 +71,9 @@ impl NetworkPolicyController {
             Some(PeerGroup::Port(port)) => {
                 for pod in self.pods.list("") {
                     let Some(address) = peer_address(&pod) else { continue };
-                    members.extend(port.numbers_in(&pod).iter().map(|number| (address, *number)));
+                    members.extend(
+                        port.numbers_in(pod.shared()).iter().map(|number| (address, *number)),
+                    );
                 }
             }
             Some(PeerGroup::Pods(peer)) => {
@@ -80,8 +82,7 @@ impl NetworkPolicyController {
                     if namespace.name() == SYSTEM_NAMESPACE && peer.needs_namespace_labels() {
                         slices.insert(peer.system_namespace_slice(), Vec::new());
                     }
-                    let mut pods = self.pods.list(namespace.name());
-                    pods.retain(|pod| peer.pods.matches_labels(pod.metadata.labels.as_ref()));
+                    let pods = self.pods.select(namespace.name(), &peer.pods);
                     members.extend(pods.iter().filter_map(|pod| Some((peer_address(pod)?, 0))));
                 }
             }
@@ -120,9 +121,9 @@ impl NetworkPolicyController {
 
     fn watch_pods(&self, queue: &Queue<ObjectKey>) -> Subscription {
         let (groups, queue) = (self.groups.clone(), queue.clone());
-        self.pods.subscribe(move |event| {
+        self.pods.subscribe_to_changes(move |event| {
             let groups = groups.lock();
-            let is_unchanged = |(old, new): (&Arc<Pod>, &Arc<Pod>)| {
+            let is_unchanged = |(old, new): (&Arc<CachedPod>, &Arc<CachedPod>)| {
                 old.uid() == new.uid()
                     && old.metadata.labels == new.metadata.labels
                     && peer_address(old) == peer_address(new)
@@ -132,7 +133,7 @@ impl NetworkPolicyController {
             }
             for pod in event.old_and_new().filter(|pod| peer_address(pod).is_some()) {
                 for (id, _) in groups.iter().filter(|(_, (group, _))| may_contain(group, pod)) {
-                    queue.add(ObjectKey::new("", id.as_str()));
+                    queue.add_batched(ObjectKey::new("", id.as_str()));
                 }
             }
         })
@@ -157,9 +158,9 @@ fn selects_namespace(peer: &PodPeer, namespace: &Namespace) -> bool {
 }
 
 /// Returns whether a pod may be in a group, without looking up its namespace.
-fn may_contain(group: &PeerGroup, pod: &Pod) -> bool {
+fn may_contain(group: &PeerGroup, pod: &CachedPod) -> bool {
     match group {
-        PeerGroup::Port(port) => !port.numbers_in(pod).is_empty(),
+        PeerGroup::Port(port) => !port.numbers_in(pod.shared()).is_empty(),
         PeerGroup::Pods(peer) => {
             (peer.needs_namespace_labels() || peer.selects_namespace(pod.namespace(), None))
                 && peer.pods.matches_labels(pod.metadata.labels.as_ref())
@@ -169,11 +170,11 @@ fn may_contain(group: &PeerGroup, pod: &Pod) -> bool {
 
 /// Returns the address that identifies a pod's traffic. A finished pod's address may be reused, and a
 /// `hostNetwork` pod shares its address with the node.
-fn peer_address(pod: &Pod) -> Option<Ipv4Addr> {
-    if pods::is_terminal(pod) || pod.spec.as_ref()?.host_network == Some(true) {
+fn peer_address(pod: &CachedPod) -> Option<Ipv4Addr> {
+    if pods::is_terminal(pod) || pod.shared().spec.as_ref()?.host_network == Some(true) {
         return None;
     }
-    service_pods::addresses(pod).into_iter().find_map(|address| match address {
+    pod.status.addresses.iter().copied().find_map(|address| match address {
         IpAddr::V4(address) => Some(address),
         IpAddr::V6(_) => None,
     })
@@ -221,7 +222,7 @@ impl Controller for NetworkPolicyController {
         let slice_queue = queue.clone();
         let slices = self.slices.subscribe(move |event| {
             for id in event.old_and_new().filter_map(|slice| group_of_slice(slice)) {
-                slice_queue.add(ObjectKey::new("", id));
+                slice_queue.add_batched(ObjectKey::new("", id));
             }
         });
         let mut all = vec![slices, self.watch_pods(queue), self.watch_namespaces(queue)];
@@ -240,6 +241,7 @@ impl Controller for NetworkPolicyController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let id = key.name.as_str();
         let desired = self.desired_slices(id);
+        pass.record_objects(desired.values().map(Vec::len).sum());
         let mut obsolete = self.slices.by_index(&BY_GROUP, id);
         obsolete.retain(|slice| !desired.contains_key(slice.name()));
         let mut changes: Vec<_> = obsolete.iter().map(|slice| Change::delete(&**slice)).collect();
@@ -288,7 +290,7 @@ mod tests {
         let pod = json!({"metadata": {"namespace": "a", "name": name},
             "spec": {"containers": [], "hostNetwork": host_network},
             "status": {"phase": phase, "podIP": address}});
-        server.put(&Pod::gvr(), pod);
+        server.put(&CachedPod::gvr(), pod);
     }
 
     /// Waits for an hour of simulated time. Returns the number of writes, and each slice's addresses.

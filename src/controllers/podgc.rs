@@ -1,7 +1,7 @@
 //! The pod garbage collector. It deletes pods on deleted nodes, terminating pods that are unscheduled or
 //! on out-of-service nodes, and the oldest terminated pods above a threshold.
 //!
-//! It scans all pods periodically, because no single event signals these states (upstream's
+//! It checks periodically, because no single event signals these states (upstream's
 //! `gc_controller.go`).
 
 use std::collections::{BTreeSet, HashMap};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -19,14 +19,14 @@ use crate::client::{DeleteOptions, PatchKind};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// The number of terminated pods to retain (upstream's `--terminated-pod-gc-threshold`).
 const TERMINATED_PODS_MAX: usize = 12_500;
-/// How often all pods are scanned for garbage collection.
+/// How often pods are collected.
 const PERIOD: Duration = Duration::from_secs(20);
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -34,10 +34,14 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 /// The taint with which an administrator declares a node shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
+/// The terminated and the terminating pods, all under "".
+static ENDED: IndexBy<CachedPod> =
+    IndexBy(|pod| Vec::from_iter((!pods::is_active(pod)).then(String::new)));
+
 /// A pod to remove, with the message of its DisruptionTarget condition if it gets one.
 #[derive(Debug, PartialEq)]
 struct PodRemoval {
-    pod: Arc<Pod>,
+    pod: Arc<CachedPod>,
     disruption: Option<&'static str>,
 }
 
@@ -52,13 +56,13 @@ fn is_out_of_service(node: &Node) -> bool {
 /// Selects the pods to delete. `deleted` names the nodes that have been missing for at least
 /// [`QUARANTINE`].
 fn plan(
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     deleted: &BTreeSet<String>,
     out_of_service: &BTreeSet<String>,
     threshold: usize,
 ) -> Vec<PodRemoval> {
     let mut removals = Vec::new();
-    let mut finished: Vec<&Arc<Pod>> = Vec::new();
+    let mut finished: Vec<&Arc<CachedPod>> = Vec::new();
     for pod in pods {
         let node = node_name(pod);
         if deleted.contains(node) {
@@ -70,12 +74,14 @@ fn plan(
             finished.push(pod);
         }
     }
-    finished.sort_by_key(|pod| {
-        let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
+    if finished.len() <= threshold {
+        return removals;
+    }
+    finished.sort_by_cached_key(|pod| {
         let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
-        (reason != Some("Evicted"), created, pod.name().to_owned())
+        (pod.status.reason != "Evicted", created, pod.name().to_owned())
     });
-    let surplus = finished.len().saturating_sub(threshold);
+    let surplus = finished.len() - threshold;
     removals.extend(
         finished[..surplus].iter().map(|pod| PodRemoval { pod: (*pod).clone(), disruption: None }),
     );
@@ -84,7 +90,7 @@ fn plan(
 
 /// The pod garbage collector.
 pub struct PodGc {
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     clock: SharedClock,
     /// When each node that pods reference was first found missing. A restart only delays the deletion.
@@ -93,24 +99,24 @@ pub struct PodGc {
 
 impl PodGc {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        let (pods, nodes) = (informers.of(), informers.of());
+        let (pods, nodes) = (informers.of::<CachedPod>(), informers.of());
+        pods::index_by_node(&pods);
+        pods.add_index(&ENDED);
         Self { pods, nodes, clock, missing: Mutex::default() }
     }
 
     /// The nodes that have been missing for [`QUARANTINE`], confirmed by a GET that bypasses the informer
     /// cache.
-    async fn deleted_nodes(&self, pass: &Pass, pods: &[Arc<Pod>]) -> BTreeSet<String> {
+    async fn deleted_nodes(&self, pass: &Pass) -> BTreeSet<String> {
         let now = self.clock.monotonic();
-        let named: BTreeSet<&str> = pods.iter().map(|pod| node_name(pod)).collect();
-        let absent: BTreeSet<&str> = named
-            .into_iter()
-            .filter(|name| !name.is_empty() && self.nodes.get("", name).is_none())
-            .collect();
+        let named = pods::nodes_with_pods(&self.pods).into_iter();
+        let absent: BTreeSet<String> =
+            named.filter(|name| self.nodes.get("", name).is_none()).collect();
         let due: Vec<String> = {
             let mut missing = self.missing.lock();
-            missing.retain(|name, _| absent.contains(name.as_str()));
+            missing.retain(|name, _| absent.contains(name));
             for name in absent {
-                missing.entry(name.to_owned()).or_insert(now);
+                missing.entry(name).or_insert(now);
             }
             let due = missing.iter().filter(|(_, since)| now.saturating_sub(**since) >= QUARANTINE);
             due.map(|(name, _)| name.clone()).collect()
@@ -168,7 +174,7 @@ impl Controller for PodGc {
         vec![Arc::new(self.pods.clone()), Arc::new(self.nodes.clone())]
     }
 
-    /// Returns a single work queue key, because one reconcile scans all pods.
+    /// Returns a single work queue key, because one reconcile handles all pods.
     fn keys(&self) -> Vec<ObjectKey> {
         vec![ObjectKey::default()]
     }
@@ -178,8 +184,10 @@ impl Controller for PodGc {
     }
 
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let pods = self.pods.list("");
-        let deleted = self.deleted_nodes(pass, &pods).await;
+        let deleted = self.deleted_nodes(pass).await;
+        let mut pods = self.pods.by_index(&ENDED, "");
+        pods.retain(|pod| !deleted.contains(node_name(pod)));
+        pods.extend(deleted.iter().flat_map(|node| pods::on_node(&self.pods, node)));
         let nodes = self.nodes.list("");
         let out_of_service = nodes.iter().filter(|node| is_out_of_service(node));
         let out_of_service = out_of_service.map(|node| node.name().to_owned()).collect();
@@ -195,7 +203,7 @@ impl Controller for PodGc {
 mod tests {
     use super::*;
 
-    fn pod(name: &str, node: &str, phase: &str, deleting: bool) -> Arc<Pod> {
+    fn pod(name: &str, node: &str, phase: &str, deleting: bool) -> Arc<CachedPod> {
         let deleted_at = deleting.then_some("2026-01-01T00:00:00Z");
         let pod = json!({"metadata": {"name": name, "deletionTimestamp": deleted_at,
             "creationTimestamp": format!("2026-01-01T00:00:{:02}Z", name.len())},

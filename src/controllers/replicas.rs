@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition};
 use k8s_openapi::api::core::v1::{
-    Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+    PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -25,7 +25,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// Maximum number of pods created or deleted in one reconcile (upstream's `BurstReplicas`).
@@ -175,12 +175,17 @@ impl ReplicatedWorkload for ReplicationController {
 enum Plan {
     Nothing,
     Create(usize),
-    Delete(Vec<Arc<Pod>>),
+    Delete(Vec<Arc<CachedPod>>),
 }
 
 /// Plans the pod creations or deletions that leave `wanted` active pods. `related` has the pods of all
 /// ReplicaSets with the same owner, and is used to rank pods for deletion.
-fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Timestamp) -> Plan {
+fn plan(
+    wanted: i32,
+    mut active: Vec<Arc<CachedPod>>,
+    related: &[Arc<CachedPod>],
+    now: Timestamp,
+) -> Plan {
     let wanted = usize::try_from(wanted).unwrap_or(0);
     if active.len() < wanted {
         return Plan::Create((wanted - active.len()).min(BURST_PODS));
@@ -198,13 +203,13 @@ fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Times
 /// deleting pods, if any.
 fn compute_status<T: ReplicatedWorkload>(
     set: &T,
-    active: &[Arc<Pod>],
+    active: &[Arc<CachedPod>],
     failure: Option<String>,
     now: Timestamp,
 ) -> ReplicaStatus {
     let labels = set.template().and_then(|template| template.metadata.as_ref()?.labels.clone());
     let template = Selector::from_pairs(labels.unwrap_or_default());
-    let number = |predicate: &dyn Fn(&Pod) -> bool| {
+    let number = |predicate: &dyn Fn(&CachedPod) -> bool| {
         i32::try_from(active.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
     };
     let mut counts = set.counts();
@@ -224,7 +229,7 @@ fn compute_status<T: ReplicatedWorkload>(
         None => counts.conditions.retain(|it| it.kind != "ReplicaFailure"),
         Some(_) => {}
     }
-    let available = |pod: &Pod| time_until_available(pod, set.min_ready_seconds(), now);
+    let available = |pod: &CachedPod| time_until_available(pod, set.min_ready_seconds(), now);
     counts.replicas = number(&|_| true);
     counts.fully_labeled = number(&|pod| template.matches_labels(pod.metadata.labels.as_ref()));
     counts.ready = number(&pods::is_ready);
@@ -236,23 +241,20 @@ fn compute_status<T: ReplicatedWorkload>(
 /// The controller for ReplicaSets or for ReplicationControllers.
 pub struct ReplicasController<T: ReplicatedWorkload> {
     sets: Informer<T>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     backoff: FailureBackoff,
     clock: SharedClock,
 }
 
 impl<T: ReplicatedWorkload> ReplicasController<T> {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self {
-            sets: informers.of(),
-            pods: informers.of(),
-            backoff: FailureBackoff::new(clock.clone()),
-            clock,
-        }
+        let pods: Informer<CachedPod> = informers.of();
+        pods.index_labels();
+        Self { sets: informers.of(), pods, backoff: FailureBackoff::new(clock.clone()), clock }
     }
 
     /// The pods of all ReplicaSets with the same controlling owner, usually a Deployment, as `set`.
-    fn pods_of_related_sets(&self, set: &T) -> Vec<Arc<Pod>> {
+    fn pods_of_related_sets(&self, set: &T) -> Vec<Arc<CachedPod>> {
         let siblings = match set.controller() {
             Some(owner) => self.sets.owned_by(&owner.uid),
             None => self.sets.get_by_key(&set.key()).into_iter().collect(),
@@ -265,11 +267,12 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
         &self,
         pass: &Pass,
         set: &T,
-        active: &[Arc<Pod>],
+        active: &[Arc<CachedPod>],
         delayed: bool,
     ) -> Result<()> {
         let now = self.clock.now();
-        let related = self.pods_of_related_sets(set);
+        let has_surplus = active.len() > usize::try_from(set.replicas()).unwrap_or(0);
+        let related = if has_surplus { self.pods_of_related_sets(set) } else { Vec::new() };
         match plan(set.replicas(), active.to_vec(), &related, now) {
             Plan::Nothing => Ok(()),
             Plan::Create(_) if delayed => Ok(()),
@@ -303,16 +306,18 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, T::KIND, failure_backoff::failure);
-        let sets = handlers::enqueue_self(&self.sets, queue);
-        let pods = handlers::enqueue_owners(&self.pods, &self.sets, T::selector, queue);
+        let sets = handlers::enqueue_workload(&self.sets, queue);
+        let pods = handlers::enqueue_pod_owners(&self.pods, &self.sets, T::selector, queue);
         vec![failures, sets, pods]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
-        let mut candidates = self.pods.list(&key.namespace);
+        let selector = set.selector();
+        let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
+        pass.record_objects(candidates.len());
         candidates.retain(|pod| is_active(pod));
-        let active = claim_objects(pass, &*set, &set.selector(), candidates, None).await?;
+        let active = claim_objects(pass, &*set, &selector, candidates, None).await?;
         let delay = self.backoff.wait(pass, &*set);
         let managed = match set.is_deleting() {
             true => Ok(()),
@@ -335,6 +340,11 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
             pass.apply_each(deletions).await.into_iter().try_for_each(|done| done.map(drop))?;
         }
         managed?;
+        let difference = usize::try_from(set.replicas()).unwrap_or(0).abs_diff(active.len());
+        if difference > BURST_PODS && pass.has_written() {
+            // The next burst does not wait for batched events.
+            return Ok(Action::After(Duration::ZERO));
+        }
         let waits = active.iter().filter_map(|pod| {
             time_until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
         });
@@ -347,7 +357,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn pod(name: &str, ready: bool) -> Arc<Pod> {
+    fn pod(name: &str, ready: bool) -> Arc<CachedPod> {
         let status = if ready { "True" } else { "False" };
         let pod = json!({"metadata": {"name": name, "uid": name, "labels": {"app": "web"}},
             "spec": {"containers": [], "nodeName": "n"},

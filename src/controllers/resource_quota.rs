@@ -108,6 +108,7 @@ impl ResourceQuotaController {
                 }
             };
             for bytes in list.items {
+                tokio::task::coop::consume_budget().await;
                 let object: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
                 if !in_scope(&as_value, group, resource, &object) {
                     continue;

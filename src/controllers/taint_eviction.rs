@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use parking_lot::Mutex;
 
 use super::common::{duration, pods};
@@ -20,7 +20,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::predicates::tolerates;
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 const EFFECT: &str = "NoExecute";
@@ -28,7 +28,7 @@ const EFFECT: &str = "NoExecute";
 /// The taint eviction controller.
 pub struct TaintEviction {
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     clock: SharedClock,
     /// The uid of each pod with a running toleration timer, and the timer's start.
     timers: Mutex<HashMap<ObjectKey, (String, Duration)>>,
@@ -41,7 +41,7 @@ impl TaintEviction {
         Self { nodes, pods, clock, timers: Mutex::default() }
     }
 
-    fn node_taints(&self, pod: &Pod) -> Vec<Taint> {
+    fn node_taints(&self, pod: &CachedPod) -> Vec<Taint> {
         let node = self.nodes.get("", pods::node_name(pod));
         node.map(|node| no_execute_taints(&node).cloned().collect()).unwrap_or_default()
     }
@@ -78,9 +78,10 @@ impl Controller for TaintEviction {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let mut tainted = self.pods.list("");
-        tainted.retain(|pod| !self.node_taints(pod).is_empty());
-        tainted.iter().map(|pod| pod.key()).collect()
+        let mut tainted = self.nodes.list("");
+        tainted.retain(|node| no_execute_taints(node).next().is_some());
+        let pods = tainted.iter().flat_map(|node| pods::on_node(&self.pods, node.name()));
+        pods.map(|pod| pod.key()).collect()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
@@ -98,7 +99,7 @@ impl Controller for TaintEviction {
             }
         });
         let (all, queue) = (self.nodes.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
+        let pods = self.pods.subscribe_to_changes(move |event| {
             let Some(pod) = event.newest() else { return };
             let node = all.get("", pods::node_name(pod));
             if node.is_some_and(|node| no_execute_taints(&node).next().is_some()) {
@@ -114,7 +115,7 @@ impl Controller for TaintEviction {
             return Ok(Action::Await);
         };
         let taints = self.node_taints(&pod);
-        let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+        let tolerations = pod.shared().spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
         let Some(toleration_time) = toleration_time(&taints, tolerations.unwrap_or_default())
         else {
             if self.timers.lock().remove(key).is_some() {

@@ -5,6 +5,7 @@
 //! contain them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -156,7 +157,7 @@ impl Executor {
 
     /// Creates the write context ([`Pass`]) for one reconcile.
     pub fn pass(&self) -> Pass {
-        Pass { executor: Arc::new(self.clone()), written: Mutex::default() }
+        Pass { executor: Arc::new(self.clone()), written: Mutex::default(), objects: 0.into() }
     }
 }
 
@@ -170,6 +171,7 @@ enum CompletedWrite {
 pub struct Pass {
     executor: Arc<Executor>,
     written: Mutex<Vec<CompletedWrite>>,
+    objects: AtomicUsize,
 }
 
 impl Pass {
@@ -255,6 +257,21 @@ impl Pass {
         self.executor.recorder.event(&reference_to(object), kind, reason, message);
     }
 
+    /// Records that this reconcile read, or sent an update to, so many objects or nodes. The more there
+    /// are, the sooner the controller's events are batched (see [`super::batching`]).
+    pub(crate) fn record_objects(&self, objects: usize) {
+        self.objects.fetch_add(objects, Ordering::Relaxed);
+    }
+
+    /// Whether a write of this reconcile has succeeded.
+    pub(crate) fn has_written(&self) -> bool {
+        !self.written.lock().is_empty()
+    }
+
+    pub(super) fn recorded_objects(&self) -> usize {
+        self.objects.load(Ordering::Relaxed)
+    }
+
     /// Waits until the informer caches contain all writes of this reconcile.
     pub async fn wait_for_caches(&self) {
         let written = std::mem::take(&mut *self.written.lock());
@@ -262,12 +279,12 @@ impl Pass {
             for write in &written {
                 match write {
                     CompletedWrite::Revision(gvr, revision) => {
-                        if let Some(informer) = self.executor.informers.for_resource(gvr) {
+                        for informer in self.executor.informers.all_for_resource(gvr) {
                             informer.reached(*revision).await;
                         }
                     }
                     CompletedWrite::Deleted(gvr, key, uid) => {
-                        if let Some(informer) = self.executor.informers.for_resource(gvr) {
+                        for informer in self.executor.informers.all_for_resource(gvr) {
                             informer.gone(key, uid).await;
                         }
                     }

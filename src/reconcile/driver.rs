@@ -120,6 +120,8 @@ async fn run_worker(controller: &dyn Controller, executor: &Executor, queue: &Qu
         let span = tracing::warn_span!("reconcile", controller = controller.name(), %key);
         reconcile_and_requeue(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);
+        // A resync may have thousands of keys that need no write, and so never wait.
+        tokio::task::coop::consume_budget().await;
     }
 }
 
@@ -133,6 +135,7 @@ async fn reconcile_and_requeue(
     let pass = executor.pass();
     // One object that causes a panic must not block all other keys.
     let result = AssertUnwindSafe(controller.reconcile(key, &pass)).catch_unwind().await;
+    queue.record_objects(pass.recorded_objects());
     pass.wait_for_caches().await;
     match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
         Ok(Action::Await) => queue.forget(key),

@@ -6,8 +6,11 @@
 //! `Client`. A key is not reconciled again until the caches contain the writes of its last pass. This
 //! replaces upstream's controller expectations.
 
+pub(crate) mod batching;
+mod cached_pod;
 pub mod change;
 pub(crate) mod container_logs;
+pub(crate) mod counters;
 pub(crate) mod definitions;
 pub mod driver;
 pub(crate) mod errors;
@@ -32,6 +35,7 @@ use serde::de::DeserializeOwned;
 use crate::client::Target;
 use crate::object::{Gvk, Gvr, Value};
 
+pub(crate) use cached_pod::CachedPod;
 pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
 pub use informer::{CacheEntry, Informer, InformerEvent, Informers};

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::batching::Load;
 use super::queue_metrics::{self, QueueStats, QueueStatsSource};
 use crate::stdx::backoff::Backoff;
 
@@ -42,6 +43,7 @@ struct State<K> {
 
 struct SharedQueueState<K> {
     state: Mutex<State<K>>,
+    load: Mutex<Load>,
     wake: Notify,
     retry: Backoff,
     /// The name in the metrics. A queue without one has none.
@@ -116,6 +118,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         Self {
             inner: Arc::new(SharedQueueState {
                 state: Mutex::new(state),
+                load: Mutex::default(),
                 wake: Notify::new(),
                 retry,
                 name,
@@ -128,6 +131,18 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         if self.inner.state.lock().enqueue(key) {
             self.inner.wake.notify_one();
         }
+    }
+
+    /// Enqueues a key for a frequent kind of event: at once, unless the load is high (see
+    /// [`super::batching`]).
+    pub(crate) fn add_batched(&self, key: K) {
+        let delay = self.inner.load.lock().delay_of_event();
+        self.add_after(key, delay);
+    }
+
+    /// Adds a reconcile that handled this many objects to the load.
+    pub(super) fn record_objects(&self, objects: usize) {
+        self.inner.load.lock().record_objects(objects);
     }
 
     /// Enqueues a key after a delay. If it is already scheduled, the earlier time wins.

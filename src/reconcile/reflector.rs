@@ -145,6 +145,16 @@ pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Si
     });
 }
 
+/// Runs `work`, which handles this many objects. A large cache takes seconds, so the other Tokio tasks on
+/// this thread are first moved to another thread.
+pub(super) fn work_on_objects(objects: usize, work: &mut dyn FnMut()) {
+    let can_move = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
+    match objects as u64 > PAGE_OBJECTS && Handle::try_current().is_ok_and(can_move) {
+        true => tokio::task::block_in_place(work),
+        false => work(),
+    }
+}
+
 struct Reflector {
     client: SharedClient,
     scope: Scope,
@@ -267,14 +277,10 @@ impl Reflector {
         }
     }
 
-    /// Replaces the cache's contents with a new list. Decoding a large list can take a second, so other
-    /// Tokio tasks on this thread are first moved to another thread.
-    fn replace_cache_contents(&self, items: Vec<Bytes>, revision: u64) {
-        let can_move = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-        match can_move && items.len() as u64 > PAGE_OBJECTS {
-            true => tokio::task::block_in_place(|| self.sink.replace(items, revision)),
-            false => self.sink.replace(items, revision),
-        }
+    fn replace_cache_contents(&self, mut items: Vec<Bytes>, revision: u64) {
+        work_on_objects(items.len(), &mut || {
+            self.sink.replace(std::mem::take(&mut items), revision)
+        });
     }
 
     async fn process_watch_events(&self, mut watch: Watch) -> Result<(), Status> {

@@ -13,7 +13,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 
 use super::change::reference_to;
 use super::informer::{CacheSync, IndexBy, Informer, Informers};
-use super::{Object, ObjectKey};
+use super::{CachedPod, Object, ObjectKey};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 
@@ -190,7 +190,7 @@ pub(crate) fn pod_claim_keys(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
 /// Fails unless the claim of an ephemeral volume was created for this pod.
 pub(crate) fn check_ephemeral_claim_owner(
     claim: &PersistentVolumeClaim,
-    pod: &Pod,
+    pod: &impl Object,
 ) -> Result<(), String> {
     if claim.controller().is_some_and(|owner| owner.uid == pod.uid()) {
         return Ok(());
@@ -199,15 +199,14 @@ pub(crate) fn check_ephemeral_claim_owner(
 }
 
 /// Whether a pod references this PVC and, for a generic ephemeral volume, owns it.
-pub(crate) fn pod_uses_claim(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    let claims = pod_claim_keys(pod);
-    claims.contains(&(claim.key(), false))
-        || (claims.contains(&(claim.key(), true))
-            && check_ephemeral_claim_owner(claim, pod).is_ok())
+pub(crate) fn pod_uses_claim(pod: &CachedPod, claim: &PersistentVolumeClaim) -> bool {
+    let mut volumes = pod.claims.iter().filter(|volume| volume.claim_name == claim.name());
+    pod.namespace() == claim.namespace()
+        && volumes.any(|it| !it.is_ephemeral || check_ephemeral_claim_owner(claim, pod).is_ok())
 }
 
-static PODS_BY_CLAIM: IndexBy<Pod> =
-    IndexBy(|pod| pod_claim_keys(pod).iter().map(|(key, _)| key.to_string()).collect());
+static PODS_BY_CLAIM: IndexBy<CachedPod> =
+    IndexBy(|pod| pod.claim_keys().map(|key| key.to_string()).collect());
 static VOLUMES_BY_CLAIM: IndexBy<PersistentVolume> =
     IndexBy(|volume| claim_key(volume).iter().map(ObjectKey::to_string).collect());
 static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
@@ -227,7 +226,7 @@ pub(crate) struct StorageInformers {
     pub(crate) classes: Informer<StorageClass>,
     pub(crate) drivers: Informer<CSIDriver>,
     pub(crate) attachments: Informer<VolumeAttachment>,
-    pub(crate) pods: Informer<Pod>,
+    pub(crate) pods: Informer<CachedPod>,
     pub(crate) nodes: Informer<Node>,
 }
 
@@ -263,7 +262,7 @@ impl StorageInformers {
     }
 
     /// The pods that reference a claim.
-    pub(crate) fn pods_referencing_claim(&self, claim: &ObjectKey) -> Vec<Arc<Pod>> {
+    pub(crate) fn pods_referencing_claim(&self, claim: &ObjectKey) -> Vec<Arc<CachedPod>> {
         self.pods.by_index(&PODS_BY_CLAIM, &claim.to_string())
     }
 

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler};
-use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::{Kinds, ServedKind};
@@ -31,7 +30,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::transient_conflict;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use behavior::History;
 use metrics::MetricsReader;
@@ -46,7 +45,7 @@ const WORKERS: usize = 16;
 /// The horizontal pod autoscaler controller.
 pub(super) struct AutoscalerController {
     autoscalers: Informer<HorizontalPodAutoscaler>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     kinds: Kinds,
     clock: SharedClock,
     states: Mutex<BTreeMap<ObjectKey, AutoscalerState>>,
@@ -132,7 +131,7 @@ impl AutoscalerController {
         autoscaler: &HorizontalPodAutoscaler,
         scale: &Value,
         report: &mut Report,
-    ) -> Option<(String, Vec<Arc<Pod>>)> {
+    ) -> Option<(String, Vec<Arc<CachedPod>>)> {
         let text = meta::text(scale, &["status", "selector"]);
         let parsed = Selector::parse(text);
         let usable = parsed.clone().ok().filter(|_| !text.is_empty());
@@ -153,8 +152,7 @@ impl AutoscalerController {
                 return None;
             }
         };
-        let mut pods = self.pods.list(autoscaler.namespace());
-        pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
+        let pods = self.pods.select(autoscaler.namespace(), &selector);
         let controlling = self.autoscalers_controlling(autoscaler.namespace(), &pods);
         if controlling.len() > 1 {
             let names = controlling.join(" ");
@@ -166,7 +164,7 @@ impl AutoscalerController {
         Some((text.to_owned(), pods))
     }
 
-    fn autoscalers_controlling(&self, namespace: &str, pods: &[Arc<Pod>]) -> Vec<String> {
+    fn autoscalers_controlling(&self, namespace: &str, pods: &[Arc<CachedPod>]) -> Vec<String> {
         let states = self.states.lock();
         let in_namespace = states.range(ObjectKey::new(namespace, "")..);
         in_namespace

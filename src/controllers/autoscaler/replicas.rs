@@ -9,14 +9,14 @@ use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, ExternalMetricStatus, MetricSpec, MetricStatus, MetricTarget,
     MetricValueStatus, ObjectMetricStatus, PodsMetricStatus, ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use super::metrics::{PodValue, Reading};
 use crate::controllers::common::pods;
 use crate::object::pod_resources::ResourceField;
 use crate::object::quantity::Quantity;
-use crate::reconcile::{Object, predicates};
+use crate::reconcile::{CachedPod, Object, predicates};
 
 /// For this long after a pod's start, its CPU usage counts only if it was measured while it was ready.
 const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
@@ -30,7 +30,7 @@ pub(super) struct Workload<'a> {
     pub desired_replicas: i32,
     /// `status.replicas` of the Scale.
     pub observed_replicas: i32,
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<CachedPod>],
     /// The ratios of a metric to its target that cause no scaling.
     pub tolerance: RangeInclusive<f64>,
     pub now: Timestamp,
@@ -109,11 +109,11 @@ fn to_replicas(replicas: f64) -> i32 {
 }
 
 /// Returns the request of one container, or else of the pod, in thousandths.
-fn pod_request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, String> {
-    let (name, Some(spec)) = (pod.name(), &pod.spec) else { return Ok(0) };
+fn pod_request(pod: &CachedPod, resource: &str, container: Option<&str>) -> Result<i64, String> {
+    let (name, Some(spec)) = (pod.name(), &pod.shared().spec) else { return Ok(0) };
     let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     if container.is_none() && pod_level.is_some_and(|requests| !requests.is_empty()) {
-        let requests = predicates::pod_quantities(pod, ResourceField::Requests);
+        let requests = predicates::pod_quantities(pod.shared(), ResourceField::Requests);
         let request = requests.get(resource).map(Quantity::millis);
         return request
             .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
@@ -134,17 +134,16 @@ fn pod_request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64
 }
 
 /// Whether a pod's CPU usage may be that of its start, which says nothing about the load.
-fn is_starting(pod: &Pod, value: &PodValue, now: Timestamp) -> bool {
-    let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    let (Some(started), Some(ready)) = (started, pods::find_condition(pod, "Ready")) else {
+fn is_starting(pod: &CachedPod, value: &PodValue, now: Timestamp) -> bool {
+    let (Some(started), Some(ready)) = (pod.status.start_time, &pod.status.ready) else {
         return true;
     };
-    let changed = ready.last_transition_time.as_ref().map_or(started.0, |time| time.0);
+    let changed = ready.since.unwrap_or(started);
     let is_unready = ready.status == "False";
-    if now.duration_since(started.0) < CPU_INITIALIZATION_PERIOD {
+    if now.duration_since(started) < CPU_INITIALIZATION_PERIOD {
         is_unready || value.measured_from < changed
     } else {
-        is_unready && changed.duration_since(started.0) < INITIAL_READINESS_DELAY
+        is_unready && changed.duration_since(started) < INITIAL_READINESS_DELAY
     }
 }
 
@@ -237,7 +236,7 @@ impl Workload<'_> {
         &self,
         values: &HashMap<String, PodValue>,
         is_cpu: bool,
-        request_of: impl Fn(&Pod) -> Result<i64, String>,
+        request_of: impl Fn(&CachedPod) -> Result<i64, String>,
     ) -> Result<PodGroups, String> {
         let mut groups = PodGroups::default();
         for pod in self.pods {
@@ -314,7 +313,7 @@ impl Workload<'_> {
         if self.pods.is_empty() {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
         }
-        let is_ready = |pod: &&Arc<Pod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
+        let is_ready = |pod: &&Arc<CachedPod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
         Ok((to_replicas(ratio * self.pods.iter().filter(is_ready).count() as f64), current))
     }
 }

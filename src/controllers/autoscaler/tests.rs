@@ -17,20 +17,20 @@ const STARTED: &str = "2026-01-01T00:00:00Z";
 struct Simulation {
     spec: HorizontalPodAutoscalerSpec,
     replicas: i32,
-    pods: Vec<Arc<Pod>>,
+    pods: Vec<Arc<CachedPod>>,
     elapsed: Duration,
     history: History,
     status: HorizontalPodAutoscalerStatus,
     events: Vec<String>,
 }
 
-fn pod(index: usize, change: &Value) -> Arc<Pod> {
+fn pod(index: usize, change: &Value) -> Arc<CachedPod> {
     let container = |name: &str| json!({"name": name, "resources": {"requests": {"cpu": "50m"}}});
     let pod = json!({"metadata": {"name": format!("p{index}")},
         "spec": {"containers": [container("app"), container("proxy")]},
         "status": {"phase": "Running", "startTime": STARTED,
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": STARTED}]}});
-    Arc::new(Pod::from_value(crate::object::patch::merge::apply(&pod, change)).unwrap())
+    Arc::new(CachedPod::from_value(crate::object::patch::merge::apply(&pod, change)).unwrap())
 }
 
 fn cpu(percent: i32) -> Value {

@@ -7,13 +7,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-use super::pods::{find_condition, is_terminal};
+use super::pods::is_terminal;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
-use crate::reconcile::{EventType, Object};
+use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
 
@@ -47,20 +46,23 @@ pub struct FailureBackoff {
 }
 
 /// Returns the reason of the pod's DisruptionTarget condition if the pod is being evicted by a taint.
-pub fn eviction(pod: &Pod) -> Option<&str> {
-    let reason = find_condition(pod, "DisruptionTarget")?.reason.as_deref();
+pub fn eviction(pod: &CachedPod) -> Option<&str> {
+    let reason = pod.status.disruption_target.as_ref().map(|it| it.reason.as_str());
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }
 
 /// Returns the reason why a long-running pod has terminated or is being evicted; `None` for an ordinary
 /// deletion.
-pub fn failure(pod: &Pod) -> Option<&str> {
-    let status = pod.status.as_ref().filter(|_| is_terminal(pod) && !pod.is_deleting());
-    status.and_then(|it| it.reason.as_deref().or(it.phase.as_deref())).or(eviction(pod))
+pub fn failure(pod: &CachedPod) -> Option<&str> {
+    if !is_terminal(pod) || pod.is_deleting() {
+        return eviction(pod);
+    }
+    let status = &pod.status;
+    Some(if status.reason.is_empty() { &status.phase } else { &status.reason })
 }
 
 /// Returns the terminated pods of the owner with this uid, except the newest [`FAILED_PODS_MAX`].
-pub fn excess_terminated_pods(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
+pub fn excess_terminated_pods(pods: &Informer<CachedPod>, owner: &str) -> Vec<Arc<CachedPod>> {
     let mut failed = pods.owned_by(owner);
     failed.retain(|pod| {
         is_terminal(pod) && !pod.is_deleting() && pod.controller().is_some_and(|it| it.uid == owner)
@@ -79,9 +81,9 @@ impl FailureBackoff {
     /// as judged by the callback `cause`, records a failure for its controller.
     pub fn watch(
         &self,
-        pods: &Informer<Pod>,
+        pods: &Informer<CachedPod>,
         kind: &'static str,
-        cause: fn(&Pod) -> Option<&str>,
+        cause: fn(&CachedPod) -> Option<&str>,
     ) -> Subscription {
         let this = self.clone();
         pods.subscribe(move |event| {

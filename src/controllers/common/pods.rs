@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use crate::object::{Status, Value, meta, time};
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{IndexBy, Informer};
-use crate::reconcile::{Change, EventType, Object};
+use crate::reconcile::{CachedPod, Change, EventType, Object};
 
 /// The annotation with which users rank pods for scale-down.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -26,33 +26,38 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const NAME_BYTES_MAX: usize = 253;
 
 /// Returns the pod's `status.phase`, or "" if it is unset.
-pub fn phase(pod: &Pod) -> &str {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("")
+pub fn phase(pod: &CachedPod) -> &str {
+    &pod.status.phase
 }
 
 /// Returns the pod's `spec.nodeName`, or "" if it is unscheduled.
-pub fn node_name(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("")
+pub fn node_name(pod: &CachedPod) -> &str {
+    &pod.node_name
 }
 
 /// The index of pods by `spec.nodeName`.
-static BY_NODE: IndexBy<Pod> = IndexBy(|pod| {
+static BY_NODE: IndexBy<CachedPod> = IndexBy(|pod| {
     let node = node_name(pod);
     if node.is_empty() { Vec::new() } else { vec![node.to_owned()] }
 });
 
 /// Adds the `spec.nodeName` index, which [`on_node`] needs, to a pod informer.
-pub fn index_by_node(pods: &Informer<Pod>) {
+pub fn index_by_node(pods: &Informer<CachedPod>) {
     pods.add_index(&BY_NODE);
 }
 
 /// The pods of a node, in all namespaces.
-pub fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
+pub fn on_node(pods: &Informer<CachedPod>, node: &str) -> Vec<Arc<CachedPod>> {
     pods.by_index(&BY_NODE, node)
 }
 
+/// The names of the nodes that have pods, in order.
+pub fn nodes_with_pods(pods: &Informer<CachedPod>) -> Vec<String> {
+    pods.index_values(&BY_NODE)
+}
+
 /// Builds a strategic merge patch that sets these pod conditions and keeps the others.
-pub fn set_conditions_patch(pod: &Pod, conditions: &[Value]) -> Change {
+pub fn set_conditions_patch(pod: &CachedPod, conditions: &[Value]) -> Change {
     let body = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": conditions}});
     Change::Patch { target: pod.target().sub("status"), kind: PatchKind::Strategic, body }
 }
@@ -64,34 +69,32 @@ pub fn disruption_target_condition(reason: &str, message: &str, now: Timestamp) 
 }
 
 /// Whether the pod is Succeeded or Failed.
-pub fn is_terminal(pod: &Pod) -> bool {
-    matches!(phase(pod), "Succeeded" | "Failed")
+pub fn is_terminal(pod: &CachedPod) -> bool {
+    pod.is_terminal()
 }
 
 /// Whether the pod is neither terminal nor terminating.
-pub fn is_active(pod: &Pod) -> bool {
+pub fn is_active(pod: &CachedPod) -> bool {
     !is_terminal(pod) && !pod.is_deleting()
 }
 
-/// Returns the pod's condition of this type.
-pub fn find_condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == kind)
-}
-
 /// When the pod became ready; `None` if it is not ready.
-pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
-    let ready = find_condition(pod, "Ready").filter(|ready| ready.status == "True")?;
-    Some(ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
+pub fn ready_since(pod: &CachedPod) -> Option<Timestamp> {
+    let ready = pod.status.ready.as_ref().filter(|ready| ready.status == "True")?;
+    Some(ready.since.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
-pub fn is_ready(pod: &Pod) -> bool {
+pub fn is_ready(pod: &CachedPod) -> bool {
     ready_since(pod).is_some()
 }
 
 /// Returns the time until the pod has been ready for `minReadySeconds`: zero if it is already available,
 /// `None` if it is not ready.
-pub fn time_until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
+pub fn time_until_available(
+    pod: &CachedPod,
+    min_ready_seconds: i32,
+    now: Timestamp,
+) -> Option<Duration> {
     let since = ready_since(pod)?;
     if min_ready_seconds <= 0 {
         // Without `minReadySeconds`, a ready pod is available even if its node's clock is ahead of the
@@ -102,17 +105,8 @@ pub fn time_until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -
     Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO))
 }
 
-fn deletion_cost(pod: &Pod) -> i32 {
+fn deletion_cost(pod: &CachedPod) -> i32 {
     pod.annotation(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
-}
-
-/// Returns a pod's highest container restart count and its highest init container restart count.
-fn max_restart_counts(pod: &Pod) -> (i32, i32) {
-    let Some(status) = &pod.status else { return (0, 0) };
-    let highest = |list: &Option<Vec<ContainerStatus>>| {
-        list.iter().flatten().map(|status| status.restart_count).max().unwrap_or(0)
-    };
-    (highest(&status.container_statuses), highest(&status.init_container_statuses))
 }
 
 /// Returns the base-2 logarithm of the time since `since`, so that pods of similar age rank equally for
@@ -125,12 +119,12 @@ fn log2_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
 
 /// Sorts pods in scale-down order (upstream's `ActivePodsWithRanks`). `related`, the pods of all
 /// ReplicaSets with the same owner, is used to prefer pods on nodes with more replicas.
-pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
+pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>], now: Timestamp) {
     let mut on_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| is_active(pod)) {
         *on_node.entry(node_name(pod)).or_default() += 1;
     }
-    let phase_order = |pod: &Pod| match phase(pod) {
+    let phase_order = |pod: &CachedPod| match phase(pod) {
         "Pending" => 0,
         "Unknown" => 1,
         "Running" => 2,
@@ -138,8 +132,8 @@ pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Times
     };
     pods.sort_by(|a, b| {
         let ready = (is_ready(a), is_ready(b));
-        let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let colocated = |pod: &Pod| on_node.get(node_name(pod)).copied().unwrap_or(0);
+        let created = |pod: &CachedPod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let colocated = |pod: &CachedPod| on_node.get(node_name(pod)).copied().unwrap_or(0);
         (!node_name(a).is_empty())
             .cmp(&!node_name(b).is_empty())
             .then_with(|| phase_order(a).cmp(&phase_order(b)))
@@ -150,7 +144,7 @@ pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Times
                 (true, true) => log2_age(ready_since(a), now).cmp(&log2_age(ready_since(b), now)),
                 _ => Ordering::Equal,
             })
-            .then_with(|| Reverse(max_restart_counts(a)).cmp(&Reverse(max_restart_counts(b))))
+            .then_with(|| b.status.highest_restarts.cmp(&a.status.highest_restarts))
             .then_with(|| log2_age(created(a), now).cmp(&log2_age(created(b), now)))
             .then_with(|| a.uid().cmp(b.uid()))
     });
@@ -195,7 +189,7 @@ pub async fn create<C: Object>(pass: &Pass, owner: &C, pods: Vec<Pod>) -> Vec<Re
 }
 
 /// Deletes pods concurrently and records events. Returns the first error.
-pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<Pod>]) -> Result<()> {
+pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<CachedPod>]) -> Result<()> {
     let results = pass.apply_each(pods.iter().map(|pod| Change::delete(&**pod)).collect()).await;
     let mut failure = Ok(());
     for (pod, result) in pods.iter().zip(results) {
@@ -221,7 +215,7 @@ pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<Pod>]) -> Res
 mod tests {
     use super::*;
 
-    fn pod(uid: &str, node: &str, status: Value, cost: Option<&str>) -> Arc<Pod> {
+    fn pod(uid: &str, node: &str, status: Value, cost: Option<&str>) -> Arc<CachedPod> {
         let annotations = cost.map(|cost| json!({DELETION_COST: cost}));
         let pod = json!({"metadata": {"name": uid, "uid": uid, "annotations": annotations,
             "creationTimestamp": "2026-01-01T00:00:00Z"},
@@ -272,7 +266,7 @@ mod tests {
         let now = "2026-01-01T00:00:04Z".parse().unwrap();
         assert_eq!(time_until_available(&pod, 10, now), Some(Duration::from_secs(6)));
         assert_eq!(time_until_available(&pod, 4, now), Some(Duration::ZERO));
-        assert_eq!(time_until_available(&Pod::default(), 0, now), None);
+        assert_eq!(time_until_available(&self::pod("new", "", json!({}), None), 0, now), None);
         let early = "2025-12-31T23:00:00Z".parse().unwrap();
         assert_eq!(
             time_until_available(&pod, 0, early),

@@ -1,18 +1,15 @@
 //! Logic shared by the Endpoints and EndpointSlice controllers, which must agree on a Service's pods,
 //! addresses and ports.
 
-use std::net::IpAddr;
-
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::handlers;
-use super::pods::{self, is_ready, is_terminal};
+use super::pods::{is_ready, is_terminal};
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{CachedPod, Object, ObjectKey};
 
 /// The label on the Endpoints and slices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -39,27 +36,21 @@ pub fn publishes_not_ready(service: &Service) -> bool {
 }
 
 /// Whether a pod is eligible to be listed as a Service endpoint, regardless of its readiness.
-pub fn can_be_endpoint(pod: &Pod, include_terminating: bool) -> bool {
-    !is_terminal(pod) && !addresses(pod).is_empty() && (include_terminating || !pod.is_deleting())
-}
-
-/// Returns the pod's IP addresses (`status.podIPs`).
-pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
-    let Some(status) = &pod.status else { return Vec::new() };
-    let many = status.pod_ips.iter().flatten().map(|it| it.ip.as_str());
-    let one = status.pod_ip.as_deref().filter(|_| status.pod_ips.is_none());
-    many.chain(one).filter_map(|text| text.parse().ok()).collect()
+pub fn can_be_endpoint(pod: &CachedPod, include_terminating: bool) -> bool {
+    !is_terminal(pod)
+        && !pod.status.addresses.is_empty()
+        && (include_terminating || !pod.is_deleting())
 }
 
 /// The pod's hostname, if its subdomain is the Service's name.
-pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
-    let spec = pod.spec.as_ref()?;
+pub fn hostname(service: &Service, pod: &CachedPod) -> Option<String> {
+    let spec = pod.shared().spec.as_ref()?;
     let ours = spec.subdomain.as_deref() == Some(service.name());
-    spec.hostname.clone().filter(|name| ours && !name.is_empty())
+    (ours && !pod.hostname.is_empty()).then(|| pod.hostname.clone())
 }
 
 /// The `targetRef` of a pod's endpoint.
-pub fn target_ref(pod: &Pod) -> ObjectReference {
+pub fn target_ref(pod: &CachedPod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
         namespace: pod.metadata.namespace.clone(),
@@ -83,7 +74,7 @@ pub struct Port {
 }
 
 /// Resolves the Service's target ports on a pod. Named ports that the pod lacks are omitted.
-pub fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
+pub fn ports(service: &Service, pod: &CachedPod) -> Vec<Port> {
     let spec = service.spec.as_ref();
     let mut ports: Vec<Port> = spec
         .and_then(|spec| spec.ports.as_ref())
@@ -106,14 +97,14 @@ fn protocol(port: &ServicePort) -> &str {
     port.protocol.as_deref().unwrap_or("TCP")
 }
 
-fn find_port(pod: &Pod, wanted: &ServicePort) -> Option<i32> {
+fn find_port(pod: &CachedPod, wanted: &ServicePort) -> Option<i32> {
     let name = match wanted.target_port.as_ref() {
         None => return Some(wanted.port),
         Some(IntOrString::Int(0)) => return Some(wanted.port),
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
-    let spec = pod.spec.as_ref()?;
+    let spec = pod.shared().spec.as_ref()?;
     let sidecars = spec
         .init_containers
         .iter()
@@ -136,48 +127,56 @@ fn find_port(pod: &Pod, wanted: &ServicePort) -> Option<i32> {
 /// metric.
 pub fn last_change_trigger_time<'a>(
     service: &Service,
-    pods: impl Iterator<Item = &'a Pod>,
+    pods: impl Iterator<Item = &'a CachedPod>,
 ) -> Option<Timestamp> {
     let transitions = pods.filter_map(|pod| {
-        let ready = pods::find_condition(pod, "Ready");
-        let since = ready.and_then(|ready| ready.last_transition_time.as_ref());
-        since.or(pod.metadata.creation_timestamp.as_ref()).map(|time| time.0)
+        let since = pod.status.ready.as_ref().and_then(|ready| ready.since);
+        since.or(pod.metadata.creation_timestamp.as_ref().map(|time| time.0))
     });
     transitions.chain(service.metadata.creation_timestamp.as_ref().map(|time| time.0)).max()
 }
 
-/// Registers handlers that enqueue a Service when it or one of its pods changes.
+/// Returns the keys of the Services that select a pod.
+pub fn services_of(services: &Informer<Service>, pod: &CachedPod) -> Vec<ObjectKey> {
+    let selector_of = |service: &Service| selector(service).unwrap_or_else(Selector::nothing);
+    let found = services.selecting(selector_of, pod.namespace(), pod.metadata.labels.as_ref());
+    found.iter().map(|service| service.key()).collect()
+}
+
+/// Registers handlers that enqueue a Service when it or one of its endpoints changes. All events are
+/// batched, so that under load even a new Service is written once, with its pods.
 pub fn watch(
     services: &Informer<Service>,
-    pods: &Informer<Pod>,
+    pods: &Informer<CachedPod>,
     queue: &Queue<ObjectKey>,
 ) -> Vec<Subscription> {
-    let of_services = handlers::enqueue_self(services, queue);
+    let own = queue.clone();
+    let of_services = services.subscribe_to_changes(move |event| {
+        event.newest().into_iter().for_each(|service| own.add_batched(service.key()));
+    });
     let (services, queue) = (services.clone(), queue.clone());
-    let of_pods = pods.subscribe(move |event| {
+    let of_pods = pods.subscribe_to_changes(move |event| {
         if let (Some(old), Some(new)) = (event.old, event.new)
             && endpoint_fields(old) == endpoint_fields(new)
         {
             return;
         }
-        let Some(namespace) = event.newest().map(|pod| pod.namespace()) else { return };
-        for service in services.list(namespace) {
-            let Some(selector) = selector(&service) else { continue };
-            if event.old_and_new().any(|pod| selector.matches_labels(pod.metadata.labels.as_ref()))
-            {
-                queue.add(service.key());
-            }
-        }
+        // The final state of a deleted pod may differ from the state in which it was an endpoint.
+        let endpoints =
+            event.old_and_new().filter(|pod| event.new.is_none() || can_be_endpoint(pod, true));
+        let mut keys: Vec<_> = endpoints.flat_map(|pod| services_of(&services, pod)).collect();
+        keys.dedup();
+        keys.into_iter().for_each(|key| queue.add_batched(key));
     });
     vec![of_services, of_pods]
 }
 
 /// The pod fields that affect endpoints.
-fn endpoint_fields(pod: &Pod) -> impl PartialEq {
-    let spec = pod.spec.as_ref();
+fn endpoint_fields(pod: &CachedPod) -> impl PartialEq {
+    let subdomain = pod.shared().spec.as_ref().and_then(|spec| spec.subdomain.as_ref());
     (
-        (pod.uid().to_owned(), pod.metadata.labels.clone(), pod.is_deleting()),
-        (is_terminal(pod), is_ready(pod), addresses(pod), pods::node_name(pod).to_owned()),
-        spec.map(|spec| (spec.hostname.clone(), spec.subdomain.clone())),
+        (pod.uid(), &pod.metadata.labels, pod.is_deleting()),
+        (is_terminal(pod), is_ready(pod), &pod.status.addresses),
+        (&pod.node_name, &pod.hostname, subdomain),
     )
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -32,7 +32,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use placement::{NodeEligibility, Placement};
 use plan::{ByNode, FailedPodBackoff, PlannedPodChanges, Planner};
@@ -44,7 +44,7 @@ const BURST_PODS: usize = 250;
 pub struct DaemonSetController {
     sets: Informer<DaemonSet>,
     revisions: Informer<ControllerRevision>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     clock: SharedClock,
     failures: Mutex<FailedPodBackoff>,
@@ -74,10 +74,11 @@ impl DaemonSetController {
         pass: &Pass,
         set: &DaemonSet,
         spec: &DaemonSetSpec,
-        own: &[Arc<Pod>],
+        own: &[Arc<CachedPod>],
     ) -> Result<RevisionHistory> {
-        let candidates = self.revisions.list(set.namespace());
-        let all = claim_objects(pass, set, &selector_of(&spec.selector), candidates, None).await?;
+        let selector = selector_of(&spec.selector);
+        let candidates = self.revisions.claimable(set.namespace(), set.uid(), &selector);
+        let all = claim_objects(pass, set, &selector, candidates, None).await?;
         let data = revisions::data(&spec.template);
         let (mut same, old): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|revision| revisions::has_data(revision, &data));
@@ -209,7 +210,7 @@ impl DaemonSetController {
         pass: &Pass,
         spec: &DaemonSetSpec,
         old: &[Arc<ControllerRevision>],
-        own: &[Arc<Pod>],
+        own: &[Arc<CachedPod>],
     ) -> Result<()> {
         let live: BTreeSet<&str> =
             own.iter().filter_map(|pod| pod.label(revisions::HASH)).collect();
@@ -223,8 +224,8 @@ fn selector(set: &DaemonSet) -> Selector {
 }
 
 /// Returns a node's labels and taints, which decide whether it runs a daemon pod.
-fn node_labels_and_taints(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
-    (node.metadata.labels.clone(), node.spec.as_ref().and_then(|spec| spec.taints.clone()))
+fn node_labels_and_taints(node: &Node) -> (Option<&BTreeMap<String, String>>, Option<&[Taint]>) {
+    (node.metadata.labels.as_ref(), node.spec.as_ref().and_then(|spec| spec.taints.as_deref()))
 }
 
 #[async_trait]
@@ -247,8 +248,8 @@ impl Controller for DaemonSetController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let sets = handlers::enqueue_self(&self.sets, queue);
-        let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
+        let sets = handlers::enqueue_workload(&self.sets, queue);
+        let pods = handlers::enqueue_pod_owners(&self.pods, &self.sets, selector, queue);
         let (all, of_revisions) = (self.sets.clone(), queue.clone());
         let revisions = self.revisions.subscribe(move |event| {
             // Ignore the creation of a ControllerRevision that has a ControllerRef: either this
@@ -262,11 +263,11 @@ impl Controller for DaemonSetController {
             keys.for_each(|key| of_revisions.add(key));
         });
         let (all, queue) = (self.sets.clone(), queue.clone());
-        let nodes = self.nodes.subscribe(move |event| {
+        let nodes = self.nodes.subscribe_to_changes(move |event| {
             if event.old.map(|node| node_labels_and_taints(node))
                 != event.new.map(|node| node_labels_and_taints(node))
             {
-                all.keys().into_iter().for_each(|key| queue.add(key));
+                all.keys().into_iter().for_each(|key| queue.add_batched(key));
             }
         });
         vec![sets, pods, revisions, nodes]
@@ -282,9 +283,10 @@ impl Controller for DaemonSetController {
             pass.event(&*set, EventType::Warning, "SelectingAll", text.to_owned());
             return Ok(Action::Await);
         }
-        let candidates = self.pods.list(&key.namespace);
-        let own =
-            claim_objects(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
+        let selector = selector_of(&spec.selector);
+        let candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
+        pass.record_objects(candidates.len() + self.nodes.len());
+        let own = claim_objects(pass, &*set, &selector, candidates, None).await?;
         let history = self.sync_revision_history(pass, &set, spec, &own).await?;
         let placement = Placement::new(&set, revisions::hash(&history.current));
         let planner = Planner {
@@ -309,7 +311,7 @@ impl Controller for DaemonSetController {
         }
         let requeue_after = managed?;
         truncated?;
-        let until = |pod: &Arc<Pod>| {
+        let until = |pod: &Arc<CachedPod>| {
             pods::time_until_available(pod, planner.min_ready_seconds, planner.now)
         };
         let waits = own.iter().filter_map(until).filter(|wait| !wait.is_zero());

@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::{
 
 use crate::controllers::common::pods::{self, node_name};
 use crate::controllers::common::revisions::HASH;
-use crate::reconcile::Object;
 use crate::reconcile::predicates::{node_affinity_matches, untolerated};
+use crate::reconcile::{CachedPod, Object};
 
 /// The pod label that holds the DaemonSet's template generation. It predates `controller-revision-hash`.
 const GENERATION_LABEL: &str = "pod-template-generation";
@@ -132,7 +132,7 @@ impl Placement {
     }
 
     /// Whether a pod was created from the current template.
-    pub fn is_updated(&self, pod: &Pod) -> bool {
+    pub fn is_updated(&self, pod: &CachedPod) -> bool {
         let generation = self.generation.as_deref();
         pod.label(HASH) == Some(self.hash.as_str())
             || generation.is_some() && pod.label(GENERATION_LABEL) == generation
@@ -140,11 +140,11 @@ impl Placement {
 }
 
 /// The node that a pod is bound or pinned to.
-fn target_node(pod: &Pod) -> Option<&str> {
+fn target_node(pod: &CachedPod) -> Option<&str> {
     if !node_name(pod).is_empty() {
         return Some(node_name(pod));
     }
-    let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
+    let affinity = pod.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let fields =
         required.node_selector_terms.iter().flat_map(|it| it.match_fields.iter().flatten());
@@ -156,8 +156,8 @@ fn target_node(pod: &Pod) -> Option<&str> {
 }
 
 /// Groups pods by node. Within a node, scheduled pods come first, then older ones.
-pub fn group_pods_by_node(pods: &[Arc<Pod>]) -> BTreeMap<String, Vec<Arc<Pod>>> {
-    let mut nodes: BTreeMap<String, Vec<Arc<Pod>>> = BTreeMap::new();
+pub fn group_pods_by_node(pods: &[Arc<CachedPod>]) -> BTreeMap<String, Vec<Arc<CachedPod>>> {
+    let mut nodes: BTreeMap<String, Vec<Arc<CachedPod>>> = BTreeMap::new();
     for pod in pods {
         if pods::is_terminal(pod) && pod.is_deleting() {
             continue;

@@ -3,16 +3,16 @@
 //! Failed pods are replaced with backoff, because a daemon that fails at once on every node of a large
 //! cluster would overload the API server (upstream's `podsShouldBeOnNode`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 
 use super::placement::{NodeEligibility, Placement};
 use crate::controllers::common::pods::{is_ready, node_name, phase, time_until_available};
-use crate::reconcile::{EventType, Object};
+use crate::reconcile::{CachedPod, EventType, Object};
 
 /// The initial backoff for replacing a failed pod on one node. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// A DaemonSet's pods by the node that they are bound or pinned to.
-pub type ByNode = BTreeMap<String, Vec<Arc<Pod>>>;
+pub type ByNode = BTreeMap<String, Vec<Arc<CachedPod>>>;
 
 /// The key of a failed pod's backoff: DaemonSet UID, DaemonSet generation and node name.
 pub type FailureKey = (String, i64, String);
@@ -55,7 +55,7 @@ pub struct PlannedPodChanges {
     /// The nodes to create a pod on.
     pub create: Vec<String>,
     /// The pods to delete.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<CachedPod>>,
     /// The events to record on the DaemonSet, as (type, reason, message).
     pub events: Vec<(EventType, &'static str, String)>,
     /// The delay until a failed pod may be replaced.
@@ -83,7 +83,7 @@ pub struct Planner<'a> {
 
 impl Planner<'_> {
     /// Whether a pod has been ready for `minReadySeconds`.
-    pub fn is_available(&self, pod: &Pod) -> bool {
+    pub fn is_available(&self, pod: &CachedPod) -> bool {
         time_until_available(pod, self.min_ready_seconds, self.now) == Some(Duration::ZERO)
     }
 
@@ -119,8 +119,8 @@ impl Planner<'_> {
             }
         }
         // Delete unscheduled pods that are pinned to a deleted node.
-        let on_deleted_nodes =
-            pods.iter().filter(|(name, _)| !nodes.iter().any(|node| node.name() == *name));
+        let names: HashSet<&str> = nodes.iter().map(|node| node.name()).collect();
+        let on_deleted_nodes = pods.iter().filter(|(name, _)| !names.contains(name.as_str()));
         let waiting =
             on_deleted_nodes.flat_map(|(_, pods)| pods).filter(|pod| node_name(pod).is_empty());
         steps.delete.extend(waiting.cloned());
@@ -131,11 +131,11 @@ impl Planner<'_> {
     fn delete_finished(
         &self,
         node: &Node,
-        node_pods: &[Arc<Pod>],
+        node_pods: &[Arc<CachedPod>],
         failures: &mut FailedPodBackoff,
         clock: Duration,
         steps: &mut PlannedPodChanges,
-    ) -> Vec<Arc<Pod>> {
+    ) -> Vec<Arc<CachedPod>> {
         let mut running = Vec::new();
         for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
             let (key, node) = (pod.key(), node.name());
@@ -171,7 +171,7 @@ impl Planner<'_> {
 
     /// Plans the deletion of surplus daemon pods on a node. With `maxSurge`, one old and one new pod are
     /// kept until the new one is available.
-    fn delete_duplicates(&self, running: &[Arc<Pod>], steps: &mut PlannedPodChanges) {
+    fn delete_duplicates(&self, running: &[Arc<CachedPod>], steps: &mut PlannedPodChanges) {
         if !self.surges {
             steps.delete.extend(running.iter().skip(1).cloned());
             return;

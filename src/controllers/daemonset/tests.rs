@@ -24,7 +24,7 @@ fn test_daemon_set(rolling: Value) -> DaemonSet {
     serde_json::from_value(set).unwrap()
 }
 
-fn pod(node: &str, name: &str, hash: &str, phase: &str) -> Arc<Pod> {
+fn pod(node: &str, name: &str, hash: &str, phase: &str) -> Arc<CachedPod> {
     let ready = json!([{"type": "Ready", "status": if phase == "Ready" { "True" } else { "False" },
         "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
     let phase = if phase == "Ready" { "Running" } else { phase };
@@ -58,7 +58,12 @@ impl PlannerFixture {
         }
     }
 
-    fn plan(&mut self, nodes: &[Arc<Node>], pods: &[Arc<Pod>], second: u64) -> PlannedPodChanges {
+    fn plan(
+        &mut self,
+        nodes: &[Arc<Node>],
+        pods: &[Arc<CachedPod>],
+        second: u64,
+    ) -> PlannedPodChanges {
         let mut failures = std::mem::take(&mut self.failures);
         let clock = Duration::from_secs(second);
         let steps =
@@ -67,7 +72,11 @@ impl PlannerFixture {
         steps
     }
 
-    fn rolling_update(&self, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
+    fn rolling_update(
+        &self,
+        nodes: &[Arc<Node>],
+        pods: &[Arc<CachedPod>],
+    ) -> (Vec<String>, Vec<String>) {
         created_and_deleted_names(&self.planner().rolling_update(
             &self.set,
             nodes,
@@ -105,7 +114,8 @@ fn each_eligible_node_runs_one_pod() {
         created_and_deleted_names(&steps),
         (to_owned_strings(&["free", "cordoned"]), to_owned_strings(&["cleared", "second"]))
     );
-    let pod_for_node = case.placement.build_pod_for_node("free");
+    let pod_for_node = case.placement.build_pod_for_node("free").to_value();
+    let pod_for_node = CachedPod::from_value(pod_for_node).unwrap();
     assert!(case.placement.is_updated(&pod_for_node));
     let target = placement::group_pods_by_node(&[Arc::new(pod_for_node)]);
     assert_eq!(target.keys().collect::<Vec<_>>(), ["free"]);

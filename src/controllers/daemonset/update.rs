@@ -3,15 +3,16 @@
 //! An update counts the existing pods, so it runs only when no pod is missing or surplus (upstream's
 //! `rollingUpdate`).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 
 use super::placement::NodeEligibility;
 use super::plan::{ByNode, PlannedPodChanges, Planner};
 use crate::controllers::common::int_or_percent::resolve_against_total;
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// Whether the update strategy is RollingUpdate.
 pub fn is_rolling(set: &DaemonSet) -> bool {
@@ -34,8 +35,8 @@ pub fn max_surge_and_unavailable(set: &DaemonSet, wanted: i32) -> (usize, usize)
 /// than one of either.
 fn new_and_old<'a>(
     planner: &Planner<'_>,
-    node_pods: &'a [Arc<Pod>],
-) -> Option<(Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>)> {
+    node_pods: &'a [Arc<CachedPod>],
+) -> Option<(Option<&'a Arc<CachedPod>>, Option<&'a Arc<CachedPod>>)> {
     let (mut new, mut old) = (None, None);
     for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
         let slot = if planner.placement.is_updated(pod) { &mut new } else { &mut old };
@@ -58,7 +59,7 @@ impl Planner<'_> {
         let wanted = nodes
             .iter()
             .filter(|node| self.placement.node_eligibility(node) == NodeEligibility::Run);
-        let wanted: Vec<&str> = wanted.map(|node| node.name()).collect();
+        let wanted: HashSet<&str> = wanted.map(|node| node.name()).collect();
         for name in &wanted {
             pods.entry((*name).to_owned()).or_default();
         }
@@ -98,7 +99,7 @@ impl Planner<'_> {
     fn plan_update_with_surge(
         &self,
         pods: &ByNode,
-        wanted: &[&str],
+        wanted: &HashSet<&str>,
         limit: usize,
     ) -> PlannedPodChanges {
         let (mut surging, mut available, mut steps) = (0, 0, PlannedPodChanges::default());
@@ -110,7 +111,7 @@ impl Planner<'_> {
             };
             let serving = old.or(new).is_some_and(|pod| self.is_available(pod));
             available += usize::from(serving);
-            let is_eligible = wanted.contains(&node.as_str());
+            let is_eligible = wanted.contains(node.as_str());
             match (new, old) {
                 (_, None) => {}
                 (Some(new), Some(old)) if self.is_available(new) => steps.delete.push(old.clone()),

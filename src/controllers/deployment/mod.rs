@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::common::controller_ref::{claim_objects, selector_of};
@@ -29,7 +28,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use plan::{Plan, Step};
 
@@ -37,7 +36,7 @@ use plan::{Plan, Step};
 pub struct DeploymentController {
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     clock: SharedClock,
 }
 
@@ -158,7 +157,7 @@ impl Controller for DeploymentController {
         // A Recreate rollout continues when the last old pod has terminated.
         let (all, sets_of_pods, queue) =
             (self.deployments.clone(), self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
+        let pods = self.pods.subscribe_to_changes(move |event| {
             let terminated = event.new.is_none_or(|pod| pods::is_terminal(pod));
             let pod = event.newest().filter(|_| terminated);
             let owner = pod.and_then(|pod| {
@@ -182,8 +181,8 @@ impl Controller for DeploymentController {
             pass.event(&*deployment, EventType::Warning, "SelectingAll", text.to_owned());
             return Ok(Action::Await);
         }
-        let candidates = self.sets.list(&key.namespace);
         let selector = selector_of(&spec.selector);
+        let candidates = self.sets.claimable(&key.namespace, deployment.uid(), &selector);
         let owned = claim_objects(pass, &*deployment, &selector, candidates, None).await?;
         let newest = sets::newest(&deployment, &owned).map(|set| set.uid().to_owned());
         let old_pods_run = is_recreate(&deployment) && self.old_pods_run(&owned, newest.as_deref());

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
 };
@@ -33,7 +32,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use scale::ScaleFinder;
 pub use stale::StaleDisruptionController;
@@ -46,7 +45,7 @@ const ALLOWED: &str = "DisruptionAllowed";
 /// The disruption controller.
 pub struct DisruptionController {
     budgets: Informer<PodDisruptionBudget>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     scales: ScaleFinder,
     clock: SharedClock,
 }
@@ -59,11 +58,9 @@ fn selector(budget: &PodDisruptionBudget) -> Selector {
 /// Returns the PodDisruptionBudgets whose selector matches a pod.
 fn budgets_selecting_pod(
     budgets: &Informer<PodDisruptionBudget>,
-    pod: &Pod,
+    pod: &CachedPod,
 ) -> Vec<Arc<PodDisruptionBudget>> {
-    let mut matching = budgets.list(pod.namespace());
-    matching.retain(|budget| selector(budget).matches_labels(pod.metadata.labels.as_ref()));
-    matching
+    budgets.selecting(selector, pod.namespace(), pod.metadata.labels.as_ref())
 }
 
 /// Formats a label selector as Go does, so that the event message matches upstream's.
@@ -113,9 +110,9 @@ fn counts_without_scale(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(
 /// timed out.
 fn partition_disrupted_pods(
     budget: &PodDisruptionBudget,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     now: Timestamp,
-) -> (BTreeMap<String, Time>, Vec<Arc<Pod>>) {
+) -> (BTreeMap<String, Time>, Vec<Arc<CachedPod>>) {
     let recorded = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
     let (mut waiting, mut timed_out) = (BTreeMap::new(), Vec::new());
     for pod in pods.iter().filter(|pod| !pod.is_deleting()) {
@@ -164,7 +161,7 @@ fn new_condition(
 /// Computes a PodDisruptionBudget's status, given its `expectedPods` and `desiredHealthy` counts.
 fn compute_budget_status(
     budget: &PodDisruptionBudget,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     (expected, desired): (i32, i32),
     waiting: BTreeMap<String, Time>,
     now: Timestamp,
@@ -204,9 +201,9 @@ impl DisruptionController {
         &self,
         pass: &Pass,
         budget: &PodDisruptionBudget,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<CachedPod>],
     ) {
-        if self.budgets.list(budget.namespace()).len() < 2 {
+        if self.budgets.len() < 2 {
             return;
         }
         for pod in pods {
@@ -228,7 +225,7 @@ impl DisruptionController {
         &self,
         pass: &Pass,
         budget: &PodDisruptionBudget,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<CachedPod>],
     ) -> Result<(i32, i32)> {
         let spec = budget.spec.clone().unwrap_or_default();
         if let Some(expected_counts) = counts_without_scale(&spec, pods.len()) {
@@ -291,11 +288,18 @@ impl Controller for DisruptionController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let budgets = handlers::enqueue_self(&self.budgets, queue);
+        let budgets = handlers::enqueue_workload(&self.budgets, queue);
         let (all, queue) = (self.budgets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
-            for budget in event.old_and_new().flat_map(|pod| budgets_selecting_pod(&all, pod)) {
-                queue.add(budget.key());
+        let pods = self.pods.subscribe_to_changes(move |event| {
+            let budgets = event.old_and_new().flat_map(|pod| budgets_selecting_pod(&all, pod));
+            let mut keys: Vec<ObjectKey> = budgets.map(|budget| budget.key()).collect();
+            keys.dedup();
+            // A stale budget would allow the eviction of a pod that has just become necessary.
+            let is_healthy = |pod: &Arc<CachedPod>| pods::is_ready(pod) && !pod.is_deleting();
+            let is_urgent =
+                event.new.is_none_or(|new| event.old.is_some_and(is_healthy) && !is_healthy(new));
+            for key in keys {
+                if is_urgent { queue.add(key) } else { queue.add_batched(key) }
             }
         });
         vec![budgets, pods]
@@ -304,8 +308,8 @@ impl Controller for DisruptionController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(budget) = self.budgets.get_by_key(key) else { return Ok(Action::Await) };
         let selector = selector(&budget);
-        let mut pods = self.pods.list(&key.namespace);
-        pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
+        let pods = self.pods.select(&key.namespace, &selector);
+        pass.record_objects(pods.len());
         if pods.is_empty() {
             let text = "No matching pods found".to_owned();
             pass.event(&*budget, EventType::Normal, "NoPods", text);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::client::{SharedClient, Target};
@@ -16,7 +16,7 @@ use crate::controllers::Kinds;
 use crate::object::meta;
 use crate::object::status::{Result, Status};
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::{Informer, Informers, Object};
+use crate::reconcile::{CachedPod, Informer, Informers, Object};
 
 /// Finds the desired replicas of a pod's controller: in the informer caches for built-in kinds, otherwise
 /// through the scale subresource.
@@ -58,7 +58,7 @@ impl ScaleFinder {
     pub async fn expected(
         &self,
         client: &SharedClient,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<CachedPod>],
     ) -> Result<(i32, Vec<String>)> {
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
         let mut unmanaged = Vec::new();

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use crate::controllers::common::pods;
@@ -18,7 +17,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{CachedPod, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// How long a pod may have the DisruptionTarget condition without being deleted before the condition is
@@ -27,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The controller for stale DisruptionTarget conditions.
 pub struct StaleDisruptionController {
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     clock: SharedClock,
 }
 
@@ -38,13 +37,11 @@ impl StaleDisruptionController {
 }
 
 /// The time at which an active pod got the DisruptionTarget condition, unless the kubelet set it.
-fn disruption_time(pod: &Pod) -> Option<Timestamp> {
-    let condition =
-        pods::find_condition(pod, "DisruptionTarget").filter(|it| it.status == "True")?;
-    let by_kubelet = condition.reason.as_deref() == Some("TerminationByKubelet");
+fn disruption_time(pod: &CachedPod) -> Option<Timestamp> {
+    let condition = pod.status.disruption_target.as_ref().filter(|it| it.status == "True")?;
+    let by_kubelet = condition.reason == "TerminationByKubelet";
     let is_active = !pod.is_deleting() && !pods::is_terminal(pod);
-    let since = condition.last_transition_time.as_ref().map(|time| time.0);
-    (is_active && !by_kubelet).then(|| since.unwrap_or(Timestamp::UNIX_EPOCH))
+    (is_active && !by_kubelet).then(|| condition.since.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
 #[async_trait]
@@ -68,7 +65,7 @@ impl Controller for StaleDisruptionController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.pods.subscribe(move |event| {
+        vec![self.pods.subscribe_to_changes(move |event| {
             if let Some(pod) = event.new.filter(|pod| disruption_time(pod).is_some()) {
                 queue.add(pod.key());
             }

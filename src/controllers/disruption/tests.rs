@@ -11,7 +11,7 @@ fn budget(spec: Value, status: Value) -> PodDisruptionBudget {
     serde_json::from_value(budget).unwrap()
 }
 
-fn pods(ready: usize, not: usize) -> Vec<Arc<Pod>> {
+fn pods(ready: usize, not: usize) -> Vec<Arc<CachedPod>> {
     let pod = |number: usize| {
         let status = if number < ready { "True" } else { "False" };
         let pod = json!({"metadata": {"name": format!("p{number}")}, "status": {

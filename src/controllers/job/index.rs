@@ -4,15 +4,13 @@
 
 use std::fmt;
 
-use k8s_openapi::api::core::v1::Pod;
-
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// The annotation and label with the completion index of an Indexed Job's pod.
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 /// The completion index of a pod, if it has one.
-pub fn pod_completion_index(pod: &Pod) -> Option<i32> {
+pub fn pod_completion_index(pod: &CachedPod) -> Option<i32> {
     pod.annotation(INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
 

@@ -5,14 +5,12 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::api::core::v1::{
-    Container, ContainerStatus, EnvVar, EnvVarSource, ObjectFieldSelector, Pod,
-};
+use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
 use super::index::INDEX;
 use super::policy;
 use crate::controllers::common::pods;
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// The Job tracking finalizer, which keeps a pod until it has been counted in the Job's status.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -24,13 +22,13 @@ const PREFIX_BYTES_MAX: usize = 58;
 
 /// Returns how many earlier pods with this pod's completion index failed: those counted towards the
 /// backoff limit, and those ignored by the pod failure policy.
-pub fn failures(pod: &Pod) -> (i32, i32) {
+pub fn failures(pod: &CachedPod) -> (i32, i32) {
     let read = |key: &str| pod.annotation(key).and_then(|it| it.parse().ok()).unwrap_or(0);
     (read(FAILURES), read(IGNORED_FAILURES))
 }
 
 /// Builds a pod of the Job. `replaced` is the failed pod of the same index, if any.
-pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
+pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&CachedPod>) -> Pod {
     let mut pod = pods::from_template(&spec.template, job);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|name| name == FINALIZER) {
@@ -82,10 +80,10 @@ fn add_index_variable(container: &mut Container) {
 }
 
 /// A pod's finish time: from its containers, or else its Ready condition, deletion time or creation time.
-pub fn finished_at(pod: &Pod) -> Timestamp {
+pub fn finished_at(pod: &CachedPod) -> Timestamp {
     let not_ready = || {
-        let ready = pods::find_condition(pod, "Ready").filter(|ready| ready.status == "False")?;
-        ready.last_transition_time.as_ref().map(|time| time.0)
+        let ready = pod.status.ready.as_ref().filter(|ready| ready.status == "False")?;
+        ready.since
     };
     let deleted = || {
         let at = pod.metadata.deletion_timestamp.as_ref()?.0;
@@ -94,27 +92,10 @@ pub fn finished_at(pod: &Pod) -> Timestamp {
         at.checked_sub(SignedDuration::from_secs(grace)).ok()
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    containers_finished_at(pod)
+    pod.status
+        .containers_finished_at
         .or_else(not_ready)
         .or_else(deleted)
         .or_else(created)
         .unwrap_or(Timestamp::UNIX_EPOCH)
-}
-
-/// The latest container finish time, or `None` if one is still running. Sidecars count; other init
-/// containers do not.
-fn containers_finished_at(pod: &Pod) -> Option<Timestamp> {
-    let status = pod.status.as_ref()?;
-    let init = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-    let sidecars: Vec<&str> = init
-        .filter(|container| container.restart_policy.as_deref() == Some("Always"))
-        .map(|container| container.name.as_str())
-        .collect();
-    let is_sidecar = |it: &&ContainerStatus| sidecars.contains(&it.name.as_str());
-    let sidecar_statuses = status.init_container_statuses.iter().flatten().filter(is_sidecar);
-    let all = status.container_statuses.iter().flatten().chain(sidecar_statuses);
-    let finish_times: Option<Vec<Timestamp>> = all
-        .map(|it| Some(it.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0))
-        .collect();
-    finish_times?.into_iter().max()
 }

@@ -16,20 +16,20 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::common::controller_ref::{claim_objects, finalizers_patch_value, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
 use super::common::pods;
+use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
-use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use job_pods::FINALIZER;
 use plan::{Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
@@ -39,10 +39,19 @@ const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 /// The value of `spec.managedBy` that means this controller.
 const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 
+/// The pods with the tracking finalizer, by the "namespace/name" of the Job that controls them, or else
+/// of the Job in their label.
+static TRACKED_BY_JOB: IndexBy<CachedPod> = IndexBy(|pod| {
+    let owner = pod.controller().filter(|owner| owner.kind == "Job");
+    let name = owner.map(|owner| owner.name.as_str()).or_else(|| pod.label(JOB_NAME));
+    let name = name.filter(|_| has_tracking_finalizer(pod));
+    Vec::from_iter(name.map(|name| ObjectKey::new(pod.namespace(), name).to_string()))
+});
+
 /// The Job controller.
 pub struct JobController {
     jobs: Informer<Job>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     /// The backoff for replacing evicted pods. The Job's regular backoff counts only failed pods that
     /// still exist, so it misses evicted ones.
     evictions: FailureBackoff,
@@ -51,29 +60,22 @@ pub struct JobController {
 
 impl JobController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self {
-            jobs: informers.of(),
-            pods: informers.of(),
-            evictions: FailureBackoff::new(clock.clone()),
-            clock,
-        }
+        let pods = informers.of::<CachedPod>();
+        pods.add_index(&TRACKED_BY_JOB);
+        Self { jobs: informers.of(), pods, evictions: FailureBackoff::new(clock.clone()), clock }
     }
 
     /// Returns the pods of the Job named by `key` that still have the tracking finalizer but will never
     /// be counted, because the Job is deleted or finished, or they were orphaned.
-    fn abandoned_pods(&self, key: &ObjectKey, job: Option<&Job>) -> Vec<Arc<Pod>> {
+    fn abandoned_pods(&self, key: &ObjectKey, job: Option<&Job>) -> Vec<Arc<CachedPod>> {
         let live = job.filter(|job| !is_finished(job)).map(|job| job.uid());
-        let mut pods = self.pods.list(&key.namespace);
+        let mut pods = self.pods.by_index(&TRACKED_BY_JOB, &key.to_string());
         pods.retain(|pod| {
             let owner = pod.controller().filter(|owner| owner.kind == "Job");
-            let ours = match owner {
-                Some(owner) => owner.name == key.name,
-                None => pod.label(JOB_NAME) == Some(key.name.as_str()),
-            };
             let counted = owner.is_some_and(|owner| Some(owner.uid.as_str()) == live);
             // An orphaned pod that matches a running Job will be adopted and counted.
             let adopted = owner.is_none() && live.is_some();
-            ours && has_tracking_finalizer(pod) && !counted && !adopted
+            !counted && !adopted
         });
         pods
     }
@@ -107,7 +109,7 @@ impl JobController {
 }
 
 /// Removes the tracking finalizer from pods.
-async fn remove_finalizers(pass: &Pass, pods: &[Arc<Pod>]) -> Result<()> {
+async fn remove_finalizers(pass: &Pass, pods: &[Arc<CachedPod>]) -> Result<()> {
     let tracked = pods.iter().filter(|pod| has_tracking_finalizer(pod));
     let changes = tracked.map(|pod| {
         let finalizers = finalizers_patch_value(&**pod, FINALIZER, false);
@@ -141,22 +143,16 @@ impl Controller for JobController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
-        let jobs = handlers::enqueue_self(&self.jobs, queue);
+        let jobs = handlers::enqueue_workload(&self.jobs, queue);
         let (all, queue) = (self.jobs.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
-            for pod in event.old_and_new() {
-                if let Some(key) = owning_job_key(pod) {
-                    queue.add(key);
-                } else if pod.controller().is_none() {
-                    for job in all.list(pod.namespace()) {
-                        let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-                        let labels = pod.metadata.labels.as_ref();
-                        if selector.is_some_and(|it| selector_of(it).matches_labels(labels)) {
-                            queue.add(job.key());
-                        }
-                    }
-                }
-            }
+        let pods = self.pods.subscribe_to_changes(move |event| {
+            let keys_of = |pod: &Arc<CachedPod>| match owning_job_key(pod) {
+                Some(key) => vec![key],
+                None => handlers::owner_keys(&**pod, &all, selector),
+            };
+            let mut keys: Vec<ObjectKey> = event.old_and_new().flat_map(keys_of).collect();
+            keys.dedup();
+            keys.into_iter().for_each(|key| queue.add_batched(key));
         });
         vec![evictions, jobs, pods]
     }
@@ -177,8 +173,9 @@ impl Controller for JobController {
             return Ok(Action::Await);
         }
         let Some(selector) = &spec.selector else { return Ok(Action::Await) };
-        let candidates = self.pods.list(&key.namespace);
         let selector = selector_of(selector);
+        let candidates = self.pods.claimable(&key.namespace, job.uid(), &selector);
+        pass.record_objects(candidates.len());
         let pods = claim_objects(pass, &*job, &selector, candidates, Some(FINALIZER)).await?;
         let mut plan = plan::plan(&job, spec, &pods, self.clock.now());
         let delay = self.evictions.wait(pass, &*job);
@@ -193,9 +190,14 @@ impl Controller for JobController {
     }
 }
 
+fn selector(job: &Job) -> Selector {
+    let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    selector.map_or_else(Selector::nothing, selector_of)
+}
+
 /// The key of the Job that owns a pod. For an orphan with the tracking finalizer, the Job named in its
 /// job-name label.
-fn owning_job_key(pod: &Pod) -> Option<ObjectKey> {
+fn owning_job_key(pod: &CachedPod) -> Option<ObjectKey> {
     let name = match pod.controller() {
         Some(owner) if owner.kind == "Job" => owner.name.as_str(),
         Some(_) => return None,

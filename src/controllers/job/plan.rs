@@ -17,7 +17,7 @@ use super::job_pods::{self, FINALIZER};
 use super::policy::{self, PolicyAction};
 use crate::controllers::common::duration;
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
-use crate::reconcile::{EventType, Object};
+use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 
 /// Maximum number of pods created or deleted in one reconcile.
@@ -30,7 +30,7 @@ const POD_BACKOFF: Backoff =
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Pods to delete.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<CachedPod>>,
     /// Whether the pods in `delete` lose their tracking finalizer first, so that they do not count as
     /// failed. Set if the Job keeps running.
     pub uncounted_delete: bool,
@@ -41,7 +41,7 @@ pub struct Plan {
     /// Events to record once the status is written: type, reason and message.
     pub events: Vec<(EventType, String, String)>,
     /// Pods whose finalizer can be removed once the status is written.
-    pub release: Vec<Arc<Pod>>,
+    pub release: Vec<Arc<CachedPod>>,
     /// The delay after which to requeue the Job, for `activeDeadlineSeconds` or a failure backoff.
     pub requeue_after: Option<Duration>,
 }
@@ -78,13 +78,13 @@ pub fn is_finished(job: &Job) -> bool {
 }
 
 /// Whether a pod still has the tracking finalizer.
-pub fn has_tracking_finalizer(pod: &Pod) -> bool {
+pub fn has_tracking_finalizer(pod: &CachedPod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|name| name == FINALIZER)
 }
 
 /// Plans the pod creations, pod deletions and status update of one Job reconcile, given all of the Job's
 /// pods.
-pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
+pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>], now: Timestamp) -> Plan {
     let mut planner = Planner::new(job, spec, pods, now);
     planner.count_finished_pods();
     planner.decide_outcome();
@@ -110,10 +110,10 @@ pub(super) struct JobOutcome {
 pub(super) struct Planner<'a> {
     pub(super) job: &'a Job,
     pub(super) spec: &'a JobSpec,
-    pub(super) pods: &'a [Arc<Pod>],
+    pub(super) pods: &'a [Arc<CachedPod>],
     pub(super) now: Timestamp,
     pub(super) plan: Plan,
-    pub(super) active: Vec<Arc<Pod>>,
+    pub(super) active: Vec<Arc<CachedPod>>,
     pub(super) terminating: usize,
     pub(super) succeeded: i32,
     pub(super) failed: i32,
@@ -123,12 +123,12 @@ pub(super) struct Planner<'a> {
     pub(super) succeeded_indexes: CompletionIndexSet,
     pub(super) failed_indexes: Option<CompletionIndexSet>,
     /// For each completion index that will be retried, the failed pod to replace.
-    pub(super) replaced: BTreeMap<i32, Arc<Pod>>,
+    pub(super) replaced: BTreeMap<i32, Arc<CachedPod>>,
     pub(super) outcome: Option<JobOutcome>,
 }
 
 impl<'a> Planner<'a> {
-    fn new(job: &'a Job, spec: &'a JobSpec, pods: &'a [Arc<Pod>], now: Timestamp) -> Self {
+    fn new(job: &'a Job, spec: &'a JobSpec, pods: &'a [Arc<CachedPod>], now: Timestamp) -> Self {
         let mut status = job.status.clone().unwrap_or_default();
         status.uncounted_terminated_pods.get_or_insert_default();
         if status.start_time.is_none() && !suspended(spec) {
@@ -136,7 +136,7 @@ impl<'a> Planner<'a> {
         }
         let plan = Plan { status, ..Plan::default() };
         let active = pods.iter().filter(|pod| is_active(pod)).cloned().collect();
-        let is_terminating = |pod: &&Arc<Pod>| pod.is_deleting() && !is_terminal(pod);
+        let is_terminating = |pod: &&Arc<CachedPod>| pod.is_deleting() && !is_terminal(pod);
         let terminating = pods.iter().filter(is_terminating).count();
         Self {
             job,
@@ -172,12 +172,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the pod's completion index is below `spec.completions`. Always true for a non-indexed Job.
-    pub(super) fn has_valid_index(&self, pod: &Pod) -> bool {
+    pub(super) fn has_valid_index(&self, pod: &CachedPod) -> bool {
         !self.is_indexed()
             || pod_completion_index(pod).is_some_and(|index| index < self.completions())
     }
 
-    pub(super) fn is_failed(&self, pod: &Pod) -> bool {
+    pub(super) fn is_failed(&self, pod: &CachedPod) -> bool {
         phase(pod) == "Failed"
             || (!self.only_replaces_failed() && pod.is_deleting() && phase(pod) != "Succeeded")
     }
@@ -271,11 +271,7 @@ impl<'a> Planner<'a> {
             return false;
         }
         let live = self.pods.iter().filter(|pod| matches!(phase(pod), "Running" | "Pending"));
-        let statuses = live.filter_map(|pod| pod.status.as_ref()).flat_map(|status| {
-            let init = status.init_container_statuses.iter().flatten();
-            init.chain(status.container_statuses.iter().flatten())
-        });
-        let restarts: i64 = statuses.map(|container| i64::from(container.restart_count)).sum();
+        let restarts: i64 = live.map(|pod| pod.status.total_restarts).sum();
         let limit = i64::from(self.backoff_limit());
         if limit == 0 { restarts > 0 } else { restarts >= limit }
     }
@@ -289,7 +285,7 @@ impl<'a> Planner<'a> {
         let text = status.completed_indexes.as_deref().unwrap_or("");
         self.counted_indexes = CompletionIndexSet::parse(text, completions);
         self.succeeded_indexes = self.counted_indexes.clone();
-        let tracked: Vec<(i32, Arc<Pod>)> = self
+        let tracked: Vec<(i32, Arc<CachedPod>)> = self
             .pods
             .iter()
             .filter(|pod| has_tracking_finalizer(pod) && self.has_valid_index(pod))
@@ -334,10 +330,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn find_pods_to_replace(&mut self, tracked: &[(i32, Arc<Pod>)], failed: &CompletionIndexSet) {
+    fn find_pods_to_replace(
+        &mut self,
+        tracked: &[(i32, Arc<CachedPod>)],
+        failed: &CompletionIndexSet,
+    ) {
         let active: BTreeSet<i32> =
             self.active.iter().filter_map(|pod| pod_completion_index(pod)).collect();
-        let mut replaced: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
+        let mut replaced: BTreeMap<i32, Arc<CachedPod>> = BTreeMap::new();
         for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
             if self.succeeded_indexes.contains(*index)
                 || failed.contains(*index)
@@ -345,7 +345,7 @@ impl<'a> Planner<'a> {
             {
                 continue;
             }
-            let rank = |pod: &Pod| {
+            let rank = |pod: &CachedPod| {
                 let (counted, ignored) = job_pods::failures(pod);
                 (counted + ignored, job_pods::finished_at(pod))
             };
@@ -426,7 +426,7 @@ impl<'a> Planner<'a> {
 
     /// Selects at least `minimum` active pods to delete, starting with duplicate and out-of-range
     /// indexes.
-    fn select_pods_to_delete(&self, minimum: usize) -> Vec<Arc<Pod>> {
+    fn select_pods_to_delete(&self, minimum: usize) -> Vec<Arc<CachedPod>> {
         let mut left = self.active.clone();
         let mut surplus = Vec::new();
         pods::rank_for_deletion(&mut left, &[], self.now);
@@ -455,7 +455,7 @@ impl<'a> Planner<'a> {
 
     /// How long to wait before creating pods, based on the pod failures since the last pod succeeded.
     fn remaining_backoff(&self) -> Duration {
-        let finished = |pod: &Arc<Pod>| job_pods::finished_at(pod);
+        let finished = |pod: &Arc<CachedPod>| job_pods::finished_at(pod);
         let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
         let failures = self.pods.iter().filter(|pod| self.is_failed(pod)).map(finished);
         let after: Vec<Timestamp> =
@@ -472,7 +472,7 @@ impl<'a> Planner<'a> {
 
     fn create_indexed_pods(&mut self, missing: usize) {
         let mut taken = self.succeeded_indexes.clone();
-        let occupies_index = |pod: &&Arc<Pod>| {
+        let occupies_index = |pod: &&Arc<CachedPod>| {
             is_active(pod)
                 || (self.only_replaces_failed() && pod.is_deleting() && !is_terminal(pod))
         };

@@ -4,7 +4,7 @@ use k8s_openapi::api::batch::v1::{Job, PodFailurePolicy, PodFailurePolicyOnExitC
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::index::CompletionIndexSet;
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// The action of the pod failure policy for a failed pod.
 #[derive(Debug, PartialEq)]
@@ -28,9 +28,11 @@ impl PolicyAction {
 
 /// Matches a failed pod against the Job's `podFailurePolicy`. Without one, every failure counts towards
 /// the backoff limit.
-pub fn match_policy(job: &Job, pod: &Pod) -> PolicyAction {
+pub fn match_policy(job: &Job, pod: &CachedPod) -> PolicyAction {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
-    policy.map_or(PolicyAction::Count, |policy| match_rules(policy, pod))
+    policy
+        .and_then(|policy| Some(match_rules(policy, &pod.decode()?)))
+        .unwrap_or(PolicyAction::Count)
 }
 
 fn match_rules(policy: &PodFailurePolicy, pod: &Pod) -> PolicyAction {
@@ -126,7 +128,7 @@ mod tests {
             {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
             {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]},
             {"action": "FailIndex", "onExitCodes": {"operator": "NotIn", "values": [1, 2]}}]}}));
-        let pod = |code: i32, disrupted: bool| -> Pod {
+        let pod = |code: i32, disrupted: bool| -> CachedPod {
             let conditions = json!([{"type": "DisruptionTarget",
                 "status": if disrupted { "True" } else { "False" }}]);
             serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "ns"},

@@ -34,7 +34,7 @@ fn job(spec: Value, status: Value) -> Job {
 
 /// Builds a test pod. `minute`, within the hour before the test's current time, is its creation time and,
 /// in a terminal phase, its finish time.
-fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<Pod> {
+fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<CachedPod> {
     let at = format!("2026-01-01T00:{minute:02}:00Z");
     let annotations = index.map(|index| json!({index::INDEX: index.to_string()}));
     let state = match phase {
@@ -49,13 +49,13 @@ fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<Pod> {
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-fn without_finalizers(pod: &Arc<Pod>) -> Arc<Pod> {
+fn without_finalizers(pod: &Arc<CachedPod>) -> Arc<CachedPod> {
     let mut pod = (**pod).clone();
     pod.metadata.finalizers = None;
     Arc::new(pod)
 }
 
-fn plan_job(job: &Job, pods: &[Arc<Pod>]) -> Plan {
+fn plan_job(job: &Job, pods: &[Arc<CachedPod>]) -> Plan {
     plan(job, job.spec.as_ref().unwrap(), pods, now())
 }
 
@@ -112,9 +112,7 @@ fn failures_wait_longer_each_time_until_the_limit() {
     // The backoff after one failure is 10 s, and the pod failed a minute ago.
     assert_eq!(plan_job(&new, &[failed(59)]).create.len(), 1);
     let mut recent = (*failed(59)).clone();
-    let state = json!({"terminated": {"exitCode": 1, "finishedAt": "2026-01-01T00:59:55Z"}});
-    recent.status.as_mut().unwrap().container_statuses.as_mut().unwrap()[0].state =
-        serde_json::from_value(state).unwrap();
+    recent.status.containers_finished_at = "2026-01-01T00:59:55Z".parse().ok();
     let waiting = plan_job(&new, &[failed(58), Arc::new(recent)]);
     assert!(waiting.create.is_empty());
     assert_eq!(waiting.requeue_after.unwrap().as_secs(), 15);
@@ -156,7 +154,7 @@ fn indexes_are_retried_with_their_failure_count() {
     let replacement = second.create[0].clone();
     assert_eq!(replacement.annotation("batch.kubernetes.io/job-index-failure-count"), Some("1"));
     assert!(!second.release.contains(&pods[1]), "it is tracked until its replacement exists");
-    let mut retried = replacement;
+    let mut retried = CachedPod::from_value(replacement.to_value()).unwrap();
     retried.metadata.name = Some("e".to_owned());
     retried.metadata.uid = Some("e".to_owned());
     retried.status = pod("x", "Failed", 55, None).status.clone();
@@ -214,7 +212,7 @@ async fn a_failed_pod_creation_does_not_block_the_status() {
     // Simulate a ResourceQuota that allows one pod.
     let full = AtomicBool::new(false);
     server.set_gate(move |request, _| {
-        let creates_pod = request.verb == "create" && request.target.gvr == Pod::gvr();
+        let creates_pod = request.verb == "create" && request.target.gvr == CachedPod::gvr();
         (creates_pod && full.swap(true, Ordering::Relaxed)).then(|| Status::unavailable("no quota"))
     });
     let informers = Informers::new(client.clone(), &tasks);
@@ -231,11 +229,11 @@ async fn a_failed_pod_creation_does_not_block_the_status() {
     };
     assert!(status().start_time.is_some());
     assert_eq!(status().active, Some(1));
-    let mut done = server.all(&Pod::gvr()).remove(0);
+    let mut done = server.all(&CachedPod::gvr()).remove(0);
     meta::set(&mut done, &["status", "phase"], "Succeeded");
-    server.put(&Pod::gvr(), done);
+    server.put(&CachedPod::gvr(), done);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(status().succeeded, Some(1));
-    assert!(meta::finalizers(&server.all(&Pod::gvr())[0]).is_empty());
+    assert!(meta::finalizers(&server.all(&CachedPod::gvr())[0]).is_empty());
     tasks.shutdown().await;
 }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::index::pod_completion_index;
@@ -15,7 +14,7 @@ use super::plan::{
 };
 use super::policy;
 use crate::controllers::common::pods::{is_ready, phase};
-use crate::reconcile::{EventType, Object};
+use crate::reconcile::{CachedPod, EventType, Object};
 
 /// Maximum number of pod uids in `status.uncountedTerminatedPods`. Further pods wait for the next
 /// reconcile.
@@ -115,7 +114,7 @@ impl Planner<'_> {
         full
     }
 
-    fn may_remove_finalizer(&self, pod: &Pod, pod_failed: bool) -> bool {
+    fn may_remove_finalizer(&self, pod: &CachedPod, pod_failed: bool) -> bool {
         if self.job.is_deleting() || self.outcome.is_some() || phase(pod) == "Succeeded" {
             return true;
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -30,7 +30,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use health::{Health, find_node_condition, unknown_conditions};
 use zones::{ClusterOutage, ZoneHealth, ZoneKey, ZoneRateLimiters, zone_of};
@@ -200,7 +200,7 @@ impl MonitorState {
 pub struct NodeLifecycle {
     nodes: Informer<Node>,
     leases: Informer<Lease>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     clock: SharedClock,
     state: Mutex<MonitorState>,
 }
@@ -248,7 +248,7 @@ impl NodeLifecycle {
     /// Marks the pods of unresponsive nodes as not ready, which removes them from Service endpoints.
     async fn mark_pods_not_ready(&self, pass: &Pass, nodes: &[String]) -> Result<()> {
         let node_pods = nodes.iter().flat_map(|node| pods::on_node(&self.pods, node));
-        let ready: Vec<Arc<Pod>> = node_pods.filter(|pod| pods::is_ready(pod)).collect();
+        let ready: Vec<Arc<CachedPod>> = node_pods.filter(|pod| pods::is_ready(pod)).collect();
         let now = time::seconds(self.clock.now());
         let changes = ready.iter().map(|pod| {
             let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": now});
@@ -322,12 +322,12 @@ impl Controller for NodeLifecycle {
     /// pods.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.nodes.subscribe(move |event| {
+        vec![self.nodes.subscribe_to_changes(move |event| {
             let Some(node) = event.new else { return };
             if required_taint(node)
                 .is_some_and(|required| required.is_some() != has_eviction_taint(node))
             {
-                queue.add(ObjectKey::default());
+                queue.add_batched(ObjectKey::default());
             }
         })]
     }
@@ -335,6 +335,7 @@ impl Controller for NodeLifecycle {
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let lease = |name: &str| self.leases.get(LEASES, name);
         let (now, time) = (self.clock.monotonic(), self.clock.now());
+        pass.record_objects(self.nodes.len());
         let plan = self.state.lock().plan(&self.nodes.list(""), lease, now, time);
         for (name, uid, reason, message) in plan.events {
             let mut node = Node::default();

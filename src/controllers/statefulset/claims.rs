@@ -4,11 +4,11 @@
 //! `isClaimOwnerUpToDate`).
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use super::identity::{is_in_range, ordinal};
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// Whether the PVC retention policy's `whenDeleted` and `whenScaled` are each set to `Delete`.
 fn retention_delete_flags(set: &StatefulSet) -> (bool, bool) {
@@ -36,7 +36,11 @@ pub fn has_stale_owner<T: Object>(claim: &PersistentVolumeClaim, object: &T) -> 
 }
 
 /// Whether another controller manages the claim, in which case the retention policy is ignored.
-pub fn has_other_controller(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -> bool {
+pub fn has_other_controller(
+    claim: &PersistentVolumeClaim,
+    set: &StatefulSet,
+    pod: &CachedPod,
+) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     retention_delete_flags(set) != (false, false)
         && owners.iter().any(|owner| {
@@ -55,7 +59,7 @@ pub fn has_other_controller(claim: &PersistentVolumeClaim, set: &StatefulSet, po
 pub fn owners(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,
-    pod: &Pod,
+    pod: &CachedPod,
 ) -> Option<Vec<OwnerReference>> {
     if has_stale_owner(claim, set) || has_stale_owner(claim, pod) {
         return None;

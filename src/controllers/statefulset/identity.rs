@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::controllers::common::{pods, revisions};
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// The label with the pod's name, by which a Service can select one pod.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -17,7 +17,7 @@ const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 /// The ordinal in a pod's name, if the name has the form `<StatefulSet name>-<ordinal>`.
-pub fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
+pub fn ordinal(set: &StatefulSet, pod: &impl Object) -> Option<i32> {
     let (prefix, number) = pod.name().rsplit_once('-')?;
     let digits = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
     if prefix != set.name() || !digits {
@@ -83,13 +83,11 @@ pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
 }
 
 /// Whether a pod has its `pod-name` label and the volumes that refer to its PVCs.
-pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
-    let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &CachedPod) -> bool {
     pod.label(POD_NAME) == Some(pod.name())
         && volume_claims_for_ordinal(set, ordinal).iter().all(|(name, claim)| {
-            let source = volumes.iter().find(|volume| volume.name == *name);
-            let source = source.and_then(|volume| volume.persistent_volume_claim.as_ref());
-            source.is_some_and(|source| source.claim_name == claim.name())
+            let volume = pod.claims.iter().find(|volume| volume.volume_name == *name);
+            volume.is_some_and(|it| !it.is_ephemeral && it.claim_name == claim.name())
         })
 }
 

@@ -28,7 +28,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::{is_namespace_terminating, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use identity::ordinal;
 use plan::{Planner, Step};
@@ -40,7 +40,7 @@ const REVISION_HASH: &str = "controller.kubernetes.io/hash";
 pub struct StatefulSetController {
     sets: Informer<StatefulSet>,
     revisions: Informer<ControllerRevision>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<PersistentVolumeClaim>,
     backoff: FailureBackoff,
     clock: SharedClock,
@@ -87,8 +87,8 @@ impl StatefulSetController {
         set: &StatefulSet,
         spec: &StatefulSetSpec,
     ) -> Result<RevisionHistory> {
-        let candidates = self.revisions.list(set.namespace());
         let selector = selector_of(&spec.selector);
+        let candidates = self.revisions.claimable(set.namespace(), set.uid(), &selector);
         let mut all = claim_objects(pass, set, &selector, candidates, None).await?;
         all.sort_by_key(|revision| revision.revision);
         let data = revisions::data(&spec.template);
@@ -129,7 +129,7 @@ impl StatefulSetController {
     }
 
     /// Creates a pod's missing PVCs from the StatefulSet's `volumeClaimTemplates`.
-    async fn create_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+    async fn create_claims(&self, pass: &Pass, set: &StatefulSet, pod: &impl Object) -> Result<()> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
         for (_, claim) in identity::volume_claims_for_ordinal(set, pod_ordinal) {
             match self.claims.get_by_key(&claim.key()) {
@@ -153,13 +153,22 @@ impl StatefulSetController {
     }
 
     /// The existing PVCs of a StatefulSet pod.
-    fn existing_pod_claims(&self, set: &StatefulSet, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
+    fn existing_pod_claims(
+        &self,
+        set: &StatefulSet,
+        pod: &impl Object,
+    ) -> Vec<Arc<PersistentVolumeClaim>> {
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
         let all = identity::volume_claims_for_ordinal(set, pod_ordinal);
         all.iter().filter_map(|(_, claim)| self.claims.get_by_key(&claim.key())).collect()
     }
 
-    async fn update_claim_owners(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+    async fn update_claim_owners(
+        &self,
+        pass: &Pass,
+        set: &StatefulSet,
+        pod: &CachedPod,
+    ) -> Result<()> {
         for claim in self.existing_pod_claims(set, pod) {
             if claims::has_other_controller(&claim, set, pod) {
                 let text = format!(
@@ -178,11 +187,13 @@ impl StatefulSetController {
         Ok(())
     }
 
-    async fn update_pod(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+    async fn update_pod(&self, pass: &Pass, set: &StatefulSet, pod: &CachedPod) -> Result<()> {
         self.create_claims(pass, set, pod).await?;
         self.update_claim_owners(pass, set, pod).await?;
-        let (pod_ordinal, mut changed) = (ordinal(set, pod).unwrap_or(0), pod.clone());
-        if !identity::has_identity(set, pod_ordinal, pod) {
+        let pod_ordinal = ordinal(set, pod).unwrap_or(0);
+        if !identity::has_identity(set, pod_ordinal, pod)
+            && let Some(mut changed) = pod.decode()
+        {
             identity::set_identity(set, pod_ordinal, &mut changed);
             pass.apply(Change::update(&changed)).await?;
         }
@@ -192,7 +203,7 @@ impl StatefulSetController {
     async fn apply_step(&self, pass: &Pass, set: &StatefulSet, step: Step) -> Result<()> {
         match step {
             Step::Create(pod) => {
-                let created = match self.create_claims(pass, set, &pod).await {
+                let created = match self.create_claims(pass, set, &*pod).await {
                     Ok(()) => pass.apply(Change::create(&*pod)).await.map(drop),
                     Err(status) => Err(status),
                 };
@@ -211,7 +222,7 @@ impl StatefulSetController {
                 deleted
             }
             Step::Claims(pod) => {
-                self.create_claims(pass, set, &pod).await?;
+                self.create_claims(pass, set, &*pod).await?;
                 self.update_claim_owners(pass, set, &pod).await
             }
             Step::Update(pod) => {
@@ -248,13 +259,13 @@ impl Controller for StatefulSetController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
-        let sets = handlers::enqueue_self(&self.sets, queue);
-        let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
+        let sets = handlers::enqueue_workload(&self.sets, queue);
+        let pods = handlers::enqueue_pod_owners(&self.pods, &self.sets, selector, queue);
         // A pod may be waiting for the PVCs of the previous pod with its name to be deleted.
         let (all, queue) = (self.sets.clone(), queue.clone());
         let claims = self.claims.subscribe(move |event| {
             if let (Some(deleted), None) = (event.old, event.new) {
-                all.list(deleted.namespace()).iter().for_each(|set| queue.add(set.key()));
+                all.list(deleted.namespace()).iter().for_each(|set| queue.add_batched(set.key()));
             }
         });
         vec![failures, sets, pods, claims]
@@ -263,12 +274,13 @@ impl Controller for StatefulSetController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
-        let mut candidates = self.pods.list(&key.namespace);
-        candidates.retain(|pod| ordinal(&set, pod).is_some());
-        let own =
-            claim_objects(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
+        let selector = selector_of(&spec.selector);
+        let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
+        pass.record_objects(candidates.len());
+        candidates.retain(|pod| ordinal(&set, &**pod).is_some());
+        let own = claim_objects(pass, &*set, &selector, candidates, None).await?;
         let history = self.sync_revision_history(pass, &set, spec).await?;
-        let owned = |pod: &Pod| {
+        let owned = |pod: &CachedPod| {
             let claims = self.existing_pod_claims(&set, pod);
             claims.iter().all(|claim| claims::owners(claim, &set, pod).is_none())
         };

@@ -14,14 +14,14 @@ use k8s_openapi::api::core::v1::Pod;
 use super::identity::{self, has_identity, is_in_range, ordinal, replicas, start};
 use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_available};
 use crate::controllers::common::revisions::HASH;
-use crate::reconcile::Object;
+use crate::reconcile::{CachedPod, Object};
 
 /// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
 
 /// The existing pods that the StatefulSet should keep, by ordinal. A map, because `spec.replicas` can be
 /// too large to allocate a vector for.
-type Replicas<'a> = BTreeMap<i32, &'a Arc<Pod>>;
+type Replicas<'a> = BTreeMap<i32, &'a Arc<CachedPod>>;
 
 /// An operation on one pod.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,12 +29,12 @@ pub enum Step {
     /// Creates the pod's PVCs, then the pod.
     Create(Box<Pod>),
     /// Deletes the pod.
-    Delete(Arc<Pod>),
+    Delete(Arc<CachedPod>),
     /// Creates the missing PVCs of a pod that is pending or being scaled down, and updates their owner
     /// references.
-    Claims(Arc<Pod>),
+    Claims(Arc<CachedPod>),
     /// Repairs the pod's identity labels and volumes, and the owner references of its PVCs.
-    Update(Arc<Pod>),
+    Update(Arc<CachedPod>),
 }
 
 impl Step {
@@ -53,7 +53,7 @@ pub struct Planner<'a> {
     /// The update revision: the ControllerRevision that matches `spec.template`.
     pub update: &'a ControllerRevision,
     /// Whether the owner references of a pod's PVCs match the retention policy.
-    pub owned: &'a dyn Fn(&Pod) -> bool,
+    pub owned: &'a dyn Fn(&CachedPod) -> bool,
     /// Whether a pod must wait for the PVCs of the previous pod with its name to be deleted.
     pub stale: &'a dyn Fn(&Pod) -> bool,
     /// Wall-clock time.
@@ -75,16 +75,16 @@ fn min_ready_seconds(set: &StatefulSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
 }
 
-fn is_running_and_ready(pod: &Pod) -> bool {
+fn is_running_and_ready(pod: &CachedPod) -> bool {
     phase(pod) == "Running" && is_ready(pod)
 }
 
 impl Planner<'_> {
-    fn is_available(&self, pod: &Pod) -> bool {
+    fn is_available(&self, pod: &CachedPod) -> bool {
         time_until_available(pod, min_ready_seconds(self.set), self.now) == Some(Duration::ZERO)
     }
 
-    fn is_healthy(&self, pod: &Pod) -> bool {
+    fn is_healthy(&self, pod: &CachedPod) -> bool {
         self.is_available(pod) && !pod.is_deleting()
     }
 
@@ -108,14 +108,14 @@ impl Planner<'_> {
     }
 
     /// Plans the pod creations, updates and deletions for a StatefulSet. `pods` need not be sorted.
-    pub fn plan(&self, pods: &[Arc<Pod>]) -> Vec<Step> {
+    pub fn plan(&self, pods: &[Arc<CachedPod>]) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.set.is_deleting() {
             return steps;
         }
-        let number = |pod: &Arc<Pod>| ordinal(self.set, pod);
+        let number = |pod: &Arc<CachedPod>| ordinal(self.set, &**pod);
         let mut wanted = Replicas::new();
-        let mut condemned: Vec<&Arc<Pod>> = Vec::new();
+        let mut condemned: Vec<&Arc<CachedPod>> = Vec::new();
         for pod in pods {
             match number(pod) {
                 Some(ordinal) if is_in_range(self.set, ordinal) => {
@@ -159,7 +159,7 @@ impl Planner<'_> {
     }
 
     /// Plans the steps for one existing replica. Returns whether higher ordinals must wait.
-    fn process_replica(&self, pod: &Arc<Pod>, ordinal: i32, steps: &mut Vec<Step>) -> bool {
+    fn process_replica(&self, pod: &Arc<CachedPod>, ordinal: i32, steps: &mut Vec<Step>) -> bool {
         if is_terminal(pod) {
             if !pod.is_deleting() {
                 steps.push(Step::Delete(pod.clone()));
@@ -184,7 +184,7 @@ impl Planner<'_> {
     fn scale_down(
         &self,
         wanted: &Replicas<'_>,
-        condemned: &[&Arc<Pod>],
+        condemned: &[&Arc<CachedPod>],
         steps: &mut Vec<Step>,
     ) -> bool {
         for pod in condemned.iter().filter(|pod| !(self.owned)(pod)) {
@@ -237,8 +237,8 @@ impl Planner<'_> {
     }
 
     /// Computes the StatefulSet's status from its pods.
-    pub fn status(&self, pods: &[Arc<Pod>]) -> StatefulSetStatus {
-        let count = |predicate: &dyn Fn(&Pod) -> bool| {
+    pub fn status(&self, pods: &[Arc<CachedPod>]) -> StatefulSetStatus {
+        let count = |predicate: &dyn Fn(&CachedPod) -> bool| {
             i32::try_from(pods.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
         };
         let of = |revision: &ControllerRevision| {

@@ -16,7 +16,7 @@ fn test_stateful_set(spec: Value) -> StatefulSet {
 }
 
 /// Builds a test pod with ordinal `number`. `state` is a pod phase, "Ready" or "Terminating".
-fn pod(number: i32, revision: &str, state: &str) -> Arc<Pod> {
+fn pod(number: i32, revision: &str, state: &str) -> Arc<CachedPod> {
     let ready = if matches!(state, "Ready" | "Terminating") { "True" } else { "False" };
     let phase = if matches!(state, "Ready" | "Terminating") { "Running" } else { state };
     let deleted_at = (state == "Terminating").then_some("2026-01-01T00:00:00Z");
@@ -37,7 +37,7 @@ fn revision(name: &str) -> ControllerRevision {
 
 /// Formats the planned pod operations: "+0 new" creates ordinal 0 at revision "new", and "-2" deletes
 /// ordinal 2.
-fn format_planned_steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
+fn format_planned_steps(set: &StatefulSet, pods: &[Arc<CachedPod>]) -> Vec<String> {
     let planner = Planner {
         set,
         current: &revision("old"),
@@ -46,10 +46,10 @@ fn format_planned_steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
         stale: &|_| false,
         now: "2026-01-01T01:00:00Z".parse().unwrap(),
     };
-    let number = |pod: &Pod| ordinal(set, pod).unwrap();
+    let number = |pod: &CachedPod| ordinal(set, pod).unwrap();
     let describe = |step: Step| match step {
         Step::Create(pod) => {
-            format!("+{} {}", number(&pod), pod.label(revisions::HASH).unwrap())
+            format!("+{} {}", ordinal(set, &*pod).unwrap(), pod.label(revisions::HASH).unwrap())
         }
         Step::Delete(pod) => format!("-{}", number(&pod)),
         Step::Claims(pod) => format!("claims {}", number(&pod)),
@@ -136,7 +136,7 @@ fn claim_owners_follow_the_retention_policy() {
     let (_, claim) = identity::volume_claims_for_ordinal(&retaining, 0).remove(0);
     assert_eq!(claim.name(), "data-db-0");
     let (inside, outside) = (pod(0, "new", "Ready"), pod(7, "new", "Ready"));
-    let owners = |set: &StatefulSet, claim: &PersistentVolumeClaim, pod: &Pod| {
+    let owners = |set: &StatefulSet, claim: &PersistentVolumeClaim, pod: &CachedPod| {
         let owners = claims::owners(claim, set, pod)?;
         Some(owners.into_iter().map(|owner| owner.kind).collect::<Vec<_>>())
     };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -19,10 +19,8 @@ use super::{
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::storage::{
-    ClaimOrVolume, claim_key, claim_uid, csi_source, pod_claim_keys, pod_uses_claim,
-};
-use crate::reconcile::{Change, InformerEvent, Object, ObjectKey, local_path};
+use crate::reconcile::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, pod_uses_claim};
+use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey, local_path};
 use crate::stdx::ids;
 
 /// How long to wait for a node that is not ready to unmount an unneeded volume before it is
@@ -132,9 +130,7 @@ fn register_event_handlers(on: &mut EventHandlers) {
     on.enqueue_on_object_change(
         |state| &state.pods,
         |state, pod| {
-            let claims = pod_claim_keys(pod)
-                .into_iter()
-                .filter_map(|(key, _)| state.claims.get_by_key(&key));
+            let claims = pod.claim_keys().filter_map(|key| state.claims.get_by_key(&key));
             claims.flat_map(|claim| keys_for_claim(state, &claim)).collect()
         },
     );
@@ -157,7 +153,10 @@ fn is_managed(attachment: &VolumeAttachment) -> bool {
 }
 
 /// The pods that need the PersistentVolume attached to their node.
-fn pods_using_volume(state: &VolumeControllerState, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
+fn pods_using_volume(
+    state: &VolumeControllerState,
+    volume: &PersistentVolume,
+) -> Vec<Arc<CachedPod>> {
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
     let Some(claim) = claim else { return Vec::new() };

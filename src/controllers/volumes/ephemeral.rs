@@ -1,13 +1,13 @@
 //! Creates the PVCs of generic ephemeral volumes. The pod owns its PVCs, so they are deleted with it.
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, object_keys, warning_event,
 };
-use crate::reconcile::storage::{check_ephemeral_claim_owner, pod_claim_keys};
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::storage::check_ephemeral_claim_owner;
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "ephemeral-volume-controller",
@@ -23,12 +23,20 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     plan,
 };
 
-fn key_if_ephemeral(_: &VolumeControllerState, pod: &Pod) -> Vec<ObjectKey> {
-    Vec::from_iter(pod_claim_keys(pod).iter().any(|(_, ephemeral)| *ephemeral).then(|| pod.key()))
+fn key_if_ephemeral(_: &VolumeControllerState, pod: &CachedPod) -> Vec<ObjectKey> {
+    Vec::from_iter(pod.claims.iter().any(|volume| volume.is_ephemeral).then(|| pod.key()))
 }
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
-    let pod = &*state.pods.get_by_key(key).filter(|pod| !pod.is_deleting())?;
+    let pod = state.pods.get_by_key(key).filter(|pod| !pod.is_deleting())?;
+    let has_claim = |name: &str| {
+        let claim = state.claims.get(pod.namespace(), name);
+        claim.is_some_and(|claim| check_ephemeral_claim_owner(&claim, &*pod).is_ok())
+    };
+    if pod.claims.iter().all(|volume| !volume.is_ephemeral || has_claim(&volume.claim_name)) {
+        return None;
+    }
+    let pod = &pod.decode()?;
     let changes = pod.spec.as_ref()?.volumes.iter().flatten().filter_map(|volume| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
         let name = format!("{}-{}", pod.name(), volume.name);

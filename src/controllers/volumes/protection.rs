@@ -4,15 +4,15 @@
 //! Admission adds the finalizers to new objects. These controllers add missing ones, and remove them once
 //! a deleted object is unused.
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, WritePrecondition,
     object_own_queue_key, set_finalizer,
 };
 use crate::controllers::common::pods::node_name;
-use crate::reconcile::storage::{ClaimOrVolume, pod_claim_keys, pod_uses_claim};
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::storage::{ClaimOrVolume, pod_uses_claim};
+use crate::reconcile::{CachedPod, Object, ObjectKey};
 
 pub(super) const CLAIMS: ControllerDefinition = ControllerDefinition {
     name: "pvc-protection-controller",
@@ -20,10 +20,7 @@ pub(super) const CLAIMS: ControllerDefinition = ControllerDefinition {
     keys: |state| state.claims.keys(),
     watch: |on| {
         on.enqueue_on_object_change(|state| &state.claims, object_own_queue_key);
-        on.enqueue_on_object_change(
-            |state| &state.pods,
-            |_, pod| pod_claim_keys(pod).into_iter().map(|(key, _)| key).collect(),
-        );
+        on.enqueue_on_object_change(|state| &state.pods, |_, pod| pod.claim_keys().collect());
     },
     plan: plan_claim_protection,
 };
@@ -95,7 +92,7 @@ fn plan_claim_protection(state: &VolumeControllerState, key: &ObjectKey) -> Opti
 }
 
 /// Whether a pod keeps a claim from being deleted.
-fn blocks_deletion(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+fn blocks_deletion(pod: &CachedPod, claim: &PersistentVolumeClaim) -> bool {
     // In a foreground deletion, a stopped pod waits for the PVCs that it owns to be deleted, so it must
     // not block them in turn.
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
@@ -109,7 +106,7 @@ fn blocks_deletion(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
 pub(super) fn json_blocks_deletion(pod: &[u8], claim: &PersistentVolumeClaim) -> bool {
     let text = std::str::from_utf8(pod).unwrap_or("");
     (text.contains(claim.name()) || claim.controller().is_some_and(|it| text.contains(&it.uid)))
-        && serde_json::from_slice::<Pod>(pod).is_ok_and(|pod| blocks_deletion(&pod, claim))
+        && CachedPod::from_stored(pod.to_vec().into()).is_ok_and(|pod| blocks_deletion(&pod, claim))
 }
 
 /// The names of a PVC's requested, current and target VolumeAttributesClass.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::nodes::ServingNode;
@@ -13,7 +13,7 @@ use crate::ingress::filters;
 use crate::ingress::node::Classes;
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::{Informer, Informers, Object};
+use crate::reconcile::{CachedPod, Informer, Informers, Object};
 use crate::stdx::tasks::Tasks;
 
 #[derive(Clone)]
@@ -22,13 +22,13 @@ pub(crate) struct Caches {
     pub(crate) classes: Informer<IngressClass>,
     pub(crate) nodes: Informer<Node>,
     pub(crate) services: Informer<Service>,
-    pub(crate) pods: Informer<Pod>,
+    pub(crate) pods: Informer<CachedPod>,
     pub(crate) secrets: Arc<SecretWatch>,
 }
 
 impl Caches {
     pub(super) fn new(informers: &Informers, tasks: &Tasks) -> Self {
-        let (services, pods) = (informers.of::<Service>(), informers.of::<Pod>());
+        let (services, pods) = (informers.of::<Service>(), informers.of::<CachedPod>());
         services.add_index(&SERVICES_BY_EXTERNAL_PORT);
         pods.add_index(&PODS_BY_HOST_PORT);
         Self {

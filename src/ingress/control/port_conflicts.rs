@@ -4,17 +4,17 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 
 use super::Caches;
 use super::nodes::ServingNode;
-use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::predicates::{self, HostPort};
+use crate::reconcile::{CachedPod, Object};
 
 pub(super) static SERVICES_BY_EXTERNAL_PORT: IndexBy<Service> =
     IndexBy(|service| external_ports(service).iter().map(i32::to_string).collect());
-pub(super) static PODS_BY_HOST_PORT: IndexBy<Pod> =
+pub(super) static PODS_BY_HOST_PORT: IndexBy<CachedPod> =
     IndexBy(|pod| host_ports(pod).iter().map(|host| host.port.to_string()).collect());
 
 /// Returns the TCP ports of a Service that has, or may get, an address outside the cluster.
@@ -30,15 +30,15 @@ pub(super) fn external_ports(service: &Service) -> BTreeSet<i32> {
 
 /// Returns the TCP host ports that are forwarded to a pod. A pod on the host's network binds its ports
 /// instead, and the node reports that conflict.
-pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let is_on_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-    let mut ports = predicates::host_ports(pod);
-    ports.retain(|port| port.protocol == "TCP" && !is_on_host && !predicates::is_terminal(pod));
+pub(super) fn host_ports(pod: &CachedPod) -> Vec<HostPort> {
+    let is_on_host = pod.shared().spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+    let mut ports = predicates::host_ports(pod.shared());
+    ports.retain(|port| port.protocol == "TCP" && !is_on_host && !pod.is_terminal());
     ports
 }
 
-pub(super) fn node_name(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.node_name.as_deref()
+pub(super) fn node_name(pod: &CachedPod) -> Option<&str> {
+    Some(pod.node_name.as_str()).filter(|name| !name.is_empty())
 }
 
 fn has_external_address(service: &Service, address: &str) -> bool {

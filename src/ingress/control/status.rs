@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::Ingress;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -24,7 +23,9 @@ use crate::ingress::table::References;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{Action, Change, Controller, EventType, Object, ObjectKey, Queue};
+use crate::reconcile::{
+    Action, CachedPod, Change, Controller, EventType, Object, ObjectKey, Queue,
+};
 use crate::stdx::clock::SharedClock;
 
 /// How long the Services and Secrets of a new Ingress may be missing: a manifest can list them later.
@@ -163,8 +164,8 @@ impl Controller for StatusController {
                     for_port();
                 }
             }),
-            self.caches.pods.subscribe(move |event| {
-                let taken = |pod: &Arc<Pod>| {
+            self.caches.pods.subscribe_to_changes(move |event| {
+                let taken = |pod: &Arc<CachedPod>| {
                     let ports = Some(host_ports(pod)).filter(|ports| !ports.is_empty())?;
                     Some((ports, node_name(pod)?.to_owned()))
                 };

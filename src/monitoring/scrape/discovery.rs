@@ -58,7 +58,7 @@ pub(super) fn scrape_ip(pod: &Pod) -> Option<IpAddr> {
     status.pod_ip.as_ref().filter(|_| !has_ended)?.parse().ok()
 }
 
-pub(super) fn service_selects(service: &Service, pod: &Pod) -> bool {
+pub(super) fn service_selects(service: &Service, pod: &impl Object) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector.is_some_and(|selector| {
         !selector.is_empty()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use parking_lot::Mutex;
 
@@ -20,8 +20,8 @@ use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::grants::{node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{
-    Action, Change, Controller, EventType, Executor, Informer, Informers, Object, ObjectKey, Queue,
-    Recorder, driver,
+    Action, CachedPod, Change, Controller, EventType, Executor, Informer, Informers, Object,
+    ObjectKey, Queue, Recorder, driver,
 };
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -60,7 +60,7 @@ pub(crate) fn start_leader(context: LeaderContext, tasks: &Tasks) {
 #[derive(Clone)]
 struct MonitorController {
     monitors: Monitors,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     services: Informer<Service>,
     roles: Informer<Role>,
     bindings: Informer<RoleBinding>,
@@ -84,9 +84,9 @@ impl MonitorController {
         let mut pods = self.pods.list(monitor.only_namespace());
         pods.retain(|pod| match monitor.kind {
             MonitorKind::Pod => monitor.selects(&pod.metadata),
-            MonitorKind::Service => services.iter().any(|service| service_selects(service, pod)),
+            MonitorKind::Service => services.iter().any(|service| service_selects(service, &**pod)),
         });
-        pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.clone()).collect()
+        pods.iter().map(|pod| pod.node_name.clone()).filter(|node| !node.is_empty()).collect()
     }
 
     fn problems(&self, parsed: &ParsedMonitor) -> Vec<(&'static str, String)> {
@@ -198,7 +198,7 @@ impl Controller for MonitorController {
         all.push(self.bindings.subscribe(move |event| {
             event.newest().into_iter().for_each(|binding| for_binding.add(binding.key()));
         }));
-        all.push(self.pods.subscribe(move |event| {
+        all.push(self.pods.subscribe_to_changes(move |event| {
             if !roles.is_empty()
                 && event.old.map(|it| placement(it)) != event.new.map(|it| placement(it))
             {
@@ -227,6 +227,6 @@ impl Controller for MonitorController {
 }
 
 /// What decides whether a pod's node needs credentials.
-fn placement(pod: &Pod) -> (Option<&String>, Option<&BTreeMap<String, String>>) {
-    (pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()), pod.metadata.labels.as_ref())
+fn placement(pod: &CachedPod) -> (&str, Option<&BTreeMap<String, String>>) {
+    (&pod.node_name, pod.metadata.labels.as_ref())
 }

@@ -30,7 +30,7 @@ pub(super) struct Kind<T: 'static> {
 }
 
 /// Is called with the name and help of a family, and a function that adds the samples of the object at
-/// a position.
+/// an index among the visited ones.
 pub(super) type FamilyVisitor<'a> = &'a mut dyn FnMut(&str, &str, &dyn Fn(usize, &mut Samples<'_>));
 
 /// The objects of one kind at one time. Only its implementation is compiled for each kind.
@@ -40,7 +40,7 @@ pub(super) trait Objects: Send + Sync {
     fn metadata(&self, position: usize) -> &ObjectMeta;
     fn priority(&self, position: usize) -> Priority;
     fn labels(&self, position: usize) -> Vec<Label<'_>>;
-    fn visit_families(&self, visit: FamilyVisitor<'_>);
+    fn visit_families(&self, positions: &[usize], visit: FamilyVisitor<'_>);
 }
 
 /// The order in which objects are reported when not all of them can be.
@@ -81,21 +81,27 @@ impl<T: Object> Objects for Snapshot<T> {
         identifying_labels(metadata, self.kind.name_label, self.kind.has_uid_label)
     }
 
-    fn visit_families(&self, visit: FamilyVisitor<'_>) {
-        let Self { kind, objects, .. } = self;
+    fn visit_families(&self, positions: &[usize], visit: FamilyVisitor<'_>) {
+        let objects: Vec<&T> = positions.iter().map(|position| &*self.objects[*position]).collect();
+        self.kind.visit_families(&objects, visit);
+    }
+}
+
+impl<T: Object> Kind<T> {
+    pub(super) fn visit_families(&self, objects: &[&T], visit: FamilyVisitor<'_>) {
         visit("created", "Unix time of the creation.", &|index, samples| {
             samples.add_if_set(&[], unix_seconds(&objects[index].metadata().creation_timestamp));
         });
-        for (name, help, count) in kind.counts {
+        for (name, help, count) in self.counts {
             visit(name, help, &|index, samples| {
-                samples.add(&[], count(&objects[index]).unwrap_or(0));
+                samples.add(&[], count(objects[index]).unwrap_or(0));
             });
         }
-        for (name, help, value) in kind.values {
-            visit(name, help, &|index, samples| samples.add_if_set(&[], value(&objects[index])));
+        for (name, help, value) in self.values {
+            visit(name, help, &|index, samples| samples.add_if_set(&[], value(objects[index])));
         }
-        for (name, help, add) in kind.labelled {
-            visit(name, help, &|index, samples| add(&objects[index], samples));
+        for (name, help, add) in self.labelled {
+            visit(name, help, &|index, samples| add(objects[index], samples));
         }
     }
 }
@@ -103,12 +109,12 @@ impl<T: Object> Objects for Snapshot<T> {
 /// Appends every family of a kind, with the samples of the objects at `positions`.
 pub(super) fn write_families(objects: &dyn Objects, positions: &[usize], out: &mut String) {
     let labels: Vec<_> = positions.iter().map(|position| objects.labels(*position)).collect();
-    objects.visit_families(&mut |name, help, add| {
+    objects.visit_families(positions, &mut |name, help, add| {
         let separator = if name.is_empty() { "" } else { "_" };
         let mut family =
             ScrapeTimeFamily::new(format!("kube_{}{separator}{name}", objects.kind()), help);
-        for (position, object) in positions.iter().zip(&labels) {
-            add(*position, &mut Samples { family: Some(&mut family), object, count: 0 });
+        for (index, object) in labels.iter().enumerate() {
+            add(index, &mut Samples { family: Some(&mut family), object, count: 0 });
         }
         family.write(out);
     });
@@ -116,11 +122,11 @@ pub(super) fn write_families(objects: &dyn Objects, positions: &[usize], out: &m
 
 pub(super) fn count_series(objects: &dyn Objects, position: usize) -> usize {
     let mut samples = Samples { family: None, object: &[], count: 0 };
-    objects.visit_families(&mut |_, _, add| add(position, &mut samples));
+    objects.visit_families(&[position], &mut |_, _, add| add(0, &mut samples));
     samples.count
 }
 
-fn identifying_labels<'a>(
+pub(super) fn identifying_labels<'a>(
     metadata: &'a ObjectMeta,
     name_label: &'static str,
     has_uid_label: bool,

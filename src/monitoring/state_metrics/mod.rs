@@ -23,7 +23,7 @@ use self::partition::{Members, Partition};
 use super::scrape::{Exposition, LocalTarget, Part};
 use super::storage::Labels;
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::{Informers, Object};
+use crate::reconcile::{CachedPod, Informers, Object};
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 const JOB: &str = "kube-state-metrics";
@@ -41,7 +41,7 @@ struct Collector {
 /// its series continue under the next leader.
 pub(super) fn target(informers: &Informers, series_max: usize) -> LocalTarget {
     let caches = vec![
-        watch(informers, &pods::PODS, pods::priority),
+        watch_pods(informers),
         watch(informers, &workloads::DEPLOYMENTS, |_| Priority::Normal),
         watch(informers, &workloads::REPLICA_SETS, |_| Priority::Low),
         watch(informers, &workloads::STATEFUL_SETS, |_| Priority::Normal),
@@ -73,6 +73,13 @@ fn watch<T: Object>(
     let list = move || -> Box<dyn Objects> {
         Box::new(Snapshot { kind, priority, objects: informer.list("") })
     };
+    (cache, Box::new(list))
+}
+
+fn watch_pods(informers: &Informers) -> KindCache {
+    let informer = informers.of::<CachedPod>();
+    let cache = Arc::new(informer.clone());
+    let list = move || -> Box<dyn Objects> { Box::new(pods::PodSnapshot(informer.list(""))) };
     (cache, Box::new(list))
 }
 

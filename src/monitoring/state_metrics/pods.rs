@@ -1,11 +1,17 @@
 //! The series of pods and their containers.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateTerminated, ContainerStatus, Pod, PodCondition,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::kind::{Kind, Priority, Samples, bool_label, text, unix_seconds};
-use crate::reconcile::Object;
+use super::kind::{
+    FamilyVisitor, Kind, Label, Objects, Priority, Samples, bool_label, identifying_labels, text,
+    unix_seconds,
+};
+use crate::reconcile::{CachedPod, Object};
 
 const PHASES: [&str; 5] = ["Pending", "Succeeded", "Failed", "Unknown", "Running"];
 const QOS_CLASSES: [&str; 3] = ["BestEffort", "Burstable", "Guaranteed"];
@@ -146,13 +152,41 @@ pub(super) static PODS: Kind<Pod> = Kind {
     ],
 };
 
-/// Pods about which an alert may fire come first.
-pub(super) fn priority(pod: &Pod) -> Priority {
-    let is_troubled = |it: &ContainerStatus| it.restart_count > 0 || waiting_reason(it).is_some();
-    match pod.status.as_ref().map_or("", |status| text(&status.phase)) {
-        "Succeeded" | "Failed" => Priority::Low,
-        "Running" if !statuses(pod).any(is_troubled) => Priority::Low,
-        _ => Priority::PodWithProblem,
+/// All pods. Only those that are reported are decoded, one part at a time.
+pub(super) struct PodSnapshot(pub(super) Vec<Arc<CachedPod>>);
+
+impl Objects for PodSnapshot {
+    fn kind(&self) -> &'static str {
+        PODS.name
+    }
+
+    fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    fn metadata(&self, position: usize) -> &ObjectMeta {
+        &self.0[position].metadata
+    }
+
+    /// Pods about which an alert may fire come first.
+    fn priority(&self, position: usize) -> Priority {
+        let status = &self.0[position].status;
+        let is_troubled = status.highest_restarts.0 > 0 || status.has_waiting_container;
+        match status.phase.as_str() {
+            "Succeeded" | "Failed" => Priority::Low,
+            "Running" if !is_troubled => Priority::Low,
+            _ => Priority::PodWithProblem,
+        }
+    }
+
+    fn labels(&self, position: usize) -> Vec<Label<'_>> {
+        identifying_labels(self.metadata(position), PODS.name_label, PODS.has_uid_label)
+    }
+
+    fn visit_families(&self, positions: &[usize], visit: FamilyVisitor<'_>) {
+        let decode = |position: &usize| self.0[*position].decode().unwrap_or_default();
+        let pods: Vec<Pod> = positions.iter().map(decode).collect();
+        PODS.visit_families(&Vec::from_iter(&pods), visit);
     }
 }
 

@@ -28,8 +28,7 @@ fn scrape_pods(partition: &mut Partition, numbers: std::ops::Range<usize>) -> Ve
         Arc::new(Object::from_value(pod).unwrap())
     };
     let objects = numbers.map(pod).collect();
-    let snapshot: Box<dyn Objects> =
-        Box::new(Snapshot { kind: &pods::PODS, priority: pods::priority, objects });
+    let snapshot: Box<dyn Objects> = Box::new(pods::PodSnapshot(objects));
     let Exposition { bytes, further_parts, .. } = expose(vec![snapshot].into(), partition);
     let further = further_parts.into_iter().map(|render| render());
     [String::from_utf8(bytes).unwrap()].into_iter().chain(further).collect()

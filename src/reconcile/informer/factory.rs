@@ -27,7 +27,8 @@ struct InformerFactory {
 #[derive(Default)]
 struct StartedInformers {
     by_type: HashMap<TypeId, Box<dyn Any + Send + Sync>>,
-    by_resource: HashMap<Gvr, Arc<dyn CacheSync>>,
+    /// Pods may be cached as more than one type.
+    by_resource: HashMap<Gvr, Vec<Arc<dyn CacheSync>>>,
     selected: HashMap<(TypeId, String, String), Box<dyn Any + Send + Sync>>,
 }
 
@@ -61,7 +62,7 @@ impl Informers {
         }
         let informer = start(&self.inner.tasks, self.inner.client.clone(), "", "", "");
         started.by_type.insert(TypeId::of::<T>(), Box::new(informer.clone()));
-        started.by_resource.insert(T::gvr(), Arc::new(informer.clone()));
+        started.by_resource.entry(T::gvr()).or_default().push(Arc::new(informer.clone()));
         informer
     }
 
@@ -83,7 +84,12 @@ impl Informers {
 
     /// Returns the shared informer of a resource, if one was started.
     pub fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
-        self.inner.started.lock().by_resource.get(gvr).cloned()
+        self.all_for_resource(gvr).pop()
+    }
+
+    /// Returns the shared informers of a resource: one for each type as which it is cached.
+    pub(crate) fn all_for_resource(&self, gvr: &Gvr) -> Vec<Arc<dyn CacheSync>> {
+        self.inner.started.lock().by_resource.get(gvr).cloned().unwrap_or_default()
     }
 
     /// The client that the informers list and watch with.

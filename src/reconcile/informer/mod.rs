@@ -1,11 +1,15 @@
 //! Informers: indexed caches of decoded objects that notify event handlers of changes.
 //!
 //! One cache per type is shared by all components of the process. Objects are decoded once and shared as
-//! `Arc<T>`. `managedFields` is dropped because no component reads it.
+//! `Arc<T>`. `managedFields` is dropped because no component reads it. A master caches all pods as
+//! [`CachedPod`], not as `Pod`.
 
+mod cache;
 mod factory;
+mod queries;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,9 +18,11 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+use self::cache::{Cache, Erased, IndexId};
 pub use self::factory::Informers;
-use super::reflector::{self, Scope, Sink};
-use super::{Object, ObjectKey};
+use super::counters::{Counter, count};
+use super::reflector::{self, Scope, Sink, work_on_objects};
+use super::{CachedPod, Object, ObjectKey};
 use crate::client::{SharedClient, Target};
 use crate::stdx::tasks::Tasks;
 
@@ -85,8 +91,8 @@ type Callback<T> = Box<dyn Fn(InformerEvent<'_, T>) + Send + Sync>;
 pub struct IndexBy<T>(pub fn(&T) -> Vec<String>);
 
 impl<T> IndexBy<T> {
-    fn id(&'static self) -> usize {
-        std::ptr::from_ref(self).addr()
+    fn id(&'static self) -> IndexId {
+        IndexId::Custom(std::ptr::from_ref(self).addr())
     }
 }
 
@@ -112,20 +118,8 @@ pub trait CacheSync: Send + Sync + 'static {
     async fn gone(&self, key: &ObjectKey, uid: &str);
 }
 
-struct Index<T> {
-    of: fn(&T) -> Vec<String>,
-    keys: HashMap<String, BTreeSet<ObjectKey>>,
-}
-
-struct IndexedCache<T> {
-    objects: BTreeMap<ObjectKey, CacheEntry<T>>,
-    /// The index of cached objects by the uids in their owner references.
-    owned: Index<T>,
-    indexes: HashMap<usize, Index<T>>,
-}
-
 struct SharedInformerState<T> {
-    contents: RwLock<IndexedCache<T>>,
+    contents: RwLock<Cache>,
     subscribers: RwLock<BTreeMap<u64, Callback<T>>>,
     next_subscriber: AtomicU64,
     progress: watch::Sender<Progress>,
@@ -143,9 +137,31 @@ impl<T> Clone for Informer<T> {
     }
 }
 
-fn owner_uids<T: Object>(object: &T) -> Vec<String> {
-    let owners = object.metadata().owner_references.iter().flatten();
-    owners.map(|owner| owner.uid.clone()).collect()
+fn typed<T: Object>(object: Erased) -> Option<Arc<T>> {
+    (object as Arc<dyn Any + Send + Sync>).downcast().ok()
+}
+
+fn typed_list<T: Object>(objects: Vec<Erased>) -> Vec<Arc<T>> {
+    objects.into_iter().filter_map(typed).collect()
+}
+
+fn typed_entry<T: Object>((object, at): &(Erased, u64)) -> Option<CacheEntry<T>> {
+    Some(CacheEntry { object: typed(object.clone())?, at: *at })
+}
+
+type Decoder<T> = fn(Bytes) -> serde_json::Result<T>;
+
+/// Returns the function that reads an object as the API serves it.
+fn decoder<T: Object>() -> Decoder<T> {
+    let for_pods: Decoder<CachedPod> = CachedPod::from_stored;
+    let whole: Decoder<T> = |bytes| {
+        let mut object = T::from_json(&bytes)?;
+        object.metadata_mut().managed_fields = None;
+        // A decoded list has room for at least four items. A clone has no spare capacity, which makes
+        // a typical Ingress a third smaller.
+        Ok(T::clone(&object))
+    };
+    (&for_pods as &dyn Any).downcast_ref().copied().unwrap_or(whole)
 }
 
 /// Removes an event handler when dropped. Dropping it inside a handler of the same informer deadlocks.
@@ -175,13 +191,8 @@ impl<T: Object> Informer<T> {
     }
 
     fn new(is_optional: bool) -> Self {
-        let contents = IndexedCache {
-            objects: BTreeMap::new(),
-            owned: Index { of: owner_uids::<T>, keys: HashMap::new() },
-            indexes: HashMap::new(),
-        };
         let inner = SharedInformerState {
-            contents: RwLock::new(contents),
+            contents: RwLock::new(Cache::new()),
             subscribers: RwLock::default(),
             next_subscriber: AtomicU64::new(0),
             progress: watch::channel(Progress::default()).0,
@@ -241,31 +252,22 @@ impl<T: Object> Informer<T> {
 
     /// Looks up an object by key, with the revision at which it was current.
     pub fn entry(&self, key: &ObjectKey) -> Option<CacheEntry<T>> {
-        self.inner.contents.read().objects.get(key).cloned()
+        self.inner.contents.read().objects.get(key).and_then(typed_entry)
     }
 
     /// Returns all objects, each with the revision at which it was current.
     pub fn entries(&self) -> Vec<CacheEntry<T>> {
-        self.inner.contents.read().objects.values().cloned().collect()
+        self.inner.contents.read().objects.values().filter_map(typed_entry).collect()
     }
 
     /// Lists the objects of a namespace, or of all for "", sorted by namespace and name.
     pub fn list(&self, namespace: &str) -> Vec<Arc<T>> {
-        let contents = self.inner.contents.read();
-        if namespace.is_empty() {
-            return contents.objects.values().map(|entry| entry.object.clone()).collect();
-        }
-        let start = ObjectKey::new(namespace, "");
-        let range = contents.objects.range(start..);
-        range
-            .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, entry)| entry.object.clone())
-            .collect()
+        typed_list(self.inner.contents.read().list(namespace))
     }
 
     /// The keys of all objects.
     pub fn keys(&self) -> Vec<ObjectKey> {
-        self.inner.contents.read().objects.keys().cloned().collect()
+        self.inner.contents.read().keys()
     }
 
     /// The number of cached objects.
@@ -278,46 +280,36 @@ impl<T: Object> Informer<T> {
         self.len() == 0
     }
 
-    /// Adds an index, unless it already exists.
-    pub fn add_index(&self, by: &'static IndexBy<T>) {
-        let mut contents = self.inner.contents.write();
-        if contents.indexes.contains_key(&by.id()) {
-            return;
-        }
-        let mut index = Index { of: by.0, keys: HashMap::new() };
-        for (key, entry) in &contents.objects {
-            index.insert(key, &entry.object);
-        }
-        contents.indexes.insert(by.id(), index);
-    }
-
-    /// Returns the objects indexed under `value`, or nothing if the index was never added.
-    pub fn by_index(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
-        let contents = self.inner.contents.read();
-        contents
-            .indexes
-            .get(&index.id())
-            .map_or_else(Vec::new, |index| contents.lookup(index, value))
-    }
-
-    /// Returns the objects with an owner reference to `uid`.
-    pub fn owned_by(&self, uid: &str) -> Vec<Arc<T>> {
-        let contents = self.inner.contents.read();
-        contents.lookup(&contents.owned, uid)
-    }
-
     /// Registers an event handler. It receives an add for each cached object, then every change in order.
     /// It runs on the informer's task and must not block.
     pub fn subscribe(
         &self,
         callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
     ) -> Subscription {
-        let mut subscribers = self.inner.subscribers.write();
-        for object in self.list("") {
-            callback(InformerEvent { old: None, new: Some(&object) });
-        }
+        self.add_subscriber(Box::new(callback), true)
+    }
+
+    /// Like [`Self::subscribe`], without the adds for cached objects. It suits a controller whose first
+    /// resync enqueues all keys anyway.
+    pub(crate) fn subscribe_to_changes(
+        &self,
+        callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
+    ) -> Subscription {
+        self.add_subscriber(Box::new(callback), false)
+    }
+
+    fn add_subscriber(&self, callback: Callback<T>, replays: bool) -> Subscription {
         let id = self.inner.next_subscriber.fetch_add(1, Ordering::Relaxed);
-        subscribers.insert(id, Box::new(callback));
+        let mut callback = Some(callback);
+        // Even without a replay, the lock may be held for another subscriber's.
+        work_on_objects(self.len(), &mut || {
+            let Some(callback) = callback.take() else { return };
+            let mut subscribers = self.inner.subscribers.write();
+            for object in if replays { self.list("") } else { Vec::new() } {
+                callback(InformerEvent { old: None, new: Some(&object) });
+            }
+            subscribers.insert(id, callback);
+        });
         let inner = self.inner.clone();
         let end = Box::new(move || {
             inner.subscribers.write().remove(&id);
@@ -338,15 +330,14 @@ impl<T: Object> Informer<T> {
         let mut changes = Vec::new();
         {
             let mut contents = self.inner.contents.write();
-            let missing = contents.objects.keys().filter(|key| !entries.contains_key(*key));
-            for key in missing.cloned().collect::<Vec<_>>() {
-                changes.push((contents.set_or_remove_entry(key, None), None));
+            for key in contents.keys().into_iter().filter(|key| !entries.contains_key(key)) {
+                changes.push((contents.set(key, None).and_then(typed), None));
             }
-            for (key, entry) in entries {
-                let known = contents.objects.get(&key);
-                if known.is_none_or(|known| !Arc::ptr_eq(&known.object, &entry.object)) {
-                    let new = Some(entry.object.clone());
-                    changes.push((contents.set_or_remove_entry(key, Some(entry)), new));
+            for (key, CacheEntry { object, at }) in entries {
+                let known = contents.objects.get(&key).and_then(typed_entry::<T>);
+                if known.is_none_or(|known| !Arc::ptr_eq(&known.object, &object)) {
+                    let old = contents.set(key, Some((object.clone() as Erased, at)));
+                    changes.push((old.and_then(typed), Some(object)));
                 }
             }
         }
@@ -356,27 +347,31 @@ impl<T: Object> Informer<T> {
         self.inner.progress.send_replace(progress);
     }
 
-    fn decode(bytes: &[u8]) -> Option<(ObjectKey, Arc<T>)> {
-        let mut object = match T::from_json(bytes) {
-            Ok(object) => object,
-            Err(error) => {
-                reflector::Error::Decode(error).log(&T::gvr(), 1);
-                return None;
-            }
-        };
-        object.metadata_mut().managed_fields = None;
-        // A decoded list has room for at least four items. A clone has no spare capacity, which makes
-        // a typical Ingress a third smaller.
-        Some((object.key(), Arc::new(T::clone(&object))))
+    fn decode(bytes: Bytes) -> Option<(ObjectKey, Arc<T>)> {
+        count(Counter::ObjectsDecoded, 1);
+        let log = |error| reflector::Error::Decode(error).log(&T::gvr(), 1);
+        let object = decoder::<T>()(bytes).map_err(log).ok()?;
+        Some((object.key(), Arc::new(object)))
+    }
+
+    /// Caches an object that is current at the revision `at`. Returns the previous one.
+    fn store(&self, key: ObjectKey, object: &Arc<T>, at: u64) -> Option<Arc<T>> {
+        let old = self.inner.contents.write().set(key, Some((object.clone() as Erased, at)));
+        old.and_then(typed)
     }
 
     fn notify(&self, old: Option<&Arc<T>>, new: Option<&Arc<T>>) {
         if old.is_none() && new.is_none() {
             return;
         }
-        for callback in self.inner.subscribers.read().values() {
-            callback(InformerEvent { old, new });
-        }
+        let subscribers = &self.inner.subscribers;
+        // A new subscriber holds the lock while it receives the whole cache.
+        let objects = if subscribers.is_locked_exclusive() { self.len() } else { 1 };
+        work_on_objects(objects, &mut || {
+            for callback in subscribers.read().values() {
+                callback(InformerEvent { old, new });
+            }
+        });
     }
 
     fn advance_revision(&self, revision: u64) {
@@ -388,62 +383,13 @@ impl<T: Object> Informer<T> {
     }
 }
 
-impl<T> Index<T> {
-    fn insert(&mut self, key: &ObjectKey, object: &T) {
-        for value in (self.of)(object) {
-            self.keys.entry(value).or_default().insert(key.clone());
-        }
-    }
-
-    fn remove(&mut self, key: &ObjectKey, object: &T) {
-        for value in (self.of)(object) {
-            if let Some(keys) = self.keys.get_mut(&value) {
-                keys.remove(key);
-                if keys.is_empty() {
-                    self.keys.remove(&value);
-                }
-            }
-        }
-    }
-}
-
-impl<T> IndexedCache<T> {
-    fn lookup(&self, index: &Index<T>, value: &str) -> Vec<Arc<T>> {
-        let keys = index.keys.get(value).into_iter().flatten();
-        keys.filter_map(|key| Some(self.objects.get(key)?.object.clone())).collect()
-    }
-
-    fn set_or_remove_entry(
-        &mut self,
-        key: ObjectKey,
-        entry: Option<CacheEntry<T>>,
-    ) -> Option<Arc<T>> {
-        let object = entry.as_ref().map(|entry| entry.object.clone());
-        let old = match entry {
-            Some(entry) => self.objects.insert(key.clone(), entry),
-            None => self.objects.remove(&key),
-        };
-        let old = old.map(|entry| entry.object);
-        for index in self.indexes.values_mut().chain([&mut self.owned]) {
-            if let Some(old) = &old {
-                index.remove(&key, old);
-            }
-            if let Some(object) = &object {
-                index.insert(&key, object);
-            }
-        }
-        old
-    }
-}
-
 impl<T: Object> Sink for Informer<T> {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
         let mut missing: BTreeSet<ObjectKey> = self.keys().into_iter().collect();
         for bytes in items {
-            let Some((key, object)) = Self::decode(&bytes) else { continue };
+            let Some((key, object)) = Self::decode(bytes) else { continue };
             missing.remove(&key);
-            let entry = CacheEntry { object: object.clone(), at: revision };
-            let old = self.inner.contents.write().set_or_remove_entry(key, Some(entry));
+            let old = self.store(key, &object, revision);
             let unchanged = old.as_ref().is_some_and(|old| {
                 let (old, new) = (old.metadata(), object.metadata());
                 old.uid == new.uid && old.resource_version == new.resource_version
@@ -453,23 +399,22 @@ impl<T: Object> Sink for Informer<T> {
             }
         }
         for key in missing {
-            let old = self.inner.contents.write().set_or_remove_entry(key, None);
-            self.notify(old.as_ref(), None);
+            let old = self.inner.contents.write().set(key, None);
+            self.notify(old.and_then(typed).as_ref(), None);
         }
         self.inner.progress.send_replace(Progress { synced: true, revision });
     }
 
     fn upsert(&self, object: Bytes) {
-        let Some((key, object)) = Self::decode(&object) else { return };
-        let entry = CacheEntry::changed(object.clone());
-        let old = self.inner.contents.write().set_or_remove_entry(key, Some(entry));
+        let Some((key, object)) = Self::decode(object) else { return };
+        let old = self.store(key, &object, object.revision());
         self.notify(old.as_ref(), Some(&object));
         self.advance_revision(object.revision());
     }
 
     fn remove(&self, object: Bytes) {
-        let Some((key, object)) = Self::decode(&object) else { return };
-        self.inner.contents.write().set_or_remove_entry(key, None);
+        let Some((key, object)) = Self::decode(object) else { return };
+        self.inner.contents.write().set(key, None);
         // Deliver the final state, which may contain new fields such as the deletion timestamp.
         self.notify(Some(&object), None);
         self.advance_revision(object.revision());

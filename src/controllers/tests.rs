@@ -1,0 +1,166 @@
+//! Tests that count the work of all controllers together, so that it cannot grow with the cluster.
+
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::*;
+use crate::client::fake::FakeServer;
+use crate::object::meta;
+use crate::reconcile::Object;
+use crate::reconcile::counters::{Counter, take};
+use crate::stdx::clock::SystemClock;
+
+struct Cluster {
+    server: FakeServer,
+    tasks: Tasks,
+}
+
+impl Cluster {
+    /// Starts the controllers, with the node "n".
+    fn start() -> Self {
+        let (clock, tasks) = (SystemClock::shared(), Tasks::new());
+        let server = FakeServer::new(clock.clone());
+        let users = server.clone();
+        let context = ControllerContext {
+            informers: Informers::new(server.client(), &tasks),
+            client_for: Arc::new(move |user| users.client_as(user)),
+            clock,
+            kinds: Arc::new(Vec::new),
+            root_ca: String::new(),
+            servers: ApiServers {
+                service_ip: "10.43.0.1".parse().unwrap(),
+                addresses: tokio::sync::watch::channel(Vec::new()).1,
+                port: 6443,
+            },
+            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+            sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
+        };
+        run(&context, &tasks);
+        let cluster = Self { server, tasks };
+        cluster.put_node("n");
+        cluster
+    }
+
+    fn put<T: Object>(&self, name: &str, spec: Value) {
+        let metadata = json!({"namespace": "ns", "name": name, "generation": 1});
+        self.server.put(&T::gvr(), json!({"metadata": metadata, "spec": spec}));
+    }
+
+    fn put_node(&self, name: &str) {
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        self.server.put(&Node::gvr(), json!({"metadata": {"name": name}, "status": status}));
+    }
+
+    /// Adds a workload and a Service for its pods.
+    fn put_application<T: Object>(&self, name: &str, replicas: usize) {
+        let labels = json!({"all": "same", "app": name});
+        let template = json!({"metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let selector = json!({"matchLabels": labels});
+        self.put::<T>(
+            name,
+            json!({"replicas": replicas, "selector": selector, "template": template}),
+        );
+        self.put::<Service>(name, json!({"selector": labels, "clusterIP": "None"}));
+    }
+
+    fn make_ready(&self, mut pod: Value, number: usize) {
+        pod["spec"]["nodeName"] = "n".into();
+        let address = format!("10.42.{}.{}", number / 250, number % 250);
+        pod["status"] = json!({"phase": "Running", "podIP": address,
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        self.server.put(&Pod::gvr(), pod);
+    }
+
+    /// Returns how many cached objects the controllers visit in response to `change`.
+    async fn visits(&self, change: impl FnOnce()) -> usize {
+        take(Counter::ObjectsVisited);
+        change();
+        sleep(Duration::from_millis(10)).await;
+        take(Counter::ObjectsVisited)
+    }
+}
+
+/// Returns the visits that various changes cause, beside `others` applications in the same namespace.
+async fn visits_beside(others: usize) -> Vec<usize> {
+    let cluster = Cluster::start();
+    for number in 0..others {
+        cluster.put_application::<Deployment>(&format!("other{number}"), 3);
+    }
+    cluster.put_application::<Deployment>("x-deployment", 2);
+    cluster.put_application::<StatefulSet>("x-statefulset", 1);
+    cluster.put_application::<DaemonSet>("x-daemonset", 1);
+    cluster.put_application::<Job>("x-job", 1);
+    let selector = json!({"matchLabels": {"app": "x-deployment"}});
+    cluster.put::<PodDisruptionBudget>("budget", json!({"minAvailable": 1, "selector": selector}));
+    // Periodic reconciles start at multiples of five seconds.
+    sleep(Duration::from_secs(16)).await;
+    let mut pods = cluster.server.all(&Pod::gvr());
+    pods.retain(|pod| meta::name(pod).starts_with("x-"));
+    assert_eq!(pods.len(), 5);
+    let mut visits = Vec::new();
+    for (number, pod) in pods.into_iter().enumerate() {
+        visits.push(cluster.visits(|| cluster.make_ready(pod, number)).await);
+    }
+    visits.push(cluster.visits(|| cluster.put::<Pod>("orphan", json!({"containers": []}))).await);
+    visits.push(cluster.visits(|| cluster.put_node("new")).await);
+    take(Counter::ObjectsDecoded);
+    assert_eq!(cluster.visits(|| cluster.put::<Lease>("n", json!({}))).await, 0);
+    assert_eq!(take(Counter::ObjectsDecoded), 1);
+    assert_eq!(take(Counter::WholePodsDecoded), 0);
+    cluster.tasks.shutdown().await;
+    visits
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_visits_no_unrelated_objects() {
+    const OTHERS: usize = 50;
+    let (alone, crowded) = (visits_beside(0).await, visits_beside(OTHERS).await);
+    // The number of passes may vary with the order of events. One scan would add at least `OTHERS`.
+    let is_flat = alone.iter().zip(&crowded).all(|(alone, crowded)| *crowded < alone + OTHERS);
+    assert!(is_flat && alone[0] > 0, "{alone:?} {crowded:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_are_batched_under_load_and_immediate_afterwards() {
+    const PODS: usize = 600;
+    let cluster = Cluster::start();
+    for number in 0..20 {
+        cluster.put_application::<Deployment>(&format!("web{number}"), PODS / 20);
+    }
+    sleep(Duration::from_millis(1500)).await;
+    let pods = cluster.server.all(&Pod::gvr());
+    assert_eq!(pods.len(), PODS);
+    cluster.server.take_log();
+    take(Counter::ObjectsDecoded);
+    for (number, pod) in pods.iter().enumerate() {
+        cluster.make_ready(pod.clone(), number);
+        sleep(Duration::from_millis(1)).await;
+    }
+    sleep(Duration::from_secs(5)).await;
+    let log = cluster.server.take_log();
+    let writes = |gvr: Gvr| log.iter().filter(|request| request.target.gvr == gvr).count();
+    let counts = [ReplicaSet::gvr(), Deployment::gvr(), EndpointSlice::gvr(), Endpoints::gvr()];
+    let counts = counts.map(writes);
+    assert!(counts.iter().all(|count| (20..PODS / 2).contains(count)), "{counts:?}");
+    assert!(take(Counter::ObjectsDecoded) <= PODS + log.len(), "one decode per revision");
+    let ready = || {
+        let deployments = cluster.server.all(&Deployment::gvr());
+        deployments.iter().map(|it| it["status"]["readyReplicas"].as_u64().unwrap()).sum::<u64>()
+    };
+    assert_eq!(ready(), PODS as u64);
+    let mut unready = cluster.server.all(&Pod::gvr()).remove(0);
+    unready["status"]["conditions"] = json!([]);
+    cluster.server.put(&Pod::gvr(), unready);
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!((ready(), cluster.server.take_log().len()), (PODS as u64 - 1, 4));
+    cluster.tasks.shutdown().await;
+}

@@ -1,0 +1,142 @@
+//! The form in which the control plane caches pods.
+//!
+//! A decoded `Pod` takes more than 10 KB. A [`CachedPod`] has the metadata, the few fields that differ
+//! between replicas, a part that replicas share, and a reference to the JSON that the store holds anyway.
+
+mod decode;
+mod shared;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{NodeAffinity, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use self::shared::SharedPart;
+use super::counters::{Counter, count};
+use super::{Object, ObjectKey, reflector};
+use crate::object::Value;
+
+/// The fields of a pod that controllers and the scheduler read. [`Self::decode`] gives the others.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct CachedPod {
+    /// The metadata, without `managedFields`.
+    pub(crate) metadata: ObjectMeta,
+    /// `spec.nodeName`, or "".
+    pub(crate) node_name: String,
+    /// `spec.hostname`, or "".
+    pub(crate) hostname: String,
+    /// `spec.affinity.nodeAffinity`, only until the pod is scheduled.
+    pub(crate) node_affinity: Option<Box<NodeAffinity>>,
+    /// The volumes that use a PersistentVolumeClaim.
+    pub(crate) claims: Vec<ClaimVolume>,
+    pub(crate) status: CachedStatus,
+    shared: Arc<SharedPart>,
+    json: Bytes,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ClaimVolume {
+    pub(crate) volume_name: String,
+    pub(crate) claim_name: String,
+    /// Whether it is a generic ephemeral volume, whose claim is created for the pod.
+    pub(crate) is_ephemeral: bool,
+}
+
+/// A summary of a pod's status. Text is "" if it is unset.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct CachedStatus {
+    pub(crate) phase: String,
+    pub(crate) reason: String,
+    pub(crate) start_time: Option<Timestamp>,
+    /// `podIPs`, or else `podIP`.
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) ready: Option<Condition>,
+    pub(crate) disruption_target: Option<Box<Condition>>,
+    /// The highest restart count of the containers, and of the init containers.
+    pub(crate) highest_restarts: (i32, i32),
+    /// The sum of the restart counts of all containers and init containers.
+    pub(crate) total_restarts: i64,
+    /// Whether a container, other than an init container, is waiting and gives a reason.
+    pub(crate) has_waiting_container: bool,
+    /// The latest finish time of the containers and sidecars, once all of them have terminated.
+    pub(crate) containers_finished_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Condition {
+    pub(crate) status: String,
+    pub(crate) reason: String,
+    /// `lastTransitionTime`.
+    pub(crate) since: Option<Timestamp>,
+}
+
+impl CachedPod {
+    /// Returns a pod that has only the fields listed in [`shared`], and no metadata. Replicas in the same
+    /// state return the same allocation.
+    pub(crate) fn shared(&self) -> &Arc<Pod> {
+        &self.shared.pod
+    }
+
+    /// Decodes the whole pod, without `managedFields`. A failure is logged. This is slow, so call it only
+    /// for pods that are about to be acted on.
+    pub(crate) fn decode(&self) -> Option<Pod> {
+        count(Counter::WholePodsDecoded, 1);
+        let log = |error| reflector::Error::Decode(error).log(&Pod::gvr(), 1);
+        let mut pod = Pod::from_json(&self.json).map_err(log).ok()?;
+        pod.metadata.managed_fields = None;
+        Some(pod)
+    }
+
+    /// Whether the pod is Succeeded or Failed.
+    pub(crate) fn is_terminal(&self) -> bool {
+        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
+
+    /// Iterates over the keys of the pod's PersistentVolumeClaims.
+    pub(crate) fn claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
+        self.claims.iter().map(|volume| ObjectKey::new(self.namespace(), &volume.claim_name))
+    }
+}
+
+impl k8s_openapi::Resource for CachedPod {
+    const API_VERSION: &'static str = Pod::API_VERSION;
+    const GROUP: &'static str = Pod::GROUP;
+    const KIND: &'static str = Pod::KIND;
+    const VERSION: &'static str = Pod::VERSION;
+    const URL_PATH_SEGMENT: &'static str = Pod::URL_PATH_SEGMENT;
+    type Scope = k8s_openapi::NamespaceResourceScope;
+}
+
+impl k8s_openapi::Metadata for CachedPod {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+/// Writes the whole pod, so that an update loses no field. Of changes, only those to the metadata count.
+impl Serialize for CachedPod {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let pod = Pod::from_json(&self.json).map_err(serde::ser::Error::custom)?;
+        Pod { metadata: self.metadata.clone(), ..pod }.serialize(serializer)
+    }
+}
+
+/// Informers do not use this, but [`CachedPod::from_stored`].
+impl<'de> Deserialize<'de> for CachedPod {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?.to_string();
+        Self::from_stored(json.into()).map_err(serde::de::Error::custom)
+    }
+}
