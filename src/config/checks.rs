@@ -81,7 +81,7 @@ pub(super) fn cluster_network(server: &Server) -> Check {
     }
     if !(8..=24).contains(&pods.length()) {
         return Err(format!(
-            "--cluster-cidr {pods}: must be between /8 and /24, each node takes a /24 of it"
+            "--cluster-cidr {pods}: must be between /8 and /24, and is divided among the nodes"
         ));
     }
     if !(8..=28).contains(&services.length()) {

@@ -72,6 +72,7 @@ pub type Kinds = Arc<dyn Fn() -> Vec<ServedKind> + Send + Sync>;
 pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
 pub use kubernetes_service::ApiServers;
+pub(crate) use node_ipam::DEFAULT_NODE_PREFIX_LENGTH;
 
 use autoscaler::AutoscalerController;
 use cronjob::CronJobController;
@@ -158,12 +159,13 @@ const ALL_ENABLED: OptionalControllers =
 
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
-    controller_entries(context, ALL_ENABLED, tasks)
+    controller_entries(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks)
 }
 
 fn controller_entries(
     context: &ControllerContext,
     optional: OptionalControllers,
+    node_prefix_length: u8,
     tasks: &Tasks,
 ) -> Vec<Entry> {
     let (informers, clock) = (&context.informers, || context.clock.clone());
@@ -200,8 +202,9 @@ fn controller_entries(
         ),
     ];
     all.extend(workload_controllers(context));
+    let ipam = NodeIpam::new(informers, context.cluster_cidr, node_prefix_length);
     all.extend([
-        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
+        entry("node-controller", "cidrAllocator", ipam),
         entry("node-controller", "", NodeTaintController::new(informers, clock())),
         entry("node-controller", "", NodeLifecycle::new(informers, clock())),
         entry(
@@ -265,20 +268,22 @@ fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
 
 /// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    run_enabled(context, ALL_ENABLED, tasks);
+    run_enabled(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks);
 }
 
-/// Like [`run`], but without the controllers that are disabled.
+/// Like [`run`], but without the controllers that are disabled, and with this size of pod CIDRs.
 pub(crate) fn run_enabled(
     context: &ControllerContext,
     optional: OptionalControllers,
+    node_prefix_length: u8,
     tasks: &Tasks,
 ) {
     if !optional.load_balancer {
         let user = format!("{ACCOUNTS}{}", load_balancer_cleanup::ACCOUNT);
         load_balancer_cleanup::start((context.client_for)(&user), tasks);
     }
-    for Entry { user, component, controller } in controller_entries(context, optional, tasks) {
+    let entries = controller_entries(context, optional, node_prefix_length, tasks);
+    for Entry { user, component, controller } in entries {
         let client = (context.client_for)(&user);
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         driver::start(

@@ -290,6 +290,10 @@ fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<
     let server = &flags.options;
     server.validate()?;
     server.proxy_mode.validate(&flags.additional.network)?;
+    flags
+        .additional
+        .check_node_cidr_mask_size(server.cluster_cidr, warnings)
+        .map_err(config::Error::Value)?;
     flags.additional.kubelet.validate().map_err(config::Error::Value)?;
     check_ingress_ports(&flags.additional.ingress, server.kubelet_port)?;
     flags.additional.acme.load().map_err(config::Error::Value)?;

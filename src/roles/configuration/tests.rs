@@ -197,6 +197,15 @@ fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
 }
 
 #[test]
+fn a_node_cidr_must_fit_into_the_cluster_cidr_and_should_hold_all_pods() {
+    assert_eq!(server_flags("node-cidr-mask-size: 25", &[]).additional.node_cidr_mask_size, 25);
+    let problem = refusal("server", "cluster-cidr: 10.42.0.0/22\nnode-cidr-mask-size: 20");
+    assert!(problem.contains("at least the prefix length of --cluster-cidr"), "{problem}");
+    let warnings = load_role("server", "node-cidr-mask-size: 26", &[]).unwrap().warnings;
+    assert!(warnings.iter().any(|it| it.contains("addresses for 61 pods")), "{warnings:?}");
+}
+
+#[test]
 fn kubelet_arguments_set_the_flags_with_that_name_or_alias() {
     let file =
         "kubelet-arg: [max-pods=1, minimum-image-ttl-duration=1h]\nkubelet-arg+: max-pods=200";

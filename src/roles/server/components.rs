@@ -183,7 +183,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         load_balancer: !deps.additional.disable.contains(disable::SERVICE_LB),
         network_policy: !deps.additional.disable.contains(disable::NETWORK_POLICY),
     };
-    controllers::run_enabled(&context, optional, tasks);
+    controllers::run_enabled(&context, optional, deps.additional.node_cidr_mask_size, tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
 }
