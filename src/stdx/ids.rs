@@ -13,7 +13,8 @@ pub const SUFFIX_LENGTH: usize = 5;
 
 /// Returns a random version 4 UUID.
 pub fn uid() -> String {
-    uuid::Uuid::new_v4().to_string()
+    // `Uuid::new_v4` makes a system call. The thread's generator is cryptographically secure too.
+    uuid::Builder::from_random_bytes(rand::rng().random()).into_uuid().to_string()
 }
 
 /// A random suffix of `length` characters in upstream's alphabet.

@@ -18,8 +18,9 @@ use crate::stdx::clock::SharedClock;
 
 /// Upstream's attribute for a user's uid in a subject (1.3.6.1.4.1.57683.2).
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
-/// The capacity of the cache of verified certificates, which is cleared when full.
-const VERIFIED_CERTIFICATES_MAX: usize = 4096;
+/// The capacity of the cache of verified certificates, which is cleared when full. It must exceed the
+/// number of nodes, or their requests would each verify a signature.
+const VERIFIED_CERTIFICATES_MAX: usize = 32_768;
 
 /// A verified certificate's user and validity period, in Unix seconds.
 struct VerifiedCertificate {
