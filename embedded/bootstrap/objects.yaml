@@ -21,45 +21,6 @@ description: >-
   Used for system critical pods that must run in the cluster, but can be moved to another node if
   necessary.
 ---
-apiVersion: flowcontrol.apiserver.k8s.io/v1
-kind: PriorityLevelConfiguration
-metadata: {name: exempt, annotations: {apf.kubernetes.io/autoupdate-spec: "true"}}
-spec: {type: Exempt, exempt: {nominalConcurrencyShares: 0, lendablePercent: 0}}
----
-apiVersion: flowcontrol.apiserver.k8s.io/v1
-kind: PriorityLevelConfiguration
-metadata: {name: catch-all, annotations: {apf.kubernetes.io/autoupdate-spec: "true"}}
-spec:
-  type: Limited
-  limited: {nominalConcurrencyShares: 5, lendablePercent: 0, limitResponse: {type: Reject}}
----
-apiVersion: flowcontrol.apiserver.k8s.io/v1
-kind: FlowSchema
-metadata: {name: exempt, annotations: {apf.kubernetes.io/autoupdate-spec: "true"}}
-spec:
-  priorityLevelConfiguration: {name: exempt}
-  matchingPrecedence: 1
-  rules:
-  - subjects: [{kind: Group, group: {name: "system:masters"}}]
-    resourceRules:
-    - {verbs: ["*"], apiGroups: ["*"], resources: ["*"], clusterScope: true, namespaces: ["*"]}
-    nonResourceRules: [{verbs: ["*"], nonResourceURLs: ["*"]}]
----
-apiVersion: flowcontrol.apiserver.k8s.io/v1
-kind: FlowSchema
-metadata: {name: catch-all, annotations: {apf.kubernetes.io/autoupdate-spec: "true"}}
-spec:
-  priorityLevelConfiguration: {name: catch-all}
-  matchingPrecedence: 10000
-  distinguisherMethod: {type: ByUser}
-  rules:
-  - subjects:
-    - {kind: Group, group: {name: "system:unauthenticated"}}
-    - {kind: Group, group: {name: "system:authenticated"}}
-    resourceRules:
-    - {verbs: ["*"], apiGroups: ["*"], resources: ["*"], clusterScope: true, namespaces: ["*"]}
-    nonResourceRules: [{verbs: ["*"], nonResourceURLs: ["*"]}]
----
 # Node bootstrap: a join token may request a node certificate and read its configuration.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

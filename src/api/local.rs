@@ -28,6 +28,7 @@ use crate::client::{
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
+use crate::stdx::pacer::{Account, Paced};
 
 /// A client in the server's own process.
 #[derive(Clone)]
@@ -36,6 +37,7 @@ pub struct LocalClient {
     user: Arc<User>,
     agent: String,
     term: Option<u64>,
+    account: Arc<Account>,
 }
 
 /// A request that is not authorized yet.
@@ -50,6 +52,8 @@ struct RequestScope {
     method: &'static str,
     span: Span,
     record: Option<Arc<AuditRecord>>,
+    /// The CPU account to charge, if there are network clients to share the server with.
+    account: Option<Arc<Account>>,
 }
 
 /// The options of a request, from which the audit log gets the query string.
@@ -68,6 +72,12 @@ impl RequestScope {
         handler: Pin<&mut (dyn Future<Output = Result<T>> + Send + '_)>,
     ) -> Result<T> {
         let (record, started) = (self.record.as_ref(), Instant::now());
+        let handler = pin!(async move {
+            match &self.account {
+                Some(account) => account.run(Paced::FirstPoll, handler).await,
+                None => handler.await,
+            }
+        });
         let result = audit::with_record(record, handler).instrument(self.span.clone()).await;
         let code = result.as_ref().err().map_or(success_code, |status| status.code);
         IN_PROCESS.record(self.method, code, started.elapsed());
@@ -96,7 +106,8 @@ impl LocalClient {
     /// Creates a client that acts as `user`. `agent` is its user agent and default field manager.
     pub fn new(api: Arc<Api>, mut user: User, agent: impl Into<String>) -> Self {
         authn::add_group(&mut user, authn::AUTHENTICATED);
-        Self { api, user: Arc::new(user), agent: agent.into(), term: None }
+        let account = api.flow_control.pacer.new_account();
+        Self { api, user: Arc::new(user), agent: agent.into(), term: None, account }
     }
 
     /// Ties the client to a Raft term, for leader-only components. Its writes fail once `term` has ended,
@@ -159,7 +170,8 @@ impl LocalClient {
             record.record_authentication(Some(&*self.user));
             record
         });
-        let scope = RequestScope { method: method_label(verb), span, record };
+        let account = self.api.flow_control.has_network_clients().then(|| self.account.clone());
+        let scope = RequestScope { method: method_label(verb), span, record, account };
         (PendingLocalRequest { attributes, context }, scope)
     }
 

@@ -22,6 +22,7 @@
 //! | [`handlers`], [`table`] | one file per verb; `write` is the write path |
 //! | `state`, [`authz`], [`admission`], `backend` | shared state, authorizers, plugins, webhook calls |
 //! | [`registry`], [`resources`], [`kind`], `custom` | the built-in and custom kinds |
+//! | `flow_control` | API Priority and Fairness: priority levels, queues and seats |
 //! | `audit` | the audit log: policy, events, redaction and the log file |
 //! | [`authn`], [`pki`], [`allocate`], [`quota`] | credentials, certificates, IPs, ports and quota |
 //! | [`object_store`], [`objects`], [`storage`] | commits, read-only access and the key layout |
@@ -45,6 +46,7 @@ mod crd_controller;
 pub(crate) mod custom;
 pub mod discovery;
 mod dispatch;
+pub(crate) mod flow_control;
 pub mod handlers;
 pub mod hooks;
 pub mod kind;

@@ -25,6 +25,11 @@ pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
         return static_document_response(found)
             .map(|body| body.map_err(|never| match never {}).boxed_unsync());
     }
+    if parts.method == http::Method::GET
+        && let Some(table) = api.flow_control.dump(path, parts.uri.query().unwrap_or(""))
+    {
+        return text_response(StatusCode::OK, table).map(super::body::full);
+    }
     let request = http::Request::from_parts(parts, Empty::<Bytes>::new());
     let service = warp::service(routes(api.clone()));
     match service.oneshot(request).await {

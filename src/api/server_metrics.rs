@@ -28,7 +28,8 @@ fn write_api_server_metrics(api: &Api, out: &mut String) {
     if let Some(log) = api.audit_log.get() {
         log.write_metrics(out);
     }
-    let (reads, writes) = api.in_flight.counts();
+    api.flow_control.write_metrics(out);
+    let (reads, writes) = api.flow_control.running_requests();
     ScrapeTimeFamily::new("apiserver_current_inflight_requests", "Number of running requests.")
         .with_sample(&[("request_kind", "readOnly")], reads as f64)
         .with_sample(&[("request_kind", "mutating")], writes as f64)

@@ -18,7 +18,7 @@ use super::tasks::{RESTART, Tasks};
 /// Delay after a failed accept (such as `EMFILE`), to avoid a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of a client's TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts connections and serves each in its own task, until the task group shuts down. `name`
 /// identifies the listener in logs.

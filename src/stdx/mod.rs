@@ -16,6 +16,7 @@ pub(crate) mod http_sender;
 pub mod ids;
 pub mod limits;
 pub(crate) mod metrics;
+pub(crate) mod pacer;
 pub(crate) mod percent;
 pub(crate) mod progress;
 pub mod spdy;

@@ -24,6 +24,7 @@ const LAYERS: &[&[&str]] = &[
     &["quota"],
     &["authn"],
     &["audit"],
+    &["flow_control"],
     // The shared state and the types that it holds. These depend on each other: `Api` holds the
     // registry and the admission plugins, and custom kinds and plugins call webhooks through `Api`.
     &[

@@ -1,11 +1,12 @@
 //! Creates the objects that every cluster starts with: namespaces, default roles and bindings, priority
-//! classes, the mandatory flow control objects, the ServiceCIDR, the DNS Service, and the CAs that
+//! classes, the flow control objects, the ServiceCIDR, the DNS Service, and the CAs that
 //! extension API servers trust.
 //!
 //! The objects are written through a [`Client`], so they pass defaulting, validation and admission.
 //! Bootstrapping runs at every start and is idempotent: it creates missing objects, adds missing rules to
 //! default roles, and skips objects annotated with `autoupdate: "false"`.
 
+pub(crate) mod flow_control;
 mod table;
 
 use std::collections::HashMap;
@@ -15,6 +16,7 @@ use serde_json::json;
 
 pub use self::table::{rbac_objects, rules_of_default};
 use crate::api::authz::rbac::rule::{missing, rules_of};
+use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
 use crate::object::schema::decode::yaml_documents;
 use crate::object::status::Result;
@@ -72,6 +74,7 @@ const KINDS: [(&str, &str); 11] = [
 /// Returns all bootstrap objects, namespaces first.
 pub fn objects(options: &Options) -> Result<Vec<Value>> {
     let mut objects = yaml_documents(OBJECTS.as_bytes()).map_err(Status::internal)?;
+    objects.extend(defaults::schemas().into_iter().chain(defaults::levels()));
     objects.extend(rbac_objects().map_err(Status::internal)?);
     objects.push(json!({
         "apiVersion": "networking.k8s.io/v1",
@@ -117,11 +120,12 @@ fn dns_service(address: &str) -> Value {
     })
 }
 
-/// Returns the creation order: namespaces come first, and a Service needs its ServiceCIDR.
+/// Returns the creation order: namespaces come first, and a Service needs its ServiceCIDR. Priority levels
+/// follow their FlowSchemas, because they take seats from `catch-all`, which serves everybody until then.
 fn creation_order(object: &Value) -> usize {
     match object["kind"].as_str() {
         Some("Namespace") => 0,
-        Some("Service") => 2,
+        Some("Service" | "PriorityLevelConfiguration") => 2,
         _ => 1,
     }
 }
@@ -242,6 +246,11 @@ async fn create_or_reconcile(
                 );
                 return Ok(());
             }
+            // A webhook may reject it. The cluster works without the object, and a controller retries.
+            Err(status) if gvr.group == FLOW_CONTROL => {
+                tracing::warn!(name, error = %status, "failed to write a flow control object");
+                return Ok(());
+            }
             Err(status) => return Err(status),
         }
     }
@@ -301,6 +310,10 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
                 return ReconcileAction::Recreate;
             }
             append_missing_items(wanted, &mut new, &["subjects"]);
+        }
+        "FlowSchema" | "PriorityLevelConfiguration" => {
+            let restored = flow_control::restored(wanted, old);
+            return restored.map_or(ReconcileAction::Nothing, ReconcileAction::Replace);
         }
         "ConfigMap" => meta::set(&mut new, &["data"], wanted["data"].clone()),
         _ => return ReconcileAction::Nothing,

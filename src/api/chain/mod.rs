@@ -6,7 +6,7 @@
 //! 4. authentication ([`identity`]): certificate or token (401 if invalid), else anonymous. The audit
 //!    policy applies to this user;
 //! 5. impersonation ([`impersonate`]), which is itself authorized;
-//! 6. the max-in-flight limit, unless the request is long-running;
+//! 6. flow control, which may queue or reject a request, unless it is a stream other than a watch;
 //! 7. authorization;
 //! 8. a timeout, unless the request is long-running;
 //! 9. dispatch to an extension API server or to a handler ([`super::handlers`]).
@@ -22,6 +22,7 @@ mod service;
 
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,11 +37,13 @@ use super::authorize::authorize_and_audit;
 use super::body::{self, Body, Reply};
 pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext, request_span};
-use super::dispatch;
+use super::flow_control::{self, Permit, Schema, work};
+use super::negotiate::{self, Format, Shape};
 use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
 use super::state::request_metrics;
+use super::{dispatch, offload};
 use crate::client::{REVISION, User};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::REQUEST_TIMEOUT;
@@ -62,21 +65,24 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let named = query.selected_name();
     let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
+    let route = Arc::new(route);
     let service = ServiceRoute::find(&api, path);
     let long_running =
         service.map_or_else(|| is_long_running(&route, &query), ServiceRoute::is_long_running);
     let record = audit::begin(&api, &peer, &request, &id, &route, long_running);
+    let mut flow_schema = None;
     let info = RequestInfo {
         query,
         route: route.clone(),
         service,
         long_running,
         record: record.as_deref(),
+        flow_schema: &mut flow_schema,
     };
-    let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
+    let needs_protobuf = negotiate::needs_protobuf(request.headers());
     let needs_sandbox = service.is_none() && service::needs_sandbox(&peer, &request);
     let start = api.clock.monotonic();
-    let Route { verb, gvr, subresource, namespace, name, .. } = &route;
+    let Route { verb, gvr, subresource, namespace, name, .. } = &*route;
     let span = request_span(&id, verb, gvr.as_ref(), subresource, namespace, name, path);
     let result = {
         let filters = std::pin::pin!(run_filters(&api, &peer, request, info, &id, &span));
@@ -111,6 +117,9 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     if let Ok(id) = HeaderValue::from_str(&id) {
         headers.insert(audit::AUDIT_ID, id);
     }
+    if let Some(schema) = flow_schema {
+        schema.add_headers(headers);
+    }
     if needs_sandbox {
         headers.append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     }
@@ -123,10 +132,12 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
 /// The parsed method, path and query, and the audit record.
 struct RequestInfo<'a> {
     query: Query,
-    route: Route,
+    route: Arc<Route>,
     service: Option<ServiceRoute<'a>>,
     long_running: bool,
     record: Option<&'a AuditRecord>,
+    /// Set once flow control has classified the request.
+    flow_schema: &'a mut Option<Arc<Schema>>,
 }
 
 async fn run_filters(
@@ -137,7 +148,7 @@ async fn run_filters(
     id: &str,
     span: &Span,
 ) -> Result<Reply> {
-    let RequestInfo { query, route, service, long_running, record } = info;
+    let RequestInfo { query, route, service, long_running, record, flow_schema } = info;
     let (mut parts, body) = request.into_parts();
     let user = effective_user(api, peer, &parts, record).await?;
     span.record("user", user.name.as_str());
@@ -151,13 +162,22 @@ async fn run_filters(
     identity::strip_credentials(&mut parts.headers);
     let path = parts.uri.path();
 
-    let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
-    let permit = if long_running { None } else { Some(api.in_flight.take(reads)?) };
+    let (user, limit) = (Arc::new(user), request_timeout(&query));
+    let (mut permit, mut seats) = (None, 1);
+    if !long_running || route.verb == "watch" {
+        let schema = flow_schema.insert(api.flow_control.classify(&user, &route, path)).clone();
+        let (user, uri) = (user.clone(), parts.uri.clone());
+        let request = flow_control::RequestInfo { schema, user, route: route.clone(), uri };
+        let wait_max = *limit.as_ref().unwrap_or(&REQUEST_TIMEOUT) / 4;
+        seats = estimate_seats(api, &route, &query);
+        permit = Some(api.flow_control.admit(request, seats, wait_max).await?);
+    }
 
+    let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
     let selector =
         |name| if reads || route.verb == "deletecollection" { query.get(name) } else { "" };
     let attributes = Attributes {
-        user: Arc::new(user),
+        user,
         verb: route.verb.clone(),
         gvr: route.gvr.clone(),
         subresource: route.subresource.clone(),
@@ -176,17 +196,53 @@ async fn run_filters(
         user_agent: agent.unwrap_or("").to_owned(),
         term: None,
     };
-    let limit = request_timeout(&query)?;
+    let (limit, route) = (limit?, Route::clone(&route));
+    let is_large_list =
+        seats == work::SEATS_MAX && !long_running && !wants_stored_bytes(&parts, &query);
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
-    let handled = super::offload::run(handler);
-    let reply = if long_running {
-        handled.await
-    } else {
-        tokio::time::timeout(limit, handled).await.unwrap_or_else(|_| Err(timeout_error()))
+    run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await
+}
+
+fn estimate_seats(api: &Api, route: &Route, query: &Query) -> u32 {
+    let gvr = route.gvr.as_ref().filter(|_| work::reads_collection(route, query));
+    let Some(kind) = gvr.and_then(|gvr| api.registry.load().resource(gvr).cloned()) else {
+        return 1;
     };
-    drop(permit);
-    reply
+    let (resource, group) = &kind.storage;
+    work::collection_seats(&api.data.cached(), (resource, group), &route.namespace, query)
+}
+
+/// Returns whether the response can be sent without decoding its objects.
+fn wants_stored_bytes(parts: &http::request::Parts, query: &Query) -> bool {
+    let formats = [Format::Json, Format::Yaml, Format::Protobuf];
+    negotiate::accepted(&parts.headers, query.flag("pretty"), &formats)
+        .is_ok_and(|it| it.format == Format::Json && it.shape == Shape::Whole && !it.pretty)
+}
+
+/// Runs a request's handler within its timeout and its user's share of the CPU.
+async fn run_handler(
+    handler: Pin<&mut (dyn Future<Output = Result<Reply>> + Send + '_)>,
+    permit: Option<Permit>,
+    timeout: Option<Duration>,
+    is_large_list: bool,
+) -> Result<Reply> {
+    let handler = std::pin::pin!(async move {
+        if is_large_list {
+            // Encoding it as protobuf or as a table takes many milliseconds.
+            offload::offload_if_large(usize::MAX).await;
+        }
+        handler.await
+    });
+    let handler = std::pin::pin!(offload::run(handler));
+    let Some(permit) = permit else { return handler.await };
+    let reply = match timeout {
+        Some(limit) => {
+            tokio::time::timeout(limit, permit.run(handler)).await.map_err(|_| timeout_error())?
+        }
+        None => permit.run(handler).await,
+    };
+    Ok(permit.finish(reply?))
 }
 
 /// Authenticates a request, and applies its impersonation headers.
@@ -209,6 +265,9 @@ async fn effective_user(
     };
     if let Some(record) = record {
         record.record_authentication(user.as_ref().ok());
+    }
+    if user.as_ref().is_err_and(|status| status.code == 401) {
+        api.flow_control.delay_unauthenticated().await;
     }
     let mut user = user?;
     if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {

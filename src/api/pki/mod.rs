@@ -379,6 +379,19 @@ pub mod tests {
         (dir, clock, pki)
     }
 
+    /// Creates a PKI that is valid now, because rustls reads the system clock.
+    pub fn pki_valid_now() -> (tempfile::TempDir, Pki) {
+        let (dir, clock, old) = temporary_pki();
+        let now = jiff::Timestamp::now().as_second();
+        let past = crate::stdx::clock::Clock::now(&*clock).as_second();
+        let ahead = u64::try_from(now - past).unwrap_or(0);
+        clock.advance(std::time::Duration::from_secs(ahead));
+        let mut options = old.options.clone();
+        options.dir = dir.path().join("pki-now");
+        let pki = Pki::open(options, clock).unwrap();
+        (dir, pki)
+    }
+
     fn test_pki_options(dir: &Path) -> Options {
         Options {
             dir: dir.join("pki"),

@@ -187,7 +187,7 @@ pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<Clien
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::pki::{Leaf, Pki, tests::temporary_pki};
+    use crate::api::pki::{Leaf, Pki, tests::pki_valid_now};
     use rustls::pki_types::ServerName;
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -201,19 +201,6 @@ mod tests {
         let (server, client) = tokio::join!(acceptor.accept(theirs), connector.connect(name, ours));
         client?;
         Ok(server?.get_ref().1.peer_certificates().map_or(0, <[_]>::len))
-    }
-
-    /// Creates a PKI that is valid now, because rustls reads the system clock.
-    fn pki_valid_now() -> (tempfile::TempDir, Pki) {
-        let (dir, clock, _old) = temporary_pki();
-        let now = jiff::Timestamp::now().as_second();
-        let past = crate::stdx::clock::Clock::now(&*clock).as_second();
-        let ahead = u64::try_from(now - past).unwrap_or(0);
-        clock.advance(std::time::Duration::from_secs(ahead));
-        let mut options = _old.options.clone();
-        options.dir = dir.path().join("pki-now");
-        let pki = Pki::open(options, clock).unwrap();
-        (dir, pki)
     }
 
     #[tokio::test]

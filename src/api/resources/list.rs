@@ -62,7 +62,6 @@ const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
 // Warnings for kinds that are stored but have no effect yet.
-const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
 /// Returns the table of built-in kinds, with one row for each kind that is persisted.
@@ -262,8 +261,7 @@ fn extensions_and_access() -> Vec<BuiltInKindRow> {
             Arc::new(flowcontrol::flowschema::FLOW_SCHEMA)
         })
         .cluster_scoped()
-        .with_subresources(STATUS)
-        .with_no_effect_warning(NO_FAIRNESS),
+        .with_subresources(STATUS),
         BuiltInKindRow::new(
             FLOW,
             "v1",
@@ -272,8 +270,7 @@ fn extensions_and_access() -> Vec<BuiltInKindRow> {
             || Arc::new(flowcontrol::prioritylevelconfiguration::PRIORITY_LEVEL_CONFIGURATION),
         )
         .cluster_scoped()
-        .with_subresources(STATUS)
-        .with_no_effect_warning(NO_FAIRNESS),
+        .with_subresources(STATUS),
     ]
 }
 

@@ -16,17 +16,17 @@ use hyper_util::server::conn::auto;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::io::InspectReader;
 
 use super::Api;
 use super::drain::RequestBodyDrainer;
+use super::handshake::{Acceptor, connections_max};
 use crate::api::audit::AuditRecord;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
 use crate::client::node::Connection;
-use crate::stdx::accept::{self, accept, serve_until_shutdown};
+use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, serve_until_shutdown};
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,6 +45,11 @@ const STREAMS_MAX: u32 = 250;
 const RESETS_MAX: usize = 100;
 /// The HTTP/2 flow control window of a stream, in bytes. A connection gets four times as much.
 const WINDOW_BYTES: u32 = 256 * 1024;
+/// The most response bytes that an HTTP/2 stream buffers for a slow client.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// The length of the kernel's queue of new connections. With the default of 128, most nodes that reconnect
+/// at once would wait for TCP to retransmit.
+const BACKLOG: i32 = 4096;
 /// The interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
@@ -70,36 +75,51 @@ pub trait Protocol: Send + Sync {
 
 /// Serves the API on `listener` until shutdown.
 pub fn serve(api: &Arc<Api>, listener: Listener) {
-    let acceptor = TlsAcceptor::from(listener.tls);
+    if let Err(error) = rustix::net::listen(&listener.socket, BACKLOG) {
+        tracing::warn!(%error, "failed to enlarge the listen backlog");
+    }
+    let names: Vec<_> = listener.protocols.iter().map(|protocol| protocol.name()).collect();
+    let pacer = &api.flow_control.pacer;
+    let acceptor = Arc::new(Acceptor::new(listener.tls, &names, connections_max(), pacer));
     let protocols: Arc<[Arc<dyn Protocol>]> = listener.protocols.into();
     let served = api.clone();
     accept("api listener", listener.socket, &api.tasks, move |stream, from| {
         let (api, acceptor, protocols) = (served.clone(), acceptor.clone(), protocols.clone());
-        async move { serve_tls_connection(api, acceptor, &protocols, stream, from).await }
+        async move { serve_tls_connection(api, &acceptor, &protocols, stream, from).await }
     });
 }
 
 async fn serve_tls_connection(
     api: Arc<Api>,
-    acceptor: TlsAcceptor,
+    acceptor: &Acceptor,
     protocols: &[Arc<dyn Protocol>],
     stream: tokio::net::TcpStream,
     from: SocketAddr,
 ) {
-    let accepted = accept::handshake("api listener", &acceptor, stream, from).await;
-    let Some(stream) = accepted else { return };
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(acceptor.accept(stream)));
+    let (stream, _permit) = match handshake.await.unwrap_or_else(|late| Err(late.into())) {
+        Ok(accepted) => accepted,
+        Err(error) => {
+            tracing::debug!(%from, %error, "TLS handshake failed");
+            return;
+        }
+    };
     let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certificates: Vec<_> = presented.iter().map(|one| one.clone().into_owned()).collect();
     let alpn = stream.get_ref().1.alpn_protocol();
     if let Some(protocol) = protocols.iter().find(|one| Some(one.name()) == alpn) {
         let credentials = Credentials { certificates, bearer: None };
         match api.authenticator.authenticate(&credentials).await {
-            Ok(Some(user)) => protocol.serve(user, Box::new(stream), from).await,
+            Ok(Some(user)) => {
+                let _peer = api.flow_control.register_peer();
+                protocol.serve(user, stream, from).await;
+            }
             _ => tracing::debug!(%from, "rejected connection without a valid client certificate"),
         }
         return;
     }
-    connection(api, stream, Some(from.ip()), certificates).await;
+    // Boxed, so that the connections of other protocols do not reserve its memory.
+    Box::pin(connection(api, stream, Some(from.ip()), certificates)).await;
 }
 
 /// Serves HTTP on a connection that has completed its TLS handshake.
@@ -123,7 +143,8 @@ pub async fn connection(
             let mut request =
                 request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
             let drain = RequestBodyDrainer::track(&mut request);
-            let mut reply = chain::handle(api, peer, request).await;
+            // Boxed, because a stream's task keeps the memory of this future for as long as a watch lasts.
+            let mut reply = Box::pin(chain::handle(api, peer, request)).await;
             if let Some(record) = reply.extensions_mut().remove::<Arc<AuditRecord>>() {
                 upgraded.get_or_init(|| record);
             }
@@ -156,6 +177,7 @@ fn http_server_builder() -> auto::Builder<TokioExecutor> {
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(RESETS_MAX)
         .max_local_error_reset_streams(RESETS_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(4 * WINDOW_BYTES)
         .keep_alive_interval(KEEP_ALIVE)

@@ -4,6 +4,7 @@
 //! their implementations. Tests supply only the ones they need.
 
 mod drain;
+mod handshake;
 mod listen;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ impl Api {
     /// Builds the server's state and starts the controllers that are part of the API server.
     pub fn new(parts: Parts) -> Arc<Self> {
         let api = Arc::new(Self::from_parts(parts));
+        api.flow_control.start(&api.data, &api.tasks);
         crd_controller::start(&api);
         admission::policy::status::start(&api);
         api

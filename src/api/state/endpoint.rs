@@ -1,7 +1,7 @@
 //! clusterd's own non-resource endpoints, which manage the cluster's machines rather than objects.
 //!
-//! They are served behind the same filter chain as the Kubernetes API, so authentication, the
-//! max-in-flight limit, authorization and timeouts apply, and any API client can call them.
+//! They are served behind the same filter chain as the Kubernetes API, so authentication, flow
+//! control, authorization and timeouts apply, and any API client can call them.
 
 use std::net::IpAddr;
 use std::sync::Arc;

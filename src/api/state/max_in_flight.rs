@@ -1,8 +1,5 @@
-//! The max-in-flight limit on concurrent requests.
-//!
-//! Reads and writes have separate limits, so that neither can starve the other, for example while writes
-//! wait for the disk. Long-running requests (watches and streams) are exempt and have limits of their
-//! own.
+//! Fixed limits on concurrent reads and writes. The server uses API Priority and Fairness instead; this is
+//! kept for compatibility.
 
 use std::sync::Arc;
 
@@ -31,11 +28,6 @@ impl Default for InFlightLimiter {
 }
 
 impl InFlightLimiter {
-    /// Returns the numbers of running reads and writes.
-    pub(crate) fn counts(&self) -> (usize, usize) {
-        (READS_MAX - self.reads.available_permits(), WRITES_MAX - self.writes.available_permits())
-    }
-
     /// Returns a permit to hold while the request runs, or a 429 if the limit is reached.
     pub fn take(&self, reads: bool) -> Result<OwnedSemaphorePermit> {
         let semaphore = if reads { &self.reads } else { &self.writes };

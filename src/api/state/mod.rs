@@ -19,7 +19,6 @@ use tokio::sync::watch;
 
 pub use self::call::Call;
 use self::endpoint::Endpoint;
-use self::max_in_flight::InFlightLimiter;
 use self::request_metrics::RequestMetrics;
 use self::services::Services;
 use super::admission::Plugin;
@@ -27,6 +26,7 @@ use super::admission::webhook::Webhooks;
 use super::audit::AuditLog;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
+use super::flow_control::FlowControl;
 use super::hooks::{CreateOnly, PostOnly};
 use super::kind::Kind;
 use super::object_store::ObjectStore;
@@ -134,7 +134,7 @@ pub struct Api {
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
     pub(super) webhooks: Webhooks,
     pub(super) policies: super::admission::policy::Policies,
-    pub(super) in_flight: InFlightLimiter,
+    pub(super) flow_control: Arc<FlowControl>,
     pub(super) request_metrics: RequestMetrics,
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     pub(super) services: OnceLock<Services>,
@@ -149,6 +149,7 @@ impl Api {
         Self {
             data: parts.data,
             registry: ArcSwap::from_pointee(Registry::new(parts.kinds)),
+            flow_control: FlowControl::new(parts.clock.clone()),
             clock: parts.clock,
             tasks: parts.tasks,
             virtuals: parts.virtuals,
@@ -164,7 +165,6 @@ impl Api {
             metrics: parts.metrics,
             webhooks: Webhooks::default(),
             policies: Default::default(),
-            in_flight: InFlightLimiter::default(),
             request_metrics: RequestMetrics::default(),
             audit_log: OnceLock::new(),
             services: OnceLock::new(),

@@ -91,7 +91,9 @@ type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Re
 
 /// All components, in start order.
 const ALL: [(&str, Placement, Start); 12] = [
-    ("default objects", Placement::Leader, |deps, _| Box::pin(create_default_objects(deps))),
+    ("default objects", Placement::Leader, |deps, tasks| {
+        Box::pin(create_default_objects(deps, tasks))
+    }),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
         Box::pin(start_role_aggregation(deps, tasks))
@@ -140,7 +142,7 @@ impl Dependencies {
     }
 }
 
-async fn create_default_objects(deps: &Dependencies) -> anyhow::Result<()> {
+async fn create_default_objects(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     bootstrap::run(&*client, &deps.defaults).await?;
     if !deps.additional.disable.contains(disable::INGRESS)
@@ -148,6 +150,7 @@ async fn create_default_objects(deps: &Dependencies) -> anyhow::Result<()> {
     {
         tracing::debug!(%error, "failed to create the IngressClass; its controller will retry");
     }
+    bootstrap::flow_control::spawn(tasks, deps.objects.clone(), client, deps.clock.clone());
     deps.bootstrapped.send_replace(true);
     Ok(())
 }

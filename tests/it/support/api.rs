@@ -136,12 +136,23 @@ impl Server {
 
     /// Returns a kube-rs client for the user `token`.
     pub fn client(&self, token: &str) -> kube::Client {
+        kube::Client::try_from(self.client_config(token)).unwrap()
+    }
+
+    fn client_config(&self, token: &str) -> kube::Config {
         let mut config = kube::Config::new(self.url.parse().unwrap());
         config.accept_invalid_certs = true;
         if !token.is_empty() {
             config.auth_info.token = Some(token.to_owned().into());
         }
-        kube::Client::try_from(config).unwrap()
+        config
+    }
+
+    /// Like [`Self::send`], without repeating the request after a 429.
+    pub async fn send_once(&self, token: &str, request: Request<Vec<u8>>) -> Response<Body> {
+        let mut config = self.client_config(token);
+        config.default_retry = false;
+        kube::Client::try_from(config).unwrap().send(request.map(Body::from)).await.unwrap()
     }
 
     /// Sends a request as `token` and returns the response without reading its body.

@@ -10,6 +10,7 @@ use super::super::defaulting::{existing_map_mut, set_default_if_zero};
 use super::super::field::{Errors, Field};
 use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
+use crate::api::flow_control::defaults;
 
 pub(in super::super) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
@@ -28,6 +29,7 @@ pub(in super::super) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrateg
             FieldValidationRule::OptionalOneOf(&["ByNamespace", "ByUser"]),
         ),
         ("", FieldValidationRule::Check(validate_reserved_precedence)),
+        ("", FieldValidationRule::Check(validate_mandatory)),
         ("spec.rules[]", FieldValidationRule::Check(validate_rule)),
     ],
     generation: true,
@@ -162,4 +164,8 @@ fn validate_subject(subject: &Field, out: &mut Errors) {
             (true, true) => validate::require_non_empty(&name, out),
         }
     }
+}
+
+fn validate_mandatory(root: &Field, out: &mut Errors) {
+    super::validate_mandatory_spec(root, &defaults::mandatory_schemas(), out);
 }

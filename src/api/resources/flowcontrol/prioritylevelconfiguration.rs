@@ -8,6 +8,7 @@ use super::super::defaulting::{existing_map_mut, set_default, set_default_if_zer
 use super::super::field::{Errors, Field};
 use super::super::rules::FieldValidationRule;
 use super::super::validate;
+use crate::api::flow_control::defaults;
 use crate::object::{Value, meta};
 
 const HASH_BITS_MAX: f64 = 60.0;
@@ -19,6 +20,7 @@ pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: DeclarativeStrategy =
         rules: &[
             ("spec.type", FieldValidationRule::OptionalOneOf(&["Exempt", "Limited"])),
             ("", FieldValidationRule::Check(validate_exempt_name)),
+            ("", FieldValidationRule::Check(validate_mandatory)),
             ("spec", FieldValidationRule::Check(validate_priority_level)),
             ("spec.limited.borrowingLimitPercent", FieldValidationRule::NonNegative),
             ("spec.exempt.nominalConcurrencyShares", FieldValidationRule::NonNegative),
@@ -147,4 +149,8 @@ fn validate_exempt_name(root: &Field, out: &mut Errors) {
     if (meta::name(root.value()) == "exempt") != (kind.str_or_empty() == "Exempt") {
         out.push(kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'"));
     }
+}
+
+fn validate_mandatory(root: &Field, out: &mut Errors) {
+    super::validate_mandatory_spec(root, &defaults::mandatory_levels(), out);
 }

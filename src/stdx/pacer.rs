@@ -1,0 +1,308 @@
+//! Shares the async worker threads fairly between clients.
+//!
+//! tokio's run queue is first in, first out, so one client with a thousand runnable requests delays every
+//! other task by a thousand polls. Here, the time of each poll is charged to an [`Account`]. Work runs at
+//! once while its account is within a small budget. Beyond that it waits for a turn, outside the run queue.
+//!
+//! A dispatcher task hands out one turn and yields. tokio resumes it only after the worker has polled for
+//! I/O and run its other tasks, so a turn has the lowest priority. A turn is only a wakeup: nothing is held
+//! or returned, so nested or abandoned futures cannot block each other.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::clock::SharedClock;
+use super::tasks::{RESTART, Tasks};
+
+/// An account's budget is one twentieth of a core.
+const BUDGET_DIVISOR: u64 = 20;
+/// An account may use 10 ms at once. This is the time in which its budget pays for that.
+const BURST_NANOS: u64 = 10_000_000 * BUDGET_DIVISOR;
+
+/// Hands out turns to the accounts that are over their budget, to the one that has used least first.
+pub(crate) struct Pacer {
+    clock: SharedClock,
+    backlog: Mutex<Backlog>,
+    has_waiters: Notify,
+}
+
+#[derive(Default)]
+struct Backlog {
+    /// The accounts that wait for turns. Few accounts can be over their budget at a time.
+    accounts: Vec<(Arc<Account>, VecDeque<oneshot::Sender<()>>)>,
+    /// The usage of the account that had the last turn.
+    usage_floor: u64,
+    dispatchers: usize,
+}
+
+/// The CPU usage of one client.
+pub(crate) struct Account {
+    pacer: Arc<Pacer>,
+    /// The monotonic time at which the budget will have paid for all usage so far.
+    paid_at_nanos: AtomicU64,
+    used_nanos: AtomicU64,
+}
+
+/// Completes when the work may run.
+pub(crate) type Turn = oneshot::Receiver<()>;
+
+/// The polls of a future that need a turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Paced {
+    /// For work that does most of its computing before it first waits.
+    FirstPoll,
+    EveryPoll,
+}
+
+impl Pacer {
+    /// Creates a pacer, which delays nothing until it is started.
+    pub(crate) fn new(clock: SharedClock) -> Arc<Self> {
+        Arc::new(Self { clock, backlog: Mutex::default(), has_waiters: Notify::new() })
+    }
+
+    /// Starts a dispatcher for each worker thread but one, which is left to Raft and to other clients.
+    pub(crate) fn start(self: &Arc<Self>, tasks: &Tasks) {
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
+        for _ in 1..workers.max(2) {
+            let pacer = self.clone();
+            tasks.spawn_loop("pacer", RESTART, move || Dispatcher::new(pacer.clone()).run());
+        }
+    }
+
+    pub(crate) fn new_account(self: &Arc<Self>) -> Arc<Account> {
+        let (paid_at_nanos, used_nanos) = Default::default();
+        Arc::new(Account { pacer: self.clone(), paid_at_nanos, used_nanos })
+    }
+
+    fn now_nanos(&self) -> u64 {
+        self.clock.monotonic().as_nanos() as u64
+    }
+
+    /// Wakes the next waiter, and returns whether there was one.
+    fn grant_turn(&self) -> bool {
+        let mut backlog = self.backlog.lock();
+        loop {
+            let usage = backlog.accounts.iter().map(|it| it.0.used_nanos.load(Ordering::Relaxed));
+            let Some((used, position)) = usage.zip(0_usize..).min() else { return false };
+            backlog.usage_floor = used;
+            let waiter = backlog.accounts[position].1.pop_front();
+            if backlog.accounts[position].1.is_empty() {
+                backlog.accounts.swap_remove(position);
+            }
+            if waiter.is_some_and(|waiter| waiter.send(()).is_ok()) {
+                return true;
+            }
+        }
+    }
+}
+
+struct Dispatcher(Arc<Pacer>);
+
+impl Dispatcher {
+    fn new(pacer: Arc<Pacer>) -> Self {
+        pacer.backlog.lock().dispatchers += 1;
+        Self(pacer)
+    }
+
+    async fn run(self) -> anyhow::Result<()> {
+        loop {
+            if !self.0.grant_turn() {
+                self.0.has_waiters.notified().await;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+impl Drop for Dispatcher {
+    /// Releases all waiters when the last dispatcher stops, so that they can finish during shutdown.
+    fn drop(&mut self) {
+        let mut backlog = self.0.backlog.lock();
+        backlog.dispatchers -= 1;
+        if backlog.dispatchers == 0 {
+            backlog.accounts.clear();
+        }
+    }
+}
+
+impl Account {
+    /// Adds CPU time to the account.
+    pub(crate) fn charge(&self, used: Duration) {
+        self.charge_at(self.pacer.now_nanos(), used.as_nanos() as u64);
+    }
+
+    fn charge_at(&self, now: u64, used: u64) {
+        self.used_nanos.fetch_add(used, Ordering::Relaxed);
+        // The debt is capped, so that a client is within its budget again soon after it has slowed down.
+        // A charge that is lost to a concurrent one does no harm.
+        let paid_at = self.paid_at_nanos.load(Ordering::Relaxed).max(now) + used * BUDGET_DIVISOR;
+        self.paid_at_nanos.store(paid_at.min(now + 2 * BURST_NANOS), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_over_budget(&self) -> bool {
+        self.paid_at_nanos.load(Ordering::Relaxed) > self.pacer.now_nanos() + BURST_NANOS
+    }
+
+    /// Returns whether the budget has paid for all usage, so that the account can be forgotten.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.paid_at_nanos.load(Ordering::Relaxed) <= self.pacer.now_nanos()
+    }
+
+    /// Returns the turn to wait for, or `None` if work may run at once.
+    pub(crate) fn turn(self: &Arc<Self>) -> Option<Turn> {
+        if !self.is_over_budget() {
+            return None;
+        }
+        let (waiter, turn) = oneshot::channel();
+        let mut backlog = self.pacer.backlog.lock();
+        if backlog.dispatchers == 0 {
+            return None;
+        }
+        match backlog.accounts.iter().position(|it| Arc::ptr_eq(&it.0, self)) {
+            Some(position) => backlog.accounts[position].1.push_back(waiter),
+            None => {
+                // An account gets no credit for the time in which it was idle.
+                self.used_nanos.fetch_max(backlog.usage_floor, Ordering::Relaxed);
+                backlog.accounts.push((self.clone(), VecDeque::from([waiter])));
+            }
+        }
+        drop(backlog);
+        self.pacer.has_waiters.notify_one();
+        Some(turn)
+    }
+
+    /// Runs `work` in turns, and charges the time of its polls.
+    pub(crate) async fn run<T>(
+        self: &Arc<Self>,
+        paced: Paced,
+        mut work: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
+    ) -> T {
+        let (mut turn, mut needs_turn): (Option<Turn>, bool) = (None, true);
+        poll_fn(move |context| {
+            if std::mem::take(&mut needs_turn) {
+                turn = self.turn();
+            }
+            if let Some(waiting) = &mut turn {
+                let _granted_or_stopped = ready!(Pin::new(waiting).poll(context));
+                turn = None;
+            }
+            needs_turn = paced == Paced::EveryPoll;
+            let started = self.pacer.now_nanos();
+            let polled: Poll<T> = work.as_mut().poll(context);
+            let now = self.pacer.now_nanos();
+            self.charge_at(now, now.saturating_sub(started));
+            polled
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::stdx::clock::ManualClock;
+
+    struct Fixture {
+        clock: Arc<ManualClock>,
+        pacer: Arc<Pacer>,
+        tasks: Tasks,
+        finished: (mpsc::UnboundedSender<char>, mpsc::UnboundedReceiver<char>),
+    }
+
+    impl Fixture {
+        async fn start() -> Self {
+            let (clock, tasks) = (ManualClock::at(jiff::Timestamp::UNIX_EPOCH), Tasks::new());
+            let pacer = Pacer::new(clock.clone());
+            pacer.start(&tasks);
+            tokio::task::yield_now().await;
+            Self { clock, pacer, tasks, finished: mpsc::unbounded_channel() }
+        }
+
+        fn heavy_account(&self) -> Arc<Account> {
+            let account = self.pacer.new_account();
+            account.charge(Duration::from_secs(1));
+            account
+        }
+
+        /// Spawns `count` requests that each compute for `micros`.
+        fn spawn(&self, account: &Arc<Account>, name: char, count: usize, micros: u64) {
+            for _ in 0..count {
+                let (account, clock) = (account.clone(), self.clock.clone());
+                let finished = self.finished.0.clone();
+                self.tasks.spawn_once("request", async move {
+                    let work = pin!(async move {
+                        clock.advance(Duration::from_micros(micros));
+                        finished.send(name).unwrap();
+                    });
+                    account.run(Paced::EveryPoll, work).await;
+                });
+            }
+        }
+
+        async fn next_finished(&mut self, count: usize) -> String {
+            let mut names = String::new();
+            while names.len() < count {
+                names.push(self.finished.1.recv().await.unwrap());
+            }
+            names
+        }
+    }
+
+    #[tokio::test]
+    async fn a_light_client_does_not_wait_for_the_backlog_of_a_heavy_one() {
+        let mut fixture = Fixture::start().await;
+        fixture.spawn(&fixture.heavy_account(), 'h', 1000, 100);
+        fixture.spawn(&fixture.pacer.new_account(), 'l', 1, 100);
+        let order = fixture.next_finished(1001).await;
+        assert!(order.find('l').unwrap() < 20, "{order}");
+    }
+
+    #[tokio::test]
+    async fn heavy_clients_get_equal_time_whatever_their_requests_cost() {
+        let mut fixture = Fixture::start().await;
+        fixture.spawn(&fixture.heavy_account(), 'a', 20, 1000);
+        fixture.spawn(&fixture.heavy_account(), 'b', 200, 100);
+        let order = fixture.next_finished(110).await;
+        assert!((9..=12).contains(&order.matches('a').count()), "{order}");
+    }
+
+    #[tokio::test]
+    async fn an_account_recovers_when_it_slows_down() {
+        let fixture = Fixture::start().await;
+        let account = fixture.pacer.new_account();
+        account.charge(Duration::from_millis(10));
+        assert!(account.turn().is_none());
+        account.charge(Duration::from_secs(60));
+        assert!(account.turn().is_some());
+        fixture.clock.advance(Duration::from_millis(200));
+        assert!(account.turn().is_none() && !account.is_settled());
+        fixture.clock.advance(Duration::from_millis(200));
+        assert!(account.is_settled());
+    }
+
+    #[tokio::test]
+    async fn unused_turns_and_shutdown_block_nothing() {
+        let fixture = Fixture::start().await;
+        let account = fixture.heavy_account();
+        let _never_polled = account.turn().unwrap();
+        drop(account.turn());
+        let nested = pin!(async { account.run(Paced::EveryPoll, pin!(async { 1 })).await });
+        assert_eq!(account.run(Paced::EveryPoll, nested).await, 1);
+        let waiting = account.turn().unwrap();
+        fixture.tasks.shutdown().await;
+        let _granted_or_stopped = waiting.await;
+        assert!(account.is_over_budget() && account.turn().is_none());
+    }
+}
