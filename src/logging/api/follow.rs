@@ -19,6 +19,7 @@ use super::results::{self, Replies};
 use crate::client::fan_out::FanOut;
 use crate::client::service::Caller;
 use crate::object::status::Result;
+use crate::reconcile::Informers;
 
 /// The interval of the empty lines that keep the connection alive. The caller's rights and the list of
 /// nodes are read again as often.
@@ -36,6 +37,7 @@ struct NodeState {
 
 pub(super) struct Follower {
     fan_out: FanOut,
+    informers: Informers,
     caller: Caller,
     selection: Selection,
     nodes: BTreeMap<String, NodeState>,
@@ -48,6 +50,7 @@ impl Follower {
     /// Continues after a search, whose `replies` say how far each node's store went.
     pub(super) fn new(
         fan_out: FanOut,
+        informers: Informers,
         caller: Caller,
         selection: Selection,
         replies: &Replies,
@@ -60,7 +63,8 @@ impl Follower {
             nodes.insert(node.clone(), NodeState { next_sequence, is_failing: false });
         }
         let (requests, next_refresh) = (FuturesUnordered::new(), Instant::now() + REFRESH_INTERVAL);
-        let follower = Self { fan_out, caller, selection, nodes, requests, next_refresh };
+        let follower =
+            Self { fan_out, informers, caller, selection, nodes, requests, next_refresh };
         follower.nodes.keys().for_each(|node| follower.ask(node.clone(), Duration::ZERO));
         follower
     }
@@ -96,7 +100,7 @@ impl Follower {
             let next_refresh = self.next_refresh;
             let (node, replies) = tokio::select! {
                 biased;
-                () = sleep_until(next_refresh) => return self.refresh(),
+                () = sleep_until(next_refresh) => return self.refresh().await,
                 Some(response) = self.requests.next() => response,
             };
             if let Some(line) = self.receive(node, &replies?) {
@@ -105,9 +109,9 @@ impl Follower {
         }
     }
 
-    fn refresh(&mut self) -> Result<Value> {
+    async fn refresh(&mut self) -> Result<Value> {
         self.next_refresh = Instant::now() + REFRESH_INTERVAL;
-        self.selection.access = Access::of(&self.caller)?;
+        self.selection.access = Access::of(&self.caller, &self.informers).await?;
         for node in self.fan_out.nodes() {
             if !self.nodes.contains_key(&node) {
                 self.nodes.insert(node.clone(), NodeState::default());

@@ -29,6 +29,7 @@ use crate::client::service::{
     HttpService, Parameters, ServiceRequest, SharedHttpService, json_response, stream_body,
 };
 use crate::object::status::{Result, Status};
+use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 
 const ENTRIES_MAX: usize = 5000;
@@ -40,8 +41,12 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// The range of a histogram without `start`.
 const HISTOGRAM_RANGE: i64 = 3600 * SECOND;
 
-pub(crate) fn service(fan_out: FanOut, clock: SharedClock) -> SharedHttpService {
-    Arc::new(LogService { fan_out, clock })
+pub(crate) fn service(
+    fan_out: FanOut,
+    informers: Informers,
+    clock: SharedClock,
+) -> SharedHttpService {
+    Arc::new(LogService { fan_out, informers, clock })
 }
 
 /// Returns the revision of the last event that each reachable node has stored.
@@ -56,6 +61,7 @@ fn bytes_per_node(nodes: usize) -> usize {
 
 struct LogService {
     fan_out: FanOut,
+    informers: Informers,
     clock: SharedClock,
 }
 
@@ -75,7 +81,7 @@ impl HttpService for LogService {
         }
         let (parameters, now) = (&request.parameters, super::unix_nanos(self.clock.now()));
         let selection = Selection {
-            access: Access::of(&request.caller)?,
+            access: Access::of(&request.caller, &self.informers).await?,
             query: parameters.get("query").to_owned(),
             start: parameters::time(parameters, "start", now)?.unwrap_or(i64::MIN),
             end: parameters::time(parameters, "end", now)?.unwrap_or(i64::MAX),
@@ -216,8 +222,9 @@ impl LogService {
     ) -> Result<Response<NodeBody>> {
         let tail = count(&request.parameters, "tail", 0, 0..=ENTRIES_MAX)?;
         let replies = self.ask_all(selection.clone(), self.page(false, None, tail)).await?;
+        let (fan_out, informers) = (self.fan_out.clone(), self.informers.clone());
         let follower =
-            Follower::new(self.fan_out.clone(), request.caller.clone(), selection, &replies);
+            Follower::new(fan_out, informers, request.caller.clone(), selection, &replies);
         let first = tokio::task::spawn_blocking(move || {
             let mut first = json!({"highlight": highlight});
             first["entries"] = render(replies.merge(false, tail).0.into_iter().rev());

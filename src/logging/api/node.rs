@@ -14,7 +14,7 @@ use super::protocol::{Operation, PATH, Reply, Request, SCAN_TIME_MAX, Selection,
 use crate::client::fan_out::NodeService;
 use crate::client::node::{NodeBody, full_body};
 use crate::logging::NodeLogs;
-use crate::logging::entry::{Entry, source};
+use crate::logging::entry::{Entry, Fields, source};
 use crate::logging::index::{Page, Scan, Snapshot};
 use crate::logging::query::Query;
 use crate::object::status::{Result, Status};
@@ -126,14 +126,18 @@ impl NodeLogs {
         let mut query = Query::parse(&selection.query)
             .map_err(Status::bad_request)?
             .and(selection.access.query());
+        let first_time = |fields: &Fields| selection.access.first_time(fields);
         let mut anchor = None;
         if let Operation::Context { sequence, .. } = operation {
-            let entry = Scan::new(snapshot, &query, times.clone(), should_stop).entry(sequence);
+            let entry = Scan::new(snapshot, &query, times.clone(), should_stop)
+                .starting_streams_at(&first_time)
+                .entry(sequence);
             let Some(entry) = entry else { return Ok(Reply::default()) };
             query = query.and(same_origin(&entry));
             anchor = Some(entry);
         }
-        let mut scan = Scan::new(snapshot, &query, times, should_stop);
+        let mut scan =
+            Scan::new(snapshot, &query, times, should_stop).starting_streams_at(&first_time);
         let mut reply = Reply { next_sequence: snapshot.next_sequence(), ..Reply::default() };
         match operation {
             Operation::Search { entries_max: 0, .. } => {}

@@ -1,16 +1,18 @@
 //! What masters ask of nodes, as JSON. Releases must keep understanding each other's messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Namespace;
 use serde::{Deserialize, Serialize};
 
 use crate::client::fan_out::NodeCall;
 use crate::client::service::{Caller, Namespaces, Permission};
-use crate::logging::NODE_SERVICE;
-use crate::logging::entry::{Entry, source};
+use crate::logging::entry::{Entry, Fields, source};
 use crate::logging::query::Query;
+use crate::logging::{NODE_SERVICE, unix_nanos};
 use crate::object::status::{Result, Status};
+use crate::reconcile::informer::{CacheSync, Informers};
 
 pub(super) const PATH: &str = "/v1";
 /// How long a node scans before it returns what it has found.
@@ -26,18 +28,43 @@ pub(super) struct Access {
     pub containers: Namespaces,
     pub events: Namespaces,
     pub clusterd: bool,
+    /// When each of the named namespaces was created, in Unix nanoseconds.
+    pub created: BTreeMap<String, i64>,
 }
 
 impl Access {
     /// Fails if the caller may read no logs at all.
-    pub(super) fn of(caller: &Caller) -> Result<Self> {
+    pub(super) async fn of(caller: &Caller, informers: &Informers) -> Result<Self> {
         let containers = caller.namespaces(Permission::GET_POD_LOGS);
         let events = caller.namespaces(Permission::LIST_EVENTS);
         let clusterd = caller.namespaces(Permission::GET_NODE_LOGS).is_all();
         if containers.is_empty() && events.is_empty() && !clusterd {
             return Err(Permission::GET_POD_LOGS.forbidden(&caller.user));
         }
-        Ok(Self { containers, events, clusterd })
+        let mut created = BTreeMap::new();
+        for permitted in [&containers, &events] {
+            let Namespaces::Only(names) = permitted else { continue };
+            let cache = informers.of::<Namespace>();
+            let is_synced = tokio::time::timeout(WAIT_MAX, cache.synced()).await;
+            is_synced.map_err(|_| Status::unavailable("the namespaces are not loaded yet"))?;
+            created.extend(names.iter().filter_map(|name| {
+                let time = cache.get("", name)?.metadata.creation_timestamp.as_ref()?.0;
+                Some((name.clone(), unix_nanos(time)))
+            }));
+        }
+        Ok(Self { containers, events, clusterd, created })
+    }
+
+    /// Returns the time from which the user may read a stream that [`Self::query`] matches. A permission in
+    /// a namespace does not cover a deleted namespace of the same name.
+    pub(super) fn first_time(&self, fields: &Fields) -> i64 {
+        let is_unlimited = match fields.get("source") {
+            Some(source::CONTAINER) => self.containers.is_all(),
+            Some(source::EVENT) => self.events.is_all(),
+            _ => true,
+        };
+        let created = || fields.get("namespace").and_then(|name| self.created.get(name).copied());
+        if is_unlimited { i64::MIN } else { created().unwrap_or(i64::MAX) }
     }
 
     /// Returns the query for everything that the user may read.
@@ -142,4 +169,27 @@ pub(super) struct Reply {
     pub event_revision: u64,
     /// Why the result is incomplete.
     pub warnings: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_permission_in_a_namespace_starts_with_its_creation() {
+        let access = Access {
+            containers: Namespaces::Only(["shop".into(), "gone".into()].into()),
+            events: Namespaces::All,
+            clusterd: false,
+            created: [("shop".into(), 7)].into(),
+        };
+        for (source, namespace, expected) in [
+            (source::CONTAINER, "shop", 7),
+            (source::CONTAINER, "gone", i64::MAX),
+            (source::EVENT, "shop", i64::MIN),
+        ] {
+            let fields = Fields::new([("source", source), ("namespace", namespace)]);
+            assert_eq!(access.first_time(&fields), expected);
+        }
+    }
 }

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 use super::Snapshot;
 use super::block::{Block, Row};
 use super::segment::{BlockHeader, BlockReader};
-use crate::logging::entry::{Entry, Level};
+use crate::logging::entry::{Entry, Fields, Level};
 use crate::logging::query::{Line, Query, StreamQuery};
 
 /// Maximum number of blocks that one call of [`Scan::read_from`] reads.
@@ -62,14 +63,18 @@ struct Candidate<'a> {
 struct LoadedBlock<'a> {
     block: Cow<'a, Block>,
     queries: Vec<StreamQuery<'a>>,
-    times: Range<i64>,
+    /// The range of time for each stream.
+    times: Vec<Range<i64>>,
 }
 
 impl LoadedBlock<'_> {
+    fn is_in_range(&self, row: &Row) -> bool {
+        self.times[row.stream as usize].contains(&row.time)
+    }
+
     fn matches(&self, row: &Row, buffer: &mut String) -> bool {
         let mut line = Line::new(self.block.message(row), buffer);
-        self.times.contains(&row.time)
-            && self.queries[row.stream as usize].matches(row.level, &mut line)
+        self.is_in_range(row) && self.queries[row.stream as usize].matches(row.level, &mut line)
     }
 }
 
@@ -78,6 +83,7 @@ pub(crate) struct Scan<'a> {
     snapshot: &'a Snapshot,
     query: &'a Query,
     times: Range<i64>,
+    first_time: Option<&'a dyn Fn(&Fields) -> i64>,
     /// Checked before each block.
     should_stop: &'a dyn Fn() -> bool,
     reader: Option<BlockReader>,
@@ -99,12 +105,19 @@ impl<'a> Scan<'a> {
             snapshot,
             query,
             times,
+            first_time: None,
             should_stop,
             reader: None,
             is_stopped,
             damaged_blocks,
             blocks_read,
         }
+    }
+
+    /// Leaves out the entries of each stream that are older than `first_time` of its fields. It does not
+    /// apply to the histogram of a query that matches everything.
+    pub(crate) fn starting_streams_at(self, first_time: &'a dyn Fn(&Fields) -> i64) -> Self {
+        Self { first_time: Some(first_time), ..self }
     }
 
     fn stops(&mut self) -> bool {
@@ -150,7 +163,11 @@ impl<'a> Scan<'a> {
         Candidate { path, header }: Candidate<'_>,
         needs_messages: bool,
     ) -> io::Result<Option<LoadedBlock<'a>>> {
-        let (query, times) = (self.query, self.times.clone());
+        let (query, Range { start, end }, first_time) =
+            (self.query, self.times.clone(), self.first_time);
+        let range_for =
+            |fields: &Arc<Fields>| first_time.map_or(start, |of| of(fields).max(start))..end;
+        let times_for = |block: &Block| Vec::from_iter(block.streams.iter().map(range_for));
         let queries_for =
             |block: &Block| Vec::from_iter(block.streams.iter().map(|it| query.for_stream(it)));
         let Some(path) = path else {
@@ -158,7 +175,7 @@ impl<'a> Scan<'a> {
             return Ok(Some(LoadedBlock {
                 queries: queries_for(head),
                 block: Cow::Borrowed(head),
-                times,
+                times: times_for(head),
             }));
         };
         let reader = match &mut self.reader {
@@ -174,7 +191,7 @@ impl<'a> Scan<'a> {
         if needs_messages || queries.iter().any(StreamQuery::needs_messages) {
             reader.add_messages(path, &header, &mut block)?;
         }
-        Ok(Some(LoadedBlock { block: Cow::Owned(block), queries, times }))
+        Ok(Some(LoadedBlock { times: times_for(&block), block: Cow::Owned(block), queries }))
     }
 
     /// Returns a page of matches, and whether more follow.
@@ -257,7 +274,7 @@ impl<'a> Scan<'a> {
             }
             let Some(loaded) = self.load(candidate, false) else { continue };
             let mut is_in_range = vec![false; loaded.queries.len()];
-            for row in loaded.block.rows.iter().filter(|row| loaded.times.contains(&row.time)) {
+            for row in loaded.block.rows.iter().filter(|row| loaded.is_in_range(row)) {
                 is_in_range[row.stream as usize] = true;
             }
             for (number, fields) in loaded.block.streams.iter().enumerate() {

@@ -161,6 +161,21 @@ fn histograms_values_and_batches() {
 }
 
 #[test]
+fn entries_before_the_first_time_of_their_stream_are_left_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::with_every_kind_of_block(directory.path());
+    let (snapshot, query) = (fixture.store.snapshot().unwrap(), Query::parse("request").unwrap());
+    let first_time =
+        |fields: &Fields| if fields.get("pod") == Some("odd") { NOW + 996 } else { i64::MAX };
+    let mut scan = Scan::new(&snapshot, &query, i64::MIN..NOW + 1004, &|| false)
+        .starting_streams_at(&first_time);
+    assert_eq!(numbers(&scan.read_from(0, usize::MAX).entries), [997, 999, 1001, 1003]);
+    assert_eq!(scan.histogram(NOW, DAY, 1).counts, [4]);
+    assert_eq!(Vec::from_iter(scan.field_values("pod", 9)), ["odd"]);
+    assert_eq!(scan.entry(snapshot.next_sequence() - 55), None);
+}
+
+#[test]
 fn a_crash_at_any_point_loses_and_repeats_nothing() {
     // A power failure can cut either file anywhere after its last sync.
     for (extension, percent) in

@@ -134,11 +134,10 @@ impl Telemetry {
         let key = Sha256::digest(master.pki.signing_key_pkcs8()).into();
         let dashboard = Dashboard::new(self.informers.client(), key, clock.clone());
         let prometheus = PrometheusApi { querier: self.querier.clone(), clock: clock.clone() };
-        let features: [(&'static str, SharedHttpService); 3] = [
-            (MONITORING, Arc::new(prometheus)),
-            (LOGGING, logging::api::service(self.fan_out.clone(), clock.clone())),
-            (DASHBOARD, dashboard.clone()),
-        ];
+        let logs =
+            logging::api::service(self.fan_out.clone(), self.informers.clone(), clock.clone());
+        let features: [(&'static str, SharedHttpService); 3] =
+            [(MONITORING, Arc::new(prometheus)), (LOGGING, logs), (DASHBOARD, dashboard.clone())];
         let mount = |(feature, service): (&'static str, SharedHttpService)| {
             let disabled = DisabledService { feature, prefix: service.prefix() };
             match flags.disable.contains(feature) {
