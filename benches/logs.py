@@ -156,7 +156,7 @@ def measure_collection(cluster: Cluster, raw: Path, logs: Path, size: int, rate:
     lines, busy = send_lines(cluster, raw, size, rate)
     written, seconds = raw.stat().st_size, time.monotonic() - start
     print(f"{written / 1e6:.0f} MB at {written / 1e6 / seconds:.1f} MB/s")
-    # The last index may still be in the making.
+    # The last index may still be building.
     time.sleep(2)
     cpu_seconds = cluster.server.cpu_seconds() - cpu_before
     counted = cluster.get("histogram", query="source:container stream:stdout", start="1d")["total"]

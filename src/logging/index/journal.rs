@@ -164,7 +164,7 @@ impl Journal {
         self.former = None;
     }
 
-    /// Makes the next commit create the journal anew.
+    /// Makes the next commit create the journal again.
     pub(super) fn discard(&mut self) -> io::Result<()> {
         (self.file, self.former) = (None, None);
         ignore_missing(fs::remove_file(self.directory.join(NEXT_FILE_NAME)))
