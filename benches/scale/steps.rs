@@ -1,0 +1,193 @@
+//! What can be measured on a cluster that is filled with pods.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::client::{Client, Verb};
+use crate::cluster::{Cluster, Idle};
+use crate::pod::Pod;
+use crate::scan;
+use crate::users::{self, Load, Outcome, User};
+
+const MEMORY_SAMPLES: u32 = 10;
+const FLOOD_FACTOR: f64 = 10.0;
+const CAPACITY_DURATION: Duration = Duration::from_secs(3);
+/// Longer than the 50 s after which a silent node is marked NotReady, plus the time to notice it.
+const OUTAGE_OBSERVATION: Duration = Duration::from_secs(70);
+
+impl Cluster<'_> {
+    fn duration(&self) -> Duration {
+        Duration::from_secs(self.options.seconds)
+    }
+
+    /// Chooses a running pod at random, and never the same one again.
+    fn choose_pod(&self) -> Option<Rc<Pod>> {
+        let mut pods = self.fleet.pods.borrow_mut();
+        while !pods.is_empty() {
+            let index = rand::random_range(0..pods.len());
+            if let Some(pod) = pods.swap_remove(index).upgrade() {
+                return Some(pod);
+            }
+        }
+        None
+    }
+
+    /// Deletes pods, which their ReplicaSets replace: two changes each. Returns the number deleted.
+    async fn replace_pods(&self) -> Result<usize> {
+        let (client, mut deletions) = (Client::new(self.user("churn")?), JoinSet::new());
+        let mut ticks = tokio::time::interval(Duration::from_secs(2) / self.options.changes);
+        let (began, mut deleted) = (Instant::now(), 0);
+        while ticks.tick().await.into_std() < began + self.duration() {
+            let Some(pod) = self.choose_pod() else { continue };
+            let (client, path) = (client.clone(), pod.path());
+            deletions.spawn_local(async move { client.expect(Verb::Delete, &path, "").await });
+            deleted += 1;
+            while let Some(deletion) = deletions.try_join_next() {
+                deletion??;
+            }
+        }
+        while let Some(deletion) = deletions.join_next().await {
+            deletion??;
+        }
+        Ok(deleted)
+    }
+
+    pub async fn churn(&self, idle: Idle) -> Result<()> {
+        let sample_memory = async {
+            let mut samples = Vec::new();
+            for _ in 0..MEMORY_SAMPLES {
+                sleep(self.duration() / MEMORY_SAMPLES).await;
+                samples.push(format!("{:.0}", self.plane.resident_mb()));
+            }
+            anyhow::Ok(samples.join(" "))
+        };
+        let churn = async {
+            let (quiet, before) = (User::quiet(self.user("quiet")?), self.read());
+            let started = self.tally().started_pods.get();
+            let (deleted, memory) = tokio::try_join!(self.replace_pods(), sample_memory)?;
+            let calls = quiet.finish().await?;
+            let what = format!("{} pod changes/s", self.options.changes);
+            self.report(&format!("single-object calls at {what}"), format_args!("{calls}"));
+            self.report(&format!("MB at each tenth of {what}"), format_args!("{memory}"));
+            self.until(|| self.tally().started_pods.get() >= started + deleted).await;
+            let lag = before.at.elapsed().saturating_sub(self.duration()).as_secs_f64();
+            let cpu = before.cpu_until(&self.complete(idle).await?, idle) * 1000.0 / deleted as f64;
+            let figures =
+                format!("{cpu:.2} ms CPU per replaced pod, the last ran {lag:.1} s later");
+            self.report(&what, format_args!("{figures}"));
+            Ok(())
+        };
+        self.phase("churn", self.duration(), churn).await
+    }
+
+    async fn quiet_calls(&self) -> Result<Outcome> {
+        let quiet = User::quiet(self.user("quiet")?);
+        sleep(self.duration()).await;
+        quiet.finish().await
+    }
+
+    async fn flood_with(&self, load: Load, alone: &Outcome) -> Result<()> {
+        let flood = User::flood(self.user("flood")?, load, None);
+        sleep(CAPACITY_DURATION).await;
+        let full = flood.finish().await?;
+        let capacity = full.served.max(1) as f64 / full.seconds;
+        let not_ready = self.tally().not_ready.get();
+        let flood = User::flood(self.user("flood")?, load, Some(capacity * FLOOD_FACTOR));
+        let calls = self.quiet_calls().await?;
+        let Outcome { latencies, served, rejected, failed, seconds } = flood.finish().await?;
+        let figures = format!(
+            "{calls}, {:.1}x its p99 alone; capacity {capacity:.0}/s, sent {:.1}x that: {served} \
+             served, {rejected} rejected, {failed} failed; {} nodes marked NotReady",
+            calls.percentile(0.99) / alone.percentile(0.99),
+            latencies.len() as f64 / seconds / capacity,
+            self.tally().not_ready.get() - not_ready,
+        );
+        self.report(&format!("quiet client in a flood of {load:?}"), format_args!("{figures}"));
+        Ok(())
+    }
+
+    pub async fn flood(&self) -> Result<()> {
+        let alone = async {
+            users::prepare(&self.admin, "flood").await?;
+            self.quiet_calls().await
+        };
+        let alone = self.phase("quiet", self.duration(), alone).await?;
+        self.report("quiet client alone", format_args!("{alone}"));
+        for (name, load) in [("flood-writes", Load::Writes), ("flood-lists", Load::Lists)] {
+            let planned = self.duration() + CAPACITY_DURATION;
+            self.phase(name, planned, self.flood_with(load, &alone)).await?;
+        }
+        Ok(())
+    }
+
+    /// Measures the recovery from the end of a master, which has just been killed.
+    async fn recover(&self, what: &str) -> Result<()> {
+        let (began, tally) = (Instant::now(), self.tally());
+        let (not_ready, relists) = (tally.not_ready.get(), tally.relists.get());
+        let (client, elapsed) =
+            (Client::new(self.user("quiet")?), || began.elapsed().as_secs_f64());
+        while !users::can_write(&client).await {
+            sleep(Duration::from_millis(50)).await;
+        }
+        let (serving, serving_since) = (elapsed(), Instant::now());
+        self.report(what, format_args!("first write after {serving:.1} s"));
+        let controllers = async {
+            let (pod, started) =
+                (self.choose_pod().context("no pod runs")?, tally.started_pods.get());
+            while !client.call(Verb::Delete, &pod.path(), "").await.is_ok_and(|it| it.code < 405) {
+                sleep(Duration::from_millis(50)).await;
+            }
+            self.until(|| tally.started_pods.get() > started).await;
+            anyhow::Ok(elapsed())
+        };
+        let watches = async {
+            self.until(|| tally.pending_watches.get() == 0).await;
+            Ok(elapsed())
+        };
+        let leases = async {
+            self.until(|| self.nodes.borrow().iter().all(|it| it.renewed.get() > began)).await;
+            Ok(elapsed())
+        };
+        let (controllers, watches, leases) = tokio::try_join!(controllers, watches, leases)?;
+        sleep(OUTAGE_OBSERVATION.saturating_sub(serving_since.elapsed())).await;
+        let still = scan::count(&client.get("/api/v1/nodes").await?, "NodeStatusUnknown");
+        let figures = format!(
+            "a pod replaced after {controllers:.1} s, all watches back after {watches:.1} s ({} \
+             relisted), all Leases renewed after {leases:.1} s; {} nodes marked NotReady{}; {:.0} MB \
+             (peak {:.0})",
+            tally.relists.get() - relists,
+            tally.not_ready.get() - not_ready,
+            if still > 0 { ", and some still are" } else { "" },
+            self.plane.resident_mb(),
+            self.plane.peak_mb(),
+        );
+        self.report(what, format_args!("{figures}"));
+        Ok(())
+    }
+
+    pub async fn restart(&self) -> Result<()> {
+        self.plane.kill(0);
+        self.plane.revive(0)?;
+        self.phase("restart", OUTAGE_OBSERVATION, self.recover("restart")).await
+    }
+
+    /// The leader stays down.
+    pub async fn failover(&self) -> Result<()> {
+        self.plane.kill(self.plane.leader(&self.admin).await?);
+        self.phase("failover", OUTAGE_OBSERVATION, self.recover("leader change")).await
+    }
+
+    pub async fn delete(&self) -> Result<()> {
+        let delete = async {
+            self.workload.delete_deployments(&self.admin).await?;
+            self.until(|| self.tally().bound_pods.get() == 0).await;
+            self.workload.delete_namespaces(&self.admin).await
+        };
+        self.phase("delete", Duration::ZERO, delete).await?;
+        self.rest("idle after deletion").await.map(drop)
+    }
+}
