@@ -10,24 +10,29 @@
 //! - A write whose response is lost fails with 504. The caller must find out what happened: controllers
 //!   re-read the state and write again, and `ctl` tells the user.
 //!
+//! A node's requests and watches share one HTTP/2 connection. Upgrades and other clients use HTTP/1.1.
+//!
 //! Responses from a superseded master are ignored. After a restore or a quorum-loss recovery, the old
 //! masters may come back and serve stale data with valid certificates, and a node that trusted them would
 //! stop its pods. They are detected by their revision, which the recovered cluster jumps far ahead of.
 
+mod sender;
+
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
 use tokio_rustls::TlsConnector;
 
+pub(super) use self::sender::StreamSlot;
+use self::sender::{HTTP2, Sender};
 use super::error::{ConnectError, ServerError, transport_error};
 use super::servers::{Server, Servers, run_hedged_attempts};
 use crate::object::status::{Result, Status};
@@ -59,8 +64,16 @@ type HttpResponse = Response<Incoming>;
 /// A pooled connection, with the generation of the TLS configuration that it was opened with.
 struct PooledConnection {
     server: Arc<Server>,
-    sender: SendRequest<Full<Bytes>>,
+    sender: Sender,
     tls_generation: u64,
+}
+
+impl PooledConnection {
+    /// Returns another handle to the same connection, if it is HTTP/2.
+    fn share(&self) -> Option<Self> {
+        let (server, sender) = (self.server.clone(), self.sender.share()?);
+        Some(Self { server, sender, tls_generation: self.tls_generation })
+    }
 }
 
 /// Why an attempt on one server failed.
@@ -111,7 +124,9 @@ pub(super) struct Connections {
     authorization: RwLock<Option<HeaderValue>>,
     /// The TLS configuration and its generation, which increases when credentials are rotated.
     tls: RwLock<(TlsConnector, u64)>,
+    /// HTTP/1.1 connections without a request, and HTTP/2 connections, which stay here while in use.
     idle: Mutex<Vec<PooledConnection>>,
+    offers_http2: AtomicBool,
     /// The highest revision that any server has reported.
     max_revision: AtomicU64,
     /// Ensures that the warning about a stale, pre-restore master is logged only once.
@@ -124,8 +139,23 @@ impl Connections {
     pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
         let (tls, idle) = (RwLock::new((tls, 0)), Mutex::default());
         let (max_revision, warned) = (AtomicU64::new(0), Once::new());
-        let authorization = RwLock::default();
-        Self { servers, headers, authorization, tls, idle, max_revision, warned, tasks }
+        let (authorization, offers_http2) = (RwLock::default(), AtomicBool::new(false));
+        Self {
+            servers,
+            headers,
+            authorization,
+            tls,
+            idle,
+            offers_http2,
+            max_revision,
+            warned,
+            tasks,
+        }
+    }
+
+    /// Makes later connections use HTTP/2 if the server supports it.
+    pub fn offer_http2(&self) {
+        self.offers_http2.store(true, Ordering::Relaxed);
     }
 
     /// Sets the `Authorization` header of later requests.
@@ -188,20 +218,22 @@ impl Connections {
         server: &Arc<Server>,
         request: &Request<Full<Bytes>>,
     ) -> std::result::Result<HttpResponse, ServerError> {
-        while let Some(mut pooled) = self.take_idle_connection(server) {
-            // The server may have closed an idle connection, which does not mean that it is down.
-            if let Ok(response) =
-                pooled.sender.send_request(self.request_for_server(server, request)).await
-            {
-                self.return_to_pool(pooled);
-                return Ok(response);
+        loop {
+            let (mut pooled, is_new) = self.take_or_connect(server, request).await?;
+            match pooled.sender.send(self.request_for_server(server, request)).await {
+                Ok(response) => {
+                    self.return_to_pool(pooled);
+                    return Ok(response);
+                }
+                Err(error) => {
+                    self.remove_from_pool(&pooled);
+                    // The server may have closed an idle connection, which does not mean that it is down.
+                    if is_new {
+                        return Err(ServerError::new(server, error.into_error()));
+                    }
+                }
             }
         }
-        let mut pooled = self.connect(server).await?;
-        let sent = pooled.sender.send_request(self.request_for_server(server, request)).await;
-        let response = sent.map_err(|error| ServerError::new(server, error))?;
-        self.return_to_pool(pooled);
-        Ok(response)
     }
 
     async fn send_write_request(
@@ -213,10 +245,7 @@ impl Connections {
         while !candidates.is_empty() {
             let opened =
                 run_hedged_attempts(candidates.clone(), CONNECT_HEDGE_DELAY, |server| async move {
-                    match self.take_idle_connection(&server) {
-                        Some(pooled) => Ok((pooled, false)),
-                        None => self.connect(&server).await.map(|pooled| (pooled, true)),
-                    }
+                    self.take_or_connect(&server, request).await
                 });
             let (mut pooled, is_new) = match opened.await {
                 Ok(opened) => opened,
@@ -227,8 +256,12 @@ impl Connections {
             };
             let server = pooled.server.clone();
             let _guard = server.monitor_guard();
-            let sending = pooled.sender.try_send_request(self.request_for_server(&server, request));
-            match self.wait_while_healthy(&server, sending).await {
+            let sending = pooled.sender.send(self.request_for_server(&server, request));
+            let sent = self.wait_while_healthy(&server, sending).await;
+            if sent.is_err() {
+                self.remove_from_pool(&pooled);
+            }
+            match sent {
                 // Even if a stale, pre-restore master executed the write, the current cluster did not.
                 Ok(response)
                     if !is_unavailable(&response) && self.is_superseded(&server, &response) =>
@@ -325,7 +358,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     /// unhealthy.
     async fn monitor_previous_server(&self, server: &Arc<Server>) {
         // Drop the server's idle connections, so that only open streams cause further health checks.
-        self.idle.lock().retain(|pooled| !Arc::ptr_eq(&pooled.server, server));
+        self.idle.lock().retain(|it| !Arc::ptr_eq(&it.server, server) || it.sender.streams() > 0);
         self.disconnect_if_unhealthy(server).await;
         // The caller holds the server's monitor guard, so no other health check starts during this sleep.
         // Afterwards, the next successful request to another server starts a new check if streams to this
@@ -343,8 +376,8 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     async fn is_healthy(&self, server: &Arc<Server>) -> bool {
         let attempt = async {
             let request = Request::builder().uri("/readyz").body(Full::default()).ok()?;
-            let mut pooled = self.connect(server).await.ok()?;
-            pooled.sender.send_request(self.request_for_server(server, &request)).await.ok()
+            let mut pooled = self.connect(server, false).await.ok()?;
+            pooled.sender.send(self.request_for_server(server, &request)).await.ok()
         };
         let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
         let response = response.ok().flatten().filter(|response| response.status().is_success());
@@ -369,55 +402,88 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         request
     }
 
-    fn take_idle_connection(&self, server: &Arc<Server>) -> Option<PooledConnection> {
+    /// Returns a connection that can carry `request`, and whether it is new.
+    async fn take_or_connect(
+        &self,
+        server: &Arc<Server>,
+        request: &Request<Full<Bytes>>,
+    ) -> std::result::Result<(PooledConnection, bool), ServerError> {
+        let http2 = self.offers_http2.load(Ordering::Relaxed)
+            && !request.headers().contains_key(header::UPGRADE);
+        if let Some(pooled) = self.take_idle_connection(server, http2) {
+            return Ok((pooled, false));
+        }
+        if !http2 {
+            return Ok((self.connect(server, false).await?, true));
+        }
+        // Requests that start together wait for the first one's connection.
+        let turn = tokio::time::timeout(CONNECT_TIMEOUT, server.connecting.lock()).await;
+        let _turn =
+            turn.map_err(|_| ServerError::new(server, ConnectError::Timeout(CONNECT_TIMEOUT)))?;
+        if let Some(pooled) = self.take_idle_connection(server, true) {
+            return Ok((pooled, false));
+        }
+        let pooled = self.connect(server, true).await?;
+        if let Some(shared) = pooled.share() {
+            self.add_to_pool(shared);
+        }
+        Ok((pooled, true))
+    }
+
+    fn take_idle_connection(&self, server: &Arc<Server>, http2: bool) -> Option<PooledConnection> {
         let mut idle = self.idle.lock();
         idle.retain(|pooled| !pooled.sender.is_closed());
         let is_usable = |pooled: &PooledConnection| {
-            Arc::ptr_eq(&pooled.server, server) && pooled.sender.is_ready()
+            Arc::ptr_eq(&pooled.server, server)
+                && pooled.sender.is_ready()
+                && (http2 || !pooled.sender.is_http2())
         };
         let index = idle.iter().position(is_usable)?;
-        Some(idle.swap_remove(index))
+        Some(idle[index].share().unwrap_or_else(|| idle.swap_remove(index)))
     }
 
     fn return_to_pool(&self, pooled: PooledConnection) {
+        if !pooled.sender.is_http2() {
+            self.add_to_pool(pooled);
+        }
+    }
+
+    fn add_to_pool(&self, pooled: PooledConnection) {
         let mut idle = self.idle.lock();
         if pooled.tls_generation == self.tls.read().1 && idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(pooled);
         }
     }
 
+    /// Keeps new requests off an HTTP/2 connection on which one has failed. Its open streams continue.
+    fn remove_from_pool(&self, failed: &PooledConnection) {
+        self.idle.lock().retain(|pooled| !pooled.sender.shares_connection_with(&failed.sender));
+    }
+
     async fn connect(
         &self,
         server: &Arc<Server>,
+        http2: bool,
     ) -> std::result::Result<PooledConnection, ServerError> {
         let disconnect_token = server.disconnect_token();
         let (connector, tls_generation) = self.tls.read().clone();
+        let mut protocols = connector.config().alpn_protocols.clone();
+        if http2 {
+            protocols.insert(0, HTTP2.to_vec());
+        }
         let connecting = async {
             let tcp = server.connect().await?;
             let socket = tcp.as_fd().try_clone_to_owned()?;
-            Ok::<_, std::io::Error>((connector.connect(server.name.clone(), tcp).await?, socket))
+            let handshake = connector.with_alpn(protocols).connect(server.name.clone(), tcp);
+            Ok::<_, std::io::Error>((handshake.await?, socket))
         };
         let (tls, socket) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(connected) => connected.map_err(|error| ServerError::new(server, error))?,
             Err(_) => return Err(ServerError::new(server, ConnectError::Timeout(CONNECT_TIMEOUT))),
         };
-        let handshake = http1::handshake(TokioIo::new(tls)).await;
-        let (sender, connection) = handshake.map_err(|error| ServerError::new(server, error))?;
-        self.tasks.spawn_once("http connection", async move {
-            let mut connection = std::pin::pin!(connection.with_upgrades());
-            let result = tokio::select! {
-                result = &mut connection => result,
-                () = disconnect_token.cancelled() => {
-                    // Shut the socket down instead of dropping the connection, which would make a
-                    // truncated response look complete.
-                    let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Both);
-                    connection.await
-                }
-            };
-            if let Err(error) = result {
-                tracing::debug!(%error, "API server connection closed");
-            }
-        });
+        // Boxed, because the handshake's state would otherwise be part of every request's future.
+        let starting = Sender::start(tls, socket, disconnect_token, &self.tasks).boxed();
+        let sender = starting.await.map_err(|error| ServerError::new(server, error))?;
         Ok(PooledConnection { server: server.clone(), sender, tls_generation })
     }
 }

@@ -1,7 +1,9 @@
 //! `Client` over HTTPS, plus the raw requests that `ctl` needs for Tables and upgrades.
 //!
-//! It uses HTTP/1.1, because exec and port-forward upgrade their connection. Each pooled connection
-//! carries one request at a time. Server selection and failover are in `client::connections`.
+//! Connection pooling, server selection and failover are in `client::connections`, and what only a node's
+//! client does is in `node`.
+
+mod node;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,7 +19,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
-use super::connections::Connections;
+use super::connections::{Connections, StreamSlot};
 use super::credentials::{CredentialRefresher, CredentialSource};
 use super::error::transport_error;
 use super::kubeconfig::Access;
@@ -44,6 +46,7 @@ pub struct Http {
     inner: Arc<Connections>,
     on_warning: Option<fn(&str)>,
     refresher: Option<Arc<CredentialRefresher>>,
+    is_node: bool,
 }
 
 impl Http {
@@ -101,7 +104,7 @@ impl Http {
         let tls = TlsConnector::from(Arc::new(tls));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
         inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
-        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None })
+        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None, is_node: false })
     }
 
     /// Returns the list of API servers, which callers update when the masters change.
@@ -127,6 +130,7 @@ impl Http {
         let response = match &self.refresher {
             // Box the rarely used credential refresh, to keep every request's future small.
             Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
+            None if self.is_node => Box::pin(self.send_until_admitted(request)).await?,
             None => self.inner.send(request).await?,
         };
         OVER_HTTPS.record(method, response.status().as_u16(), started.elapsed());
@@ -427,15 +431,19 @@ impl Http {
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<impl futures::Stream<Item = Result<Bytes>> + Send + 'static> {
-        let response = self.send(request).await?;
+        let mut response = self.send(request).await?;
         let code = response.status();
         if !code.is_success() {
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
             let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
             return Err(status_from_response(code.as_u16(), &bytes));
         }
-        let state = (response.into_body(), BytesMut::new());
-        Ok(futures::stream::unfold(state, |(mut body, mut buffer)| async move {
+        let slot = response.extensions_mut().remove::<StreamSlot>();
+        let body = response.into_body().map_frame(move |frame| {
+            let _owned_by_body = &slot;
+            frame
+        });
+        Ok(futures::stream::unfold((body, BytesMut::new()), |(mut body, mut buffer)| async move {
             loop {
                 if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                     let line = buffer.split_to(end).freeze();

@@ -37,6 +37,8 @@ pub struct Server {
     /// A token that is cancelled to close all open connections to this server. Each connection holds a
     /// clone.
     disconnect_token: Mutex<Arc<CancellationToken>>,
+    /// Held while a connection that requests will share is being opened.
+    pub(super) connecting: tokio::sync::Mutex<()>,
 }
 
 impl Server {
@@ -57,6 +59,7 @@ impl Server {
             host,
             monitors: Arc::default(),
             disconnect_token: Mutex::default(),
+            connecting: tokio::sync::Mutex::default(),
         })
     }
 

@@ -3,11 +3,13 @@
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::StreamExt;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use hyper::server::conn::http1 as serving;
 use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
 use rustls::pki_types::PrivateKeyDer;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -37,6 +39,8 @@ enum MockMasterBehavior {
     Disconnect,
     /// Responds with a body that never ends.
     Stream,
+    /// Responds with 429 and `Retry-After: 0`.
+    Throttle,
 }
 
 /// A self-signed certificate that all mock masters present and their clients trust.
@@ -52,24 +56,32 @@ impl TestCertificate {
         let certificate = params.self_signed(&key).unwrap();
         let der = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ServerConfig::builder_with_provider(provider)
+        let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate.der().clone()], der)
             .unwrap();
+        config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
         Self { pem: certificate.pem(), tls: TlsAcceptor::from(Arc::new(config)) }
     }
 
     fn client(&self, masters: &[&MockMaster], tasks: &Tasks) -> Http {
+        Http::new(&self.access(masters), "test", tasks.clone()).unwrap()
+    }
+
+    fn node_client(&self, masters: &[&MockMaster], tasks: &Tasks) -> Http {
+        Http::for_node(&self.access(masters), "test", tasks.clone()).unwrap()
+    }
+
+    fn access(&self, masters: &[&MockMaster]) -> Access {
         let mut urls = masters.iter().map(|master| master.url.clone());
-        let access = Access {
+        Access {
             server: urls.next().unwrap(),
             others: urls.collect(),
             authority: self.pem.clone().into_bytes(),
             ..Access::default()
-        };
-        Http::new(&access, "test", tasks.clone()).unwrap()
+        }
     }
 }
 
@@ -92,6 +104,7 @@ fn respond(behavior: MockMasterBehavior) -> std::io::Result<Response<Body>> {
         MockMasterBehavior::ReportRevision(_) => (200, Full::default().boxed()),
         MockMasterBehavior::Slow | MockMasterBehavior::Frozen => (200, Full::default().boxed()),
         MockMasterBehavior::Reject => (503, Full::default().boxed()),
+        MockMasterBehavior::Throttle => (429, Full::default().boxed()),
         MockMasterBehavior::Stream => {
             let never = futures::stream::pending::<std::result::Result<Frame<Bytes>, _>>();
             (200, BodyExt::boxed(StreamBody::new(never)))
@@ -100,6 +113,9 @@ fn respond(behavior: MockMasterBehavior) -> std::io::Result<Response<Body>> {
     let mut response = Response::builder().status(code);
     if matches!(behavior, MockMasterBehavior::Reject) {
         response = response.header(header::RETRY_AFTER, 1);
+    }
+    if matches!(behavior, MockMasterBehavior::Throttle) {
+        response = response.header(header::RETRY_AFTER, 0);
     }
     if let MockMasterBehavior::ReportRevision(revision) = behavior {
         response = response.header(REVISION, revision);
@@ -145,7 +161,7 @@ impl MockMaster {
                             respond(behavior)
                         }
                     });
-                    let connection = serving::Builder::new();
+                    let connection = auto::Builder::new(TokioExecutor::new());
                     let _ = connection.serve_connection(TokioIo::new(stream), service).await;
                 });
             }
@@ -365,5 +381,69 @@ async fn connections_are_not_reused_after_certificate_rotation() {
     master.set_behavior(MockMasterBehavior::Respond(200));
     send(&http, Method::POST).await.unwrap();
     assert_eq!(connected(), 2);
+    tasks.stop_token().cancel();
+}
+
+async fn open_stream(http: &Http) -> futures::stream::BoxStream<'static, Result<Bytes>> {
+    let request = Request::builder().uri("/watch").body(Full::default()).unwrap();
+    futures::StreamExt::boxed(http.lines(request).await.unwrap())
+}
+
+#[tokio::test]
+async fn a_node_shares_one_connection_until_its_streams_run_out() {
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let master = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+    let http = authority.node_client(&[&master], &tasks);
+    let connected = || master.connected.load(Ordering::SeqCst);
+    let mut watches = futures::future::join_all((0..20).map(|_| open_stream(&http))).await;
+    assert_eq!((send(&http, Method::POST).await.unwrap(), connected()), (200, 1));
+    while watches.len() < sender::STREAMS_MAX {
+        watches.push(open_stream(&http).await);
+    }
+    assert_eq!(connected(), 1);
+    assert_eq!((send(&http, Method::POST).await.unwrap(), connected()), (200, 2));
+
+    let upgrade = Request::builder().uri("/exec").header(header::UPGRADE, "SPDY/3.1");
+    let response = http.send(upgrade.body(Full::default()).unwrap()).await.unwrap();
+    assert_eq!((response.version(), connected()), (http::Version::HTTP_11, 3));
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn a_nodes_watch_outlives_its_certificate_and_ends_with_its_master() {
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let master = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+    let http = authority.node_client(&[&master], &tasks);
+    let mut watch = open_stream(&http).await;
+    http.set_credentials(&authority.access(&[&master])).unwrap();
+    assert_eq!(send(&http, Method::POST).await.unwrap(), 200);
+    assert_eq!(master.connected.load(Ordering::SeqCst), 2);
+    assert!(watch.next().now_or_never().is_none(), "the watch has ended");
+    http.servers().all()[0].disconnect();
+    let end = tokio::time::timeout(TEST_TIMEOUT, watch.next()).await.expect("the watch ends");
+    assert!(end.unwrap().is_err());
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn a_node_fails_over_and_does_not_repeat_a_lost_write() {
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let first = MockMaster::start(&authority, MockMasterBehavior::Disconnect, &tasks).await;
+    let second = MockMaster::start(&authority, MockMasterBehavior::Respond(200), &tasks).await;
+    let alone = authority.node_client(&[&first], &tasks);
+    let lost = send(&alone, Method::POST).await.unwrap_err();
+    assert_eq!((lost.code, first.request_count()), (504, 1), "{lost}");
+    let http = authority.node_client(&[&first, &second], &tasks);
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
+    assert_eq!(http.servers().all()[0].url, second.url);
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn a_node_repeats_a_throttled_request_a_few_times() {
+    let (tasks, authority) = (Tasks::new(), TestCertificate::new());
+    let master = MockMaster::start(&authority, MockMasterBehavior::Throttle, &tasks).await;
+    let http = authority.node_client(&[&master], &tasks);
+    assert_eq!((send(&http, Method::POST).await.unwrap(), master.request_count()), (429, 6));
     tasks.stop_token().cancel();
 }

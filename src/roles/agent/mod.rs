@@ -75,7 +75,7 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     let mut urls = masters.all()?.into_iter();
     let server = urls.next().context("--join is empty")?;
     let access = Access { server, others: urls.collect(), ..identity.api_client_credentials() };
-    let http = Http::new(&access, agent, tasks.clone())?;
+    let http = Http::for_node(&access, agent, tasks.clone())?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
     let client: SharedClient = Arc::new(cached);
