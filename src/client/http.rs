@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -23,6 +24,7 @@ use super::connections::{Connections, StreamSlot};
 use super::credentials::{CredentialRefresher, CredentialSource};
 use super::error::transport_error;
 use super::kubeconfig::Access;
+use super::node_feed::reader::Replicas;
 use super::request_metrics::{OVER_HTTPS, method_label};
 use super::servers::{Server, Servers};
 use super::{
@@ -46,7 +48,8 @@ pub struct Http {
     inner: Arc<Connections>,
     on_warning: Option<fn(&str)>,
     refresher: Option<Arc<CredentialRefresher>>,
-    is_node: bool,
+    /// Set in the client of an agent.
+    feeds: Option<Replicas>,
 }
 
 impl Http {
@@ -104,7 +107,7 @@ impl Http {
         let tls = TlsConnector::from(Arc::new(tls));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
         inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
-        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None, is_node: false })
+        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None, feeds: None })
     }
 
     /// Returns the list of API servers, which callers update when the masters change.
@@ -130,7 +133,7 @@ impl Http {
         let response = match &self.refresher {
             // Box the rarely used credential refresh, to keep every request's future small.
             Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
-            None if self.is_node => Box::pin(self.send_until_admitted(request)).await?,
+            None if self.feeds.is_some() => Box::pin(self.send_until_admitted(request)).await?,
             None => self.inner.send(request).await?,
         };
         OVER_HTTPS.record(method, response.status().as_u16(), started.elapsed());
@@ -373,8 +376,10 @@ impl Client for Http {
             .header(header::ACCEPT, JSON)
             .body(Full::default())
             .map_err(Status::internal)?;
-        let lines = self.lines(request).await?;
-        Ok(lines.map(|line| line.and_then(|line| parse_watch_event(&line))).boxed())
+        match self.feeds.as_ref().zip(node::feed_for_watch(target, options)) {
+            Some((feeds, feed)) => self.watch_feed(feeds, feed, options, request).await,
+            None => Ok(watch_events(self.open_stream(request).await?.1)),
+        }
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
@@ -431,41 +436,51 @@ impl Http {
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<impl futures::Stream<Item = Result<Bytes>> + Send + 'static> {
-        let mut response = self.send(request).await?;
-        let code = response.status();
-        if !code.is_success() {
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
-            let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
-            return Err(status_from_response(code.as_u16(), &bytes));
-        }
-        let slot = response.extensions_mut().remove::<StreamSlot>();
-        let body = response.into_body().map_frame(move |frame| {
-            let _owned_by_body = &slot;
-            frame
-        });
-        Ok(futures::stream::unfold((body, BytesMut::new()), |(mut body, mut buffer)| async move {
-            loop {
-                if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-                    let line = buffer.split_to(end).freeze();
-                    buffer.advance(1);
-                    return Some((Ok(line), (body, buffer)));
-                }
-                if buffer.len() > EVENT_BYTES_MAX {
-                    let error = Err(Status::too_large("watch event exceeds the size limit"));
-                    buffer.clear();
-                    return Some((error, (body, buffer)));
-                }
-                match body.frame().await? {
-                    Ok(frame) => {
-                        if let Some(data) = frame.data_ref() {
-                            buffer.extend_from_slice(data);
-                        }
-                    }
-                    Err(error) => return Some((Err(transport_error(error)), (body, buffer))),
-                }
-            }
-        }))
+        Ok(split_lines(self.open_stream(request).await?.1))
     }
+
+    /// Sends a request and returns the headers and the body of a successful response.
+    async fn open_stream(&self, request: Request<Full<Bytes>>) -> Result<(HeaderMap, Chunks)> {
+        let (mut head, body) = self.send(request).await?.into_parts();
+        if !head.status.is_success() {
+            let body = Limited::new(body, RESPONSE_BYTES_MAX);
+            let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
+            return Err(status_from_response(head.status.as_u16(), &bytes));
+        }
+        let slot = head.extensions.remove::<StreamSlot>();
+        let chunks = body.into_data_stream().map(move |chunk| {
+            let _owned_by_body = &slot;
+            chunk.map_err(transport_error)
+        });
+        Ok((head.headers, chunks.boxed()))
+    }
+}
+
+type Chunks = BoxStream<'static, Result<Bytes>>;
+
+fn split_lines(body: Chunks) -> impl futures::Stream<Item = Result<Bytes>> + Send + 'static {
+    futures::stream::unfold((body, BytesMut::new()), |(mut body, mut buffer)| async move {
+        loop {
+            if let Some(end) = memchr::memchr(b'\n', &buffer) {
+                let line = buffer.split_to(end).freeze();
+                buffer.advance(1);
+                return Some((Ok(line), (body, buffer)));
+            }
+            if buffer.len() > EVENT_BYTES_MAX {
+                let error = Err(Status::too_large("watch event exceeds the size limit"));
+                buffer.clear();
+                return Some((error, (body, buffer)));
+            }
+            match body.next().await? {
+                Ok(chunk) => buffer.extend_from_slice(&chunk),
+                Err(error) => return Some((Err(error), (body, buffer))),
+            }
+        }
+    })
+}
+
+fn watch_events(body: Chunks) -> Watch {
+    split_lines(body).map(|line| line.and_then(|line| parse_watch_event(&line))).boxed()
 }
 
 pub(crate) fn parse_watch_event(line: &[u8]) -> Result<WatchEvent> {

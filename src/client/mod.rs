@@ -12,6 +12,7 @@ pub(crate) mod fan_out;
 pub mod http;
 pub mod kubeconfig;
 pub mod node;
+pub(crate) mod node_feed;
 pub(crate) mod request_metrics;
 pub mod servers;
 pub(crate) mod service;

@@ -99,7 +99,7 @@ impl Node {
         let host = Host {
             services: informers.of(),
             pods: Informer::detached(),
-            nodes: informers.of(),
+            nodes: informers.selected("", &format!("metadata.name={}", config.name)),
             sources: ConfigCache::new(client.clone(), tasks.clone(), on_change),
             images: Images::new(clock.clone()),
             turns: StartLimiter::new(usize::try_from(machine.cpus).unwrap_or(1)),
@@ -114,6 +114,7 @@ impl Node {
             recorder,
             machine,
         };
+        host.set_cluster_nodes(informers.of());
         static_pods::merge_pod_sources(&host, &api_pods);
         let (container_logs, host) = (ContainerLogs::new(host.pods.clone()), Arc::new(host));
         Ok(Self { host, workers, api_pods, log_links: None, container_logs, manifests: None })

@@ -1,6 +1,6 @@
 //! The kubelet's node-wide managers and flags.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use super::options::KubeletOptions;
 use super::shutdown::ShutdownState;
 use super::static_pods::StaticPods;
 use super::{Host, Node};
+use crate::reconcile::Informer;
 
 /// The kubelet's node-wide managers, kept out of the public [`Host`] struct.
 #[derive(Default)]
@@ -25,6 +26,7 @@ pub(crate) struct Managers {
     static_pods: StaticPods,
     runtime_handlers: Mutex<Vec<String>>,
     node_status_changed: Notify,
+    cluster_nodes: OnceLock<Informer<core::Node>>,
 }
 
 impl Host {
@@ -55,6 +57,15 @@ impl Host {
     /// The names of the engine's OCI runtimes, read when the kubelet last connected to it.
     pub(super) fn runtime_handlers(&self) -> &Mutex<Vec<String>> {
         &self.sources.managers.runtime_handlers
+    }
+
+    pub(super) fn set_cluster_nodes(&self, nodes: Informer<core::Node>) {
+        self.sources.managers.cluster_nodes.get_or_init(|| nodes);
+    }
+
+    /// Returns all Nodes. On an agent they have only the fields of `client::node_feed::projection`.
+    pub(super) fn cluster_nodes(&self) -> Vec<Arc<core::Node>> {
+        self.sources.managers.cluster_nodes.get().map(|nodes| nodes.list("")).unwrap_or_default()
     }
 
     /// Triggers a node status update without waiting for the next heartbeat.

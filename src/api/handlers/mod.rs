@@ -14,6 +14,7 @@ mod fields;
 mod filter;
 pub mod get;
 pub mod list;
+mod node_feed;
 pub mod patch;
 mod prepare;
 pub mod scale;
@@ -84,7 +85,10 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let page = list::list(call, &options).await?;
             encode::page(call, &request.query, &negotiated, page)
         }
-        "watch" => serve_http_watch(call, &request.query, &negotiated).await,
+        "watch" => match node_feed::serve(call, &request.parts.headers, &request.query).await? {
+            Some(reply) => Ok(reply),
+            None => serve_http_watch(call, &request.query, &negotiated).await,
+        },
         "create" => {
             let options = request.query.write("CreateOptions")?;
             let body = request.object(call, &options.field_validation).await?;

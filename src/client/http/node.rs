@@ -1,16 +1,20 @@
-//! The client of an agent. A master serves thousands of them, so each uses one connection and backs off
-//! when it is told to.
+//! The client of an agent. A master serves thousands of them, so each uses one connection, asks for
+//! node feeds and backs off when it is told to.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use rand::Rng;
 
-use super::Http;
+use super::{Http, watch_events};
 use crate::client::kubeconfig::Access;
+use crate::client::node_feed::projection::Projection;
+use crate::client::node_feed::reader::Replicas;
+use crate::client::node_feed::{CONTENT_TYPE, HEADER, VERSION};
+use crate::client::{ListOptions, Target, Watch};
 use crate::object::status::Result;
 use crate::stdx::tasks::Tasks;
 
@@ -28,7 +32,7 @@ impl Http {
     ) -> anyhow::Result<Self> {
         let http = Self::new(access, user_agent, tasks)?;
         http.inner.offer_http2();
-        Ok(Self { is_node: true, ..http })
+        Ok(Self { feeds: Some(Replicas::default()), ..http })
     }
 
     /// Sends a request, and repeats it after a 429 with `Retry-After`, which means that it was not
@@ -48,6 +52,30 @@ impl Http {
         }
         self.inner.send(request).await
     }
+
+    /// Sends a watch request that asks for a feed, and reads the response in either format.
+    pub(super) async fn watch_feed(
+        &self,
+        feeds: &Replicas,
+        feed: Projection,
+        options: &ListOptions,
+        mut request: Request<Full<Bytes>>,
+    ) -> Result<Watch> {
+        request.headers_mut().insert(HEADER, HeaderValue::from_static(VERSION));
+        let (headers, body) = self.open_stream(request).await?;
+        if headers.get(header::CONTENT_TYPE).is_none_or(|format| format != CONTENT_TYPE) {
+            return Ok(watch_events(body));
+        }
+        let resume = options.resource_version.parse().ok().filter(|_| !options.send_initial_events);
+        feeds.read(feed, resume, body)
+    }
+}
+
+/// Returns the feed that can serve a watch, if it selects all objects of a kind that has one.
+pub(super) fn feed_for_watch(target: &Target, options: &ListOptions) -> Option<Projection> {
+    let filters = [&target.name, &options.label_selector, &options.field_selector];
+    let selects_all = target.namespace.is_none() && filters.iter().all(|filter| filter.is_empty());
+    Projection::of(&target.gvr).filter(|_| selects_all)
 }
 
 /// Returns `Retry-After` plus up to a half, so that rejected nodes do not return together.

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Node;
 
 use super::plan::{Peer, State};
+use crate::client::node_feed::projection::WIREGUARD_KEY_ANNOTATION;
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
 use crate::net::podnet::tunnel::WIREGUARD_LINK;
 use crate::reconcile::Object as _;
@@ -18,7 +19,7 @@ use crate::stdx::cidr::Cidr;
 use crate::stdx::limits::TUNNEL_PORT;
 
 /// The Node annotation with the node's public key in base64.
-pub(super) const KEY_ANNOTATION: &str = "clusterd.io/wireguard-public-key";
+pub(super) const KEY_ANNOTATION: &str = WIREGUARD_KEY_ANNOTATION;
 /// The bytes that WireGuard adds to a packet: the outer IPv4 and UDP headers, its own header and the
 /// authentication tag.
 pub(super) const OVERHEAD_BYTES: u32 = 60;

@@ -107,7 +107,7 @@ pub(super) async fn stop_pods(host: &Host, total: Duration) {
         host.active_pods().into_iter().partition(|pod| is_critical(pod));
     let pods = critical.len() + regular.len();
     tracing::info!(pods, "the host is shutting down; stopping pods");
-    let has_other_node = host.nodes.list("").iter().any(|node| accepts_pods(host, node));
+    let has_other_node = host.cluster_nodes().iter().any(|node| accepts_pods(host, node));
     let period = host.options().shutdown.regular_period(total);
     stop_pod_group(host, &regular, period, has_other_node).await;
     let period = total.saturating_sub(started.elapsed().min(period));

@@ -508,7 +508,7 @@ async fn without_a_master_no_container_counts_as_an_orphan() {
     let nodes = Gvr::new("", "v1", "nodes");
     fixture
         .wait_until(|fixture| {
-            !fixture.server.all(&nodes).is_empty() && count_cached_watches(&kept) >= 3
+            !fixture.server.all(&nodes).is_empty() && count_cached_watches(&kept) >= 4
         })
         .await;
     node.shutdown().await;

@@ -1,0 +1,139 @@
+//! Encodes a feed's changes in batches, and keeps the recent ones.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Feed;
+use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
+use crate::client::node_feed::records;
+use crate::stdx::limits::WATCH_BOOKMARK_INTERVAL;
+use crate::store::{Event, EventKind, Keyspace};
+
+/// The limits of the frames from which a node can resume.
+const LOG_BYTES_MAX: usize = 8 * 1024 * 1024;
+const LOG_FRAMES_MAX: usize = 4096;
+
+/// The frames of all changes after `start`, each with its revision.
+#[derive(Default)]
+pub(super) struct FrameLog {
+    start: u64,
+    frames: VecDeque<(u64, Bytes)>,
+    bytes: usize,
+}
+
+impl FrameLog {
+    pub(super) fn has_dropped_changes_after(&self, revision: u64) -> bool {
+        revision < self.start
+    }
+
+    pub(super) fn frame_after(&self, revision: u64) -> Option<&(u64, Bytes)> {
+        self.frames.get(self.frames.partition_point(|(end, _)| *end <= revision))
+    }
+
+    fn end(&self) -> u64 {
+        self.frames.back().map_or(self.start, |(end, _)| *end)
+    }
+
+    fn push(&mut self, revision: u64, frame: Bytes) {
+        self.bytes += frame.len();
+        self.frames.push_back((revision, frame));
+        while self.bytes > LOG_BYTES_MAX || self.frames.len() > LOG_FRAMES_MAX {
+            let Some((end, oldest)) = self.frames.pop_front() else { break };
+            self.start = end;
+            self.bytes -= oldest.len();
+        }
+    }
+}
+
+impl Feed {
+    /// Fills the log until shutdown. It starts with the store's whole history, so that nodes can resume
+    /// after a restart of this master or a failover from another one.
+    pub(super) async fn publish_changes(self: Arc<Self>) -> anyhow::Result<()> {
+        // A watch after revision 0 would start at the current revision.
+        let start = self.data.store().oldest_revision(Keyspace::Kubernetes).max(1);
+        let mut watcher = self.data.watch(self.range.clone(), start)?;
+        self.log.send_replace(FrameLog { start, ..FrameLog::default() });
+        let mut bookmark_at = Instant::now() + WATCH_BOOKMARK_INTERVAL;
+        loop {
+            let mut batch = match tokio::time::timeout_at(bookmark_at, watcher.next()).await {
+                Ok(Some(events)) => events?,
+                // The store has stopped.
+                Ok(None) => std::future::pending().await,
+                Err(_) => Vec::new(),
+            };
+            let mut events = Vec::new();
+            while !batch.is_empty() {
+                events.append(&mut batch);
+                batch = watcher.take()?;
+            }
+            let (feed, revision) = (self.clone(), watcher.progress());
+            let encode = move || feed.encode_changes(&events, revision);
+            let mut frames = tokio::task::spawn_blocking(encode).await??;
+            if frames.is_empty() && Instant::now() < bookmark_at {
+                continue;
+            }
+            bookmark_at = Instant::now() + WATCH_BOOKMARK_INTERVAL;
+            if frames.is_empty() {
+                if revision <= self.log.borrow().end() {
+                    continue;
+                }
+                frames.push((revision, frame::encode(Kind::Changes, revision, &[])?));
+            }
+            self.log.send_modify(|log| frames.into_iter().for_each(|(end, it)| log.push(end, it)));
+            tokio::time::sleep(self.interval()).await;
+        }
+    }
+
+    /// Encodes all events up to `revision`. Returns no frame if none changes a field that nodes read.
+    fn encode_changes(&self, events: &[Event], revision: u64) -> io::Result<Vec<(u64, Bytes)>> {
+        let (mut frames, mut lines) = (Vec::new(), String::new());
+        for transaction in events.chunk_by(|a, b| a.revision == b.revision) {
+            if lines.len() >= RECORDS_BYTES_TARGET {
+                let end = transaction[0].revision - 1;
+                frames.push((end, frame::encode(Kind::Changes, end, lines.as_bytes())?));
+                lines.clear();
+            }
+            for event in transaction {
+                let entries = match event.kind {
+                    EventKind::Put => [event.prev.as_ref(), Some(&event.entry)],
+                    EventKind::Delete => [Some(&event.entry), None],
+                };
+                let [old, new] = entries.map(|entry| self.projection.apply(&entry?.value));
+                if old != new {
+                    let key = self.record_key(&event.entry);
+                    records::write(
+                        &mut lines,
+                        &key,
+                        event.revision,
+                        old.as_deref(),
+                        new.as_deref(),
+                    );
+                }
+            }
+        }
+        if !lines.is_empty() {
+            frames.push((revision, frame::encode(Kind::Changes, revision, lines.as_bytes())?));
+        }
+        Ok(frames)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_drops_its_oldest_frames() {
+        let mut log = FrameLog::default();
+        for revision in [10, 20, 30] {
+            log.push(revision, vec![0_u8; LOG_BYTES_MAX / 2].into());
+        }
+        assert!(log.has_dropped_changes_after(9) && !log.has_dropped_changes_after(10));
+        let next = |revision| log.frame_after(revision).map(|(end, _)| *end);
+        assert_eq!([10, 19, 20, 30].map(next), [Some(20), Some(20), Some(30), None]);
+    }
+}

@@ -1,0 +1,198 @@
+//! Serves the agents' watches on all Nodes, Services and EndpointSlices in the format of
+//! [`crate::client::node_feed`].
+//!
+//! Each frame is built once. A node's watch is only a cursor into the frames, so a change costs the master
+//! one write of a few dozen bytes per node, shared with the other changes of its batch.
+
+mod changes;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use http::{HeaderMap, HeaderValue, header};
+use parking_lot::Mutex;
+use rand::Rng;
+use tokio::sync::watch;
+
+use self::changes::FrameLog;
+use self::snapshot::Snapshot;
+use super::list;
+use crate::api::body::{self, Reply};
+use crate::api::object_store::ObjectStore;
+use crate::api::query::Query;
+use crate::api::state::Call;
+use crate::api::storage;
+use crate::client::node_feed::frame::{self, Kind};
+use crate::client::node_feed::projection::Projection;
+use crate::client::node_feed::{CONTENT_TYPE, HEADER, VERSION};
+use crate::object::status::Result;
+use crate::stdx::limits::WATCH_TIMEOUT_MIN;
+use crate::stdx::tasks::{RESTART, Tasks};
+use crate::store::{Entry, KeyRange};
+
+/// The time between batches grows with the number of nodes, so that a feed makes at most 2,500 writes per
+/// second up to 5,000 nodes. A change that follows a quiet interval is not held back.
+const INTERVAL_PER_NODE: Duration = Duration::from_micros(400);
+const INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Tokio's timers cannot wait for less.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+
+/// The feeds that nodes have asked for.
+#[derive(Default)]
+struct Feeds(Mutex<HashMap<Projection, Arc<Feed>>>);
+
+struct Feed {
+    data: ObjectStore,
+    range: KeyRange,
+    projection: Projection,
+    /// Has one receiver for each node's watch.
+    log: watch::Sender<FrameLog>,
+    snapshot: Arc<tokio::sync::Mutex<Snapshot>>,
+}
+
+/// Where a node's watch starts.
+#[derive(Clone, Copy)]
+enum Start {
+    /// With all objects, at this revision or a later one.
+    Objects(u64),
+    /// With the changes after this revision.
+    After(u64),
+}
+
+/// Serves an authorized watch request as a feed. Returns `None` if it must be an ordinary watch.
+pub(super) async fn serve(
+    call: &Call,
+    headers: &HeaderMap,
+    query: &Query,
+) -> Result<Option<Reply>> {
+    if headers.get(HEADER).is_none_or(|version| version != VERSION) {
+        return Ok(None);
+    }
+    let Some(projection) = Projection::of(&call.kind.gvr()) else { return Ok(None) };
+    let (options, attributes) = (query.list()?, &call.attributes);
+    let filters =
+        [&attributes.namespace, &attributes.name, &options.label_selector, &options.field_selector];
+    if !options.allow_bookmarks || filters.iter().any(|filter| !filter.is_empty()) {
+        return Ok(None);
+    }
+    let version = options.resource_version.as_str();
+    let start = match version.parse::<u64>() {
+        _ if options.send_initial_events => {
+            Start::Objects(list::view(call, version).await?.revision())
+        }
+        Ok(revision @ 1..) => Start::After(revision),
+        _ => return Ok(None),
+    };
+    let start_feed = || {
+        let (resource, group) = &call.kind.storage;
+        let range = KeyRange::prefix(storage::prefix(resource, group));
+        Feed::start(call.api.data.clone(), range, projection, &call.api.tasks)
+    };
+    let feeds = call.api.get_or_init_extension::<Feeds>();
+    let feed = feeds.0.lock().entry(projection).or_insert_with(start_feed).clone();
+    let timeout = match options.timeout_seconds {
+        0 => WATCH_TIMEOUT_MIN.mul_f64(rand::rng().random_range(1.0..2.0)),
+        seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
+    };
+    let end = tokio::time::timeout(timeout, call.api.tasks.stop_token().cancelled_owned());
+    let mut reply = Reply::new(body::stream(feed.subscribe(start).take_until(end)));
+    reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
+    Ok(Some(reply))
+}
+
+impl Feed {
+    fn start(
+        data: ObjectStore,
+        range: KeyRange,
+        projection: Projection,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        let (log, snapshot) = (watch::Sender::new(FrameLog::default()), Arc::default());
+        let feed = Arc::new(Self { data, range, projection, log, snapshot });
+        let publisher = feed.clone();
+        tasks.spawn_loop("node feed", RESTART, move || publisher.clone().publish_changes());
+        feed
+    }
+
+    /// Returns the minimum time between two batches.
+    fn interval(&self) -> Duration {
+        let nodes = u32::try_from(self.log.receiver_count()).unwrap_or(u32::MAX);
+        INTERVAL_PER_NODE.saturating_mul(nodes).min(INTERVAL_MAX)
+    }
+
+    /// Returns the key of an object in the records.
+    fn record_key(&self, entry: &Entry) -> String {
+        String::from_utf8_lossy(&entry.key[self.range.start.len()..]).into_owned()
+    }
+
+    /// Returns the frames of one node's watch.
+    fn subscribe(self: Arc<Self>, start: Start) -> BoxStream<'static, io::Result<Bytes>> {
+        let subscriber = Subscriber {
+            log: self.log.subscribe(),
+            feed: self,
+            position: Some(start),
+            initial: Vec::new().into_iter(),
+            phase: rand::rng().random_range(0.0..0.5),
+        };
+        let step = |mut subscriber: Subscriber| async move {
+            let frame = subscriber.next().await?;
+            Ok::<_, io::Error>(frame.map(|frame| (frame, subscriber)))
+        };
+        futures::stream::try_unfold(subscriber, step).boxed()
+    }
+}
+
+struct Subscriber {
+    feed: Arc<Feed>,
+    log: watch::Receiver<FrameLog>,
+    /// What to send after `initial`, or `None` if the watch has expired.
+    position: Option<Start>,
+    initial: std::vec::IntoIter<Bytes>,
+    /// The fraction of the interval by which this watch lags, so that a batch's writes are spread out and
+    /// do not delay other requests.
+    phase: f64,
+}
+
+impl Subscriber {
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        loop {
+            if let Some(frame) = self.initial.next() {
+                return Ok(Some(frame));
+            }
+            let cursor = match self.position {
+                None => return Ok(None),
+                Some(Start::After(cursor)) => cursor,
+                Some(Start::Objects(oldest)) => {
+                    let (revision, frames) = self.feed.initial_frames(oldest).await?;
+                    self.position = Some(Start::After(revision));
+                    self.initial = frames.into_iter();
+                    continue;
+                }
+            };
+            {
+                let log = self.log.borrow_and_update();
+                if log.has_dropped_changes_after(cursor) {
+                    self.position = None;
+                    return frame::encode(Kind::Expired, cursor, &[]).map(Some);
+                }
+                if let Some((revision, frame)) = log.frame_after(cursor) {
+                    self.position = Some(Start::After(*revision));
+                    return Ok(Some(frame.clone()));
+                }
+            }
+            self.log.changed().await.map_err(io::Error::other)?;
+            let lag = self.feed.interval().mul_f64(self.phase);
+            if lag >= TIMER_RESOLUTION {
+                tokio::time::sleep(lag).await;
+            }
+        }
+    }
+}
