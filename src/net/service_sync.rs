@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::Context as _;
@@ -43,6 +44,8 @@ static BY_SERVICE: IndexBy<EndpointSlice> =
 #[derive(Default)]
 pub struct DirtyServices {
     keys: Mutex<BTreeSet<ObjectKey>>,
+    /// Whether no Node has changed since the last sync that read all Nodes.
+    are_nodes_synced: AtomicBool,
     wake: Notify,
 }
 
@@ -115,11 +118,13 @@ impl ServiceSync {
                 let relevant_fields = |node: &Arc<Node>| {
                     (
                         failover_address(node, cluster),
+                        Peer::of(node, cluster).gateway(),
                         ReservedPorts::of(std::slice::from_ref(node), &[]),
                         node.label(ZONE_LABEL).map(str::to_owned),
                     )
                 };
                 if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
+                    on_node.are_nodes_synced.store(false, Ordering::SeqCst);
                     on_node.wake();
                 }
             }),
@@ -163,6 +168,7 @@ impl ServiceSync {
             } => {}
             () = stop.cancelled() => return Ok(()),
         }
+        self.dirty.are_nodes_synced.store(false, Ordering::SeqCst);
         loop {
             let (started, trigger_times) = (Instant::now(), metrics::take_trigger_times());
             let result = self.sync_once().await;
@@ -181,7 +187,10 @@ impl ServiceSync {
     /// Returns when the proxy needs the next sync even if nothing changes.
     async fn sync_once(&self) -> anyhow::Result<Option<Instant>> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
-        let reserved = self.update_reserved_ports(&mut keys);
+        // Reading all Nodes takes far longer than syncing one Service.
+        let reads_nodes = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst)
+            || keys.iter().any(|key| key.to_string() == API_SERVER_SERVICE);
+        let reserved = reads_nodes.then(|| self.update_reserved_ports(&mut keys));
         let node_zone = self.update_node_zone(&mut keys);
         let changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
@@ -191,12 +200,14 @@ impl ServiceSync {
             self.health.set(key, state.as_ref());
         }
         let (proxy, ports) = (self.proxy.clone(), self.pods.host_ports());
-        let (local_gateway, others) = self.failover_addresses();
+        let resolvers = reads_nodes.then(|| self.failover_addresses());
         let sync = move || {
             let mut proxy = proxy.lock();
             proxy.set_host_ports(&ports);
-            proxy.set_resolvers(local_gateway, &others);
-            proxy.set_reserved(reserved);
+            if let Some(((local_gateway, others), reserved)) = resolvers.zip(reserved) {
+                proxy.set_resolvers(local_gateway, &others);
+                proxy.set_reserved(reserved);
+            }
             proxy.set_zone(node_zone);
             proxy.sync(changed).map(|()| proxy.next_sync())
         };
