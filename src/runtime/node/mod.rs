@@ -189,13 +189,18 @@ impl StatusUpdater {
     async fn run(mut self) -> Result<()> {
         let mut node = self.register().await?;
         self.uid.send_replace(meta::uid(&node).to_owned());
-        let mut written = None::<Duration>;
+        let (mut written, mut is_cached) = (None::<Duration>, false);
         loop {
             let status = self.build_node_status(&node).await;
             let now = self.host.clock.monotonic();
             let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
             if is_due || status_changed(node.get("status").unwrap_or(&Value::Null), &status) {
-                self.write_node_status(&node, status).await?;
+                // The cache may be stale, so it only decides that there is nothing to write.
+                if std::mem::take(&mut is_cached) {
+                    node = self.read_node().await?;
+                    continue;
+                }
+                node = self.write_node_status(&node, status).await?;
                 written = Some(now);
             }
             tokio::select! {
@@ -203,11 +208,24 @@ impl StatusUpdater {
                 _ = self.health.changed() => {}
                 () = self.host.node_status_update_requested() => {}
             }
-            // Re-read the Node: the node controller sets its conditions to Unknown after missed
+            // Others change the Node too: the node controller sets its conditions to Unknown after missed
             // heartbeats.
-            let target = Target::object(&nodes_gvr(), "", &self.host.config.name);
-            node = self.host.client.get(&target).await?;
+            (node, is_cached) = match self.cached_node(&node) {
+                Some(cached) => (cached, true),
+                None => (self.read_node().await?, false),
+            };
         }
+    }
+
+    /// Returns the Node from the informer, unless it is missing or older than `known`.
+    fn cached_node(&self, known: &Value) -> Option<Value> {
+        let revision: u64 = meta::resource_version(known).parse().ok()?;
+        let cached = self.host.nodes.get("", &self.host.config.name)?;
+        (cached.revision() >= revision).then(|| cached.to_value())
+    }
+
+    async fn read_node(&self) -> Result<Value> {
+        self.host.client.get(&Target::object(&nodes_gvr(), "", &self.host.config.name)).await
     }
 
     /// Updates the Node's labels and annotations, or creates the Node if it does not exist.
@@ -456,6 +474,9 @@ mod tests {
         let health = watch::channel(Ok(())).1;
         let uid = watch::channel(String::new()).0;
         let updater = StatusUpdater { host: Arc::new(host), health, uid, pod_cidr };
+        let at = |revision: u64| json!({"metadata": {"resourceVersion": revision.to_string()}});
+        assert!(updater.cached_node(&at(server.revision())).is_some());
+        assert!(updater.cached_node(&at(server.revision() + 1)).is_none(), "the cache is stale");
         let reregister = async || {
             let (client, own) = (server.client(), Target::object(&nodes_gvr(), "", "n1"));
             client.delete(&own, &DeleteOptions::default()).await.unwrap();
