@@ -5,7 +5,7 @@
 //! managed fields.
 
 use super::fields::{Set, show};
-use super::managed::{self, Entry, Operation};
+use super::managed::{self, EncodedEntries, Entry, Operation};
 use super::typed::{Changes, SchemaWalker};
 use crate::object::schema::{Root, decode};
 use crate::object::status::{Cause, Details};
@@ -123,28 +123,32 @@ pub fn apply(
 /// Records the fields changed by a create, update or patch in the `managedFields` of `new`. `live` is
 /// `None` for a create. A no-op leaves all entries untouched.
 pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
-    let empty = Value::Object(Map::new());
-    let mut before = live.cloned().unwrap_or(empty);
-    let live_entries = || managed::read(&before).unwrap_or_default();
-    let entries = if !writer.subresource.is_empty() {
-        live_entries()
-    } else if managed::is_reset(new) {
-        Vec::new()
-    } else {
-        match managed::read(new) {
-            Some(entries) if !entries.is_empty() => entries,
-            _ => live_entries(),
+    let may_set = writer.subresource.is_empty();
+    let is_reset = may_set && managed::is_reset(new);
+    let stored = live.and_then(|live| meta::at(live, &managed::PATH));
+    // Through a subresource, the sent entries only save cloning the stored ones.
+    let sent = meta::remove(new, &managed::PATH).filter(|sent| may_set || Some(sent) == stored);
+    let entries = match is_reset {
+        true => None,
+        false => {
+            sent.and_then(EncodedEntries::new).or_else(|| EncodedEntries::new(stored?.clone()))
         }
     };
-    meta::remove(new, &["metadata", "managedFields"]);
-    meta::remove(&mut before, &["metadata", "managedFields"]);
     // After its managed fields were reset, an object is not tracked until the next apply.
-    if entries.is_empty() && live.is_some() {
+    if entries.is_none() && live.is_some() {
         return;
     }
-    let mut entries = record_update(SchemaWalker::new(root), &before, new, entries, writer);
-    managed::cap(&mut entries);
-    managed::write(new, entries);
+    let empty = Value::Object(Map::new());
+    let mut changes = writer.changed_fields(SchemaWalker::new(root), live.unwrap_or(&empty), new);
+    changes.removed.remove_member(&managed::PATH);
+    let mut entries = entries.unwrap_or_default();
+    entries.remove_fields(&changes.set);
+    entries.remove_fields(&changes.removed);
+    let set = strip_unownable_fields(changes.set);
+    if !set.is_empty() {
+        entries.add_update(writer.managed_fields_entry(Operation::Update, set));
+    }
+    entries.write(new);
 }
 
 /// Validates the apply configuration and returns it in canonical form.

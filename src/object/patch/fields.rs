@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 
 use crate::object::{Map, Value};
 
+/// The `FieldsV1` key that marks a node with children as a member itself.
+const SELF: &str = ".";
+
 /// A set of field paths, stored as a tree. A path can be in the set independently of the paths below it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Set(BTreeMap<String, FieldSetNode>);
@@ -19,7 +22,7 @@ struct FieldSetNode {
 
 /// Returns the path element for a struct field or map key.
 pub fn field(name: &str) -> String {
-    format!("f:{name}")
+    ["f:", name].concat()
 }
 
 /// Returns the path element for an item of a `set` list.
@@ -212,30 +215,81 @@ impl Set {
 
     /// Serializes the set as `FieldsV1`.
     pub fn to_value(&self) -> Value {
-        let steps = self.0.iter().map(|(step, node)| {
-            let mut below = node.children.to_value();
-            if let (true, Value::Object(map)) = (node.member, &mut below)
-                && !map.is_empty()
-            {
-                map.insert(".".to_owned(), Value::Object(Map::new()));
-            }
-            (step.clone(), below)
-        });
-        Value::Object(steps.collect())
+        let mut encoded = Map::new();
+        self.clone().add_to(&mut encoded);
+        Value::Object(encoded)
     }
 
     /// Parses a `FieldsV1` value.
     pub fn from_value(value: &Value) -> Set {
         let mut out = BTreeMap::new();
         for (step, below) in value.as_object().into_iter().flatten() {
-            if step == "." {
+            if step == SELF {
                 continue;
             }
             let children = Set::from_value(below);
-            let member = children.0.is_empty() || below.get(".").is_some();
+            let member = children.0.is_empty() || below.get(SELF).is_some();
             out.insert(step.clone(), FieldSetNode { member, children });
         }
         Set(out)
+    }
+
+    /// Subtracts this set from a canonical `FieldsV1` value, like [`Self::difference`].
+    pub(super) fn remove_from(&self, encoded: &mut Map) {
+        for (step, node) in &self.0 {
+            let Some(Value::Object(below)) = encoded.get_mut(step) else { continue };
+            let member = is_member(below) && !node.member;
+            node.children.remove_from(below);
+            if member || has_children(below) {
+                set_member(below, member);
+            } else {
+                encoded.remove(step);
+            }
+        }
+    }
+
+    /// Adds this set to a canonical `FieldsV1` value, like [`Self::union`].
+    pub(super) fn add_to(self, encoded: &mut Map) {
+        for (step, node) in self.0 {
+            let mut member = node.member;
+            let below = encoded.entry(step).or_insert(Value::Null);
+            match below {
+                Value::Object(below) => member |= is_member(below),
+                _ => *below = Value::Object(Map::new()),
+            }
+            if let Value::Object(below) = below {
+                node.children.add_to(below);
+                set_member(below, member);
+            }
+        }
+    }
+}
+
+/// Returns whether a `FieldsV1` value is exactly as [`Set::to_value`] writes it.
+pub(super) fn is_canonical(encoded: &Map) -> bool {
+    fn is_canonical_node(node: &Map) -> bool {
+        node.iter().all(|(step, below)| match below {
+            Value::Object(below) if step == SELF => below.is_empty() && node.len() > 1,
+            Value::Object(below) => is_canonical_node(below),
+            _ => false,
+        })
+    }
+    !encoded.contains_key(SELF) && is_canonical_node(encoded)
+}
+
+fn is_member(node: &Map) -> bool {
+    node.is_empty() || node.contains_key(SELF)
+}
+
+fn has_children(node: &Map) -> bool {
+    node.len() > usize::from(node.contains_key(SELF))
+}
+
+fn set_member(node: &mut Map, member: bool) {
+    if member && has_children(node) {
+        node.insert(SELF.to_owned(), Value::Object(Map::new()));
+    } else {
+        node.remove(SELF);
     }
 }
 

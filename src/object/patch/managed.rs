@@ -3,7 +3,7 @@
 //! An object has one entry per field manager and operation. Clients may reset the entries, and the number
 //! of update entries is capped.
 
-use super::fields::Set;
+use super::fields::{self, Set};
 use crate::object::{Map, Value, meta};
 
 /// Maximum number of `Update` entries (upstream's limit). Beyond it, the oldest are merged.
@@ -11,6 +11,9 @@ pub const UPDATE_MANAGERS_MAX: usize = 10;
 
 /// The field manager name of the entry into which the oldest `Update` entries are merged.
 const OLD_UPDATES_MANAGER: &str = "ancient-changes";
+
+/// The path of the entries in an object.
+pub(super) const PATH: [&str; 2] = ["metadata", "managedFields"];
 
 /// The type of write that produced an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,13 +108,13 @@ impl Entry {
 
 /// Parses an object's managed fields. Returns `None` if any entry is malformed.
 pub fn read(object: &Value) -> Option<Vec<Entry>> {
-    let entries = meta::at(object, &["metadata", "managedFields"]);
+    let entries = meta::at(object, &PATH);
     entries.and_then(Value::as_array).into_iter().flatten().map(Entry::from_json).collect()
 }
 
 /// Returns whether the client asked to reset managed fields, with `[]` or `[{}]`.
 pub fn is_reset(object: &Value) -> bool {
-    match meta::at(object, &["metadata", "managedFields"]).and_then(Value::as_array) {
+    match meta::at(object, &PATH).and_then(Value::as_array) {
         Some(entries) => match entries.as_slice() {
             [] => true,
             [one] => one.as_object().is_some_and(Map::is_empty),
@@ -123,7 +126,7 @@ pub fn is_reset(object: &Value) -> bool {
 
 /// Writes the non-empty entries to the object's `managedFields`, in upstream's sort order.
 pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
-    meta::remove(object, &["metadata", "managedFields"]);
+    meta::remove(object, &PATH);
     entries.retain(|entry| !entry.set.is_empty());
     if entries.is_empty() {
         return;
@@ -141,7 +144,7 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
         order(a).cmp(&order(b))
     });
     let values: Vec<Value> = entries.iter().map(Entry::to_json).collect();
-    meta::set(object, &["metadata", "managedFields"], values);
+    meta::set(object, &PATH, values);
 }
 
 /// Merges the oldest `Update` entries of each API version to reduce their number to
@@ -170,4 +173,84 @@ pub fn cap(entries: &mut Vec<Entry>) {
     }
     entries.extend(rest);
     entries.extend(updates);
+}
+
+/// An object's entries as canonical JSON. An ordinary write changes few fields, so it edits them in this
+/// form instead of parsing and serializing every [`Entry`].
+#[derive(Default)]
+pub(super) struct EncodedEntries(Vec<Value>);
+
+impl EncodedEntries {
+    /// Takes the value of `managedFields`. Returns `None` if it has no entries or a malformed one.
+    pub(super) fn new(value: Value) -> Option<Self> {
+        let Value::Array(mut entries) = value else { return None };
+        for entry in entries.iter_mut().filter(|entry| !is_canonical_entry(entry)) {
+            *entry = Entry::from_json(entry)?.to_json();
+        }
+        (!entries.is_empty()).then_some(Self(entries))
+    }
+
+    /// Removes fields from all entries, and drops the entries that become empty.
+    pub(super) fn remove_fields(&mut self, removed: &Set) {
+        self.0.retain_mut(|entry| {
+            let Some(Value::Object(owned)) = entry.get_mut("fieldsV1") else { return false };
+            removed.remove_from(owned);
+            !owned.is_empty()
+        });
+    }
+
+    /// Adds an `Update` entry, merged with the earlier entry of the same manager.
+    pub(super) fn add_update(&mut self, mut update: Entry) {
+        let identity = [
+            ("manager", update.manager.as_str()),
+            ("operation", "Update"),
+            ("subresource", update.subresource.as_str()),
+            ("apiVersion", update.api_version.as_str()),
+        ];
+        let earlier = self.0.iter().position(|entry| {
+            identity.iter().all(|(name, text)| meta::text(entry, &[name]) == *text)
+        });
+        let mut owned = match earlier.map(|at| self.0.remove(at)["fieldsV1"].take()) {
+            Some(Value::Object(owned)) => owned,
+            _ => Map::new(),
+        };
+        std::mem::take(&mut update.set).add_to(&mut owned);
+        let mut entry = update.to_json();
+        entry["fieldsV1"] = Value::Object(owned);
+        self.0.push(entry);
+    }
+
+    /// Caps the entries like [`cap`], and stores them in `object` like [`write`].
+    pub(super) fn write(mut self, object: &mut Value) {
+        let updates = self.0.iter().filter(|entry| entry["operation"] == "Update");
+        if updates.count() > UPDATE_MANAGERS_MAX {
+            let mut entries = self.0.iter().filter_map(Entry::from_json).collect();
+            cap(&mut entries);
+            return write(object, entries);
+        }
+        fn order(entry: &Value) -> [&str; 5] {
+            ["operation", "time", "manager", "apiVersion", "subresource"]
+                .map(|name| meta::text(entry, &[name]))
+        }
+        self.0.sort_by(|a, b| order(a).cmp(&order(b)));
+        if !self.0.is_empty() {
+            meta::set(object, &PATH, Value::Array(self.0));
+        }
+    }
+}
+
+/// Returns whether an entry is valid and exactly as [`Entry::to_json`] writes it.
+fn is_canonical_entry(entry: &Value) -> bool {
+    let Value::Object(entry) = entry else { return false };
+    let required = ["apiVersion", "fieldsType", "fieldsV1", "operation"];
+    required.iter().all(|name| entry.contains_key(*name))
+        && entry.iter().all(|(name, value)| match (name.as_str(), value) {
+            ("fieldsV1", Value::Object(owned)) => fields::is_canonical(owned),
+            ("fieldsType", Value::String(text)) => text == "FieldsV1",
+            ("operation", Value::String(text)) => text == "Apply" || text == "Update",
+            ("apiVersion" | "manager" | "subresource" | "time", Value::String(text)) => {
+                !text.is_empty()
+            }
+            _ => false,
+        })
 }

@@ -218,11 +218,12 @@ impl<'s> StrategicMerger<'s> {
             let value = merge_key_value(patch_item, key)?;
             match positions.position(patch_item) {
                 None => {
-                    positions.positions.insert(value.to_string(), merged.len());
+                    positions.positions.insert(value, merged.len());
                     merged.push(patch_item.clone());
                 }
                 Some(at) => {
-                    let existing = merged[at].as_object().cloned().unwrap_or_default();
+                    let existing = merged[at].as_object_mut().map(std::mem::take);
+                    let existing = existing.unwrap_or_default();
                     let patch_item = patch_item.as_object().cloned().unwrap_or_default();
                     merged[at] = Value::Object(self.merge_map(existing, patch_item, item)?);
                 }
@@ -362,29 +363,26 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
 /// Maps merge keys to list indices, so that very long lists do not take quadratic time.
 struct MergeKeyIndex<'k> {
     key: &'k str,
-    positions: HashMap<String, usize>,
+    positions: HashMap<&'k Value, usize>,
 }
 
 impl<'k> MergeKeyIndex<'k> {
-    fn new(list: &[Value], key: &'k str) -> Self {
+    fn new(list: &'k [Value], key: &'k str) -> Self {
         let mut all = Self { key, positions: HashMap::with_capacity(list.len()) };
         for (index, item) in list.iter().enumerate() {
-            if let Some(text) = all.key_text(item) {
-                all.positions.entry(text).or_insert(index);
+            if let Some(key) = all.key_of(item) {
+                all.positions.entry(key).or_insert(index);
             }
         }
         all
     }
 
-    fn key_text(&self, item: &Value) -> Option<String> {
-        match self.key {
-            "" => Some(item.to_string()),
-            key => item.get(key).map(Value::to_string),
-        }
+    fn key_of<'v>(&self, item: &'v Value) -> Option<&'v Value> {
+        if self.key.is_empty() { Some(item) } else { item.get(self.key) }
     }
 
     fn position(&self, item: &Value) -> Option<usize> {
-        self.positions.get(&self.key_text(item)?).copied()
+        self.positions.get(self.key_of(item)?).copied()
     }
 }
 

@@ -241,8 +241,8 @@ impl<'s> SchemaWalker<'s> {
                 let added_keys = new.keys().filter(|name| !old.contains_key(*name));
                 for name in old.keys().chain(added_keys) {
                     let (child_kind, _) = self.merge_kind_of_child(kind, name);
-                    let absent = if both { implicit_go_zero_value(kind, name) } else { None };
-                    let (old, new) = (old.get(name).or(absent), new.get(name).or(absent));
+                    let absent = || if both { implicit_go_zero_value(kind, name) } else { None };
+                    let (old, new) = (old.get(name).or_else(absent), new.get(name).or_else(absent));
                     out.add_child_changes(|| field(name), self.diff(old, new, child_kind));
                 }
             }

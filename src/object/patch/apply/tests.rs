@@ -366,3 +366,71 @@ fn kubectl_migrates_from_client_side_to_server_side_apply() {
             .is_err()
     );
 }
+
+/// The definition of [`track`], in terms of parsed entries and set operations.
+fn track_with_sets(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
+    let mut before = live.cloned().unwrap_or_else(|| json!({}));
+    let entries = match managed::read(new).filter(|_| writer.subresource.is_empty()) {
+        _ if writer.subresource.is_empty() && managed::is_reset(new) => Vec::new(),
+        Some(entries) if !entries.is_empty() => entries,
+        _ => managed::read(&before).unwrap_or_default(),
+    };
+    meta::remove(new, &managed::PATH);
+    meta::remove(&mut before, &managed::PATH);
+    if !entries.is_empty() || live.is_none() {
+        let mut entries = record_update(SchemaWalker::new(root), &before, new, entries, writer);
+        managed::cap(&mut entries);
+        managed::write(new, entries);
+    }
+}
+
+#[test]
+fn tracking_in_place_agrees_with_set_operations() {
+    use rand::seq::IndexedRandom;
+    use rand::{Rng, SeedableRng};
+
+    let entry = |fields: Value| {
+        json!({"manager": "m1", "operation": "Update", "apiVersion": "apps/v1", "time": "",
+            "fieldsType": "FieldsV1", "fieldsV1": fields, "unknown": 1})
+    };
+    let odd = entry(json!({".": {}, "f:spec": {"f:replicas": {".": {}}, "f:paused": 1}}));
+    let mut edits: Vec<(Vec<&str>, Value)> = Vec::new();
+    for n in 0..3 {
+        let text = n.to_string();
+        let containers = json!([{"name": "a", "image": text}, {"name": text, "args": [text]}]);
+        edits.push((vec!["spec", "template", "spec", "containers"], containers));
+        edits.push((vec!["status", "conditions"], json!([{"type": text, "status": "True"}])));
+        edits.push((vec!["metadata", "finalizers"], json!(["a", text])));
+        edits.push((vec!["spec", "replicas"], json!(n)));
+    }
+    for key in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n"] {
+        edits.push((vec!["metadata", "labels", key], json!("1")));
+        edits.push((vec!["metadata", "annotations", key], json!("1")));
+    }
+    let sent = [json!([]), json!([{}]), json!([odd, entry(json!({}))]), json!([{"manager": "x"}])];
+    let (root, mut capped) = (schema_for_kind("apps.v1.Deployment"), false);
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let mut live: Option<Value> = None;
+    for step in 0..1500 {
+        let mut new = live.clone().unwrap_or_else(|| deployment_with_spec(json!({})));
+        let (path, value) = edits.choose(&mut random).unwrap();
+        match random.random_range(0..40) {
+            0 => meta::set(&mut new, &managed::PATH, sent.choose(&mut random).unwrap().clone()),
+            1 => drop(meta::remove(&mut new, &managed::PATH)),
+            2 => drop(meta::remove(&mut new, &path[..2])),
+            3..8 => drop(meta::remove(&mut new, path)),
+            _ => meta::set(&mut new, path, value.clone()),
+        }
+        let mut writer = test_field_manager(&format!("m{}", random.random_range(0..14)), step / 9);
+        if random.random_bool(0.3) {
+            (writer.subresource, writer.reset) = ("status".to_owned(), vec![vec!["spec"]]);
+        }
+        let mut expected = new.clone();
+        track_with_sets(root, live.as_ref(), &mut expected, &writer);
+        track(root, live.as_ref(), &mut new, &writer);
+        assert_eq!(new, expected, "step {step}");
+        capped |= new.to_string().contains("ancient-changes");
+        live = meta::at(&new, &managed::PATH).is_some().then_some(new);
+    }
+    assert!(capped);
+}
