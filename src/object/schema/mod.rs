@@ -177,6 +177,11 @@ pub struct Struct {
 impl Struct {
     /// Looks up a field by its JSON name.
     pub fn field(&self, name: &str) -> Option<&Field> {
+        // Most names differ in length, so a scan of a short list compares fewer bytes than a search.
+        const SCANNED_MAX: usize = 64;
+        if self.fields.len() <= SCANNED_MAX {
+            return self.fields.iter().find(|field| field.name == name);
+        }
         let index = self.fields.binary_search_by(|field| field.name.as_ref().cmp(name)).ok()?;
         self.fields.get(index)
     }

@@ -37,21 +37,19 @@ fn apply_struct_defaults(schemas: &Schemas, definition: &Struct, value: &mut Val
                 Value::Bool(value) => !value,
                 _ => false,
             };
-            let absent = map.get(field.name.as_ref()).is_none_or(Value::is_null);
-            if absent && !is_zero {
+            if !is_zero && map.get(field.name.as_ref()).is_none_or(Value::is_null) {
                 map.insert(field.name.clone().into_owned(), (**default).clone());
             }
         }
-        let Some(inner) = map.get_mut(field.name.as_ref()) else { continue };
-        for_each_struct_value(schemas, &field.ty, inner, apply_struct_defaults);
-        if !definition.name.is_empty()
-            && !field.required
-            && field.default.is_none()
-            && is_empty(field, inner)
-        {
-            map.remove(field.name.as_ref());
-        }
     }
+    map.retain(|name, inner| {
+        let Some(field) = definition.field(name) else { return true };
+        for_each_struct_value(schemas, &field.ty, inner, apply_struct_defaults);
+        definition.name.is_empty()
+            || field.required
+            || field.default.is_some()
+            || !is_empty(field, inner)
+    });
 }
 
 fn is_empty(field: &Field, value: &Value) -> bool {

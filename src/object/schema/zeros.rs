@@ -36,21 +36,21 @@ fn normalize(schemas: &Schemas, ty: &Type, value: &mut Value) {
 
 fn normalize_struct(schemas: &Schemas, definition: &Struct, map: &mut Map) {
     let owner = definition.go_name();
-    for field in &definition.fields {
-        let name = field.name.as_ref();
-        match map.get_mut(name) {
-            Some(value) if !is_zero(owner, field, value) => {
-                normalize(schemas, &field.ty, value);
-                continue;
-            }
-            Some(_) => drop(map.remove(name)),
-            None => {}
+    map.retain(|name, value| match definition.field(name) {
+        Some(field) if is_zero(owner, field, value) => false,
+        Some(field) => {
+            normalize(schemas, &field.ty, value);
+            true
         }
-        if let Some(mut value) =
-            default(owner, field).or_else(|| serialized_zero_value(owner, field).cloned())
+        None => true,
+    });
+    for field in &definition.fields {
+        if let Some(value) = default(owner, field).or_else(|| serialized_zero_value(owner, field))
+            && !map.contains_key(field.name.as_ref())
         {
+            let mut value = value.clone();
             normalize(schemas, &field.ty, &mut value);
-            map.insert(name.to_owned(), value);
+            map.insert(field.name.clone().into_owned(), value);
         }
     }
 }
@@ -81,12 +81,15 @@ fn is_zero(owner: &str, field: &Field, value: &Value) -> bool {
 
 /// Returns the default that replaces a zero value. Probe defaults are here instead of in the Pod strategy
 /// because controllers need them to compare pod templates.
-fn default(owner: &str, field: &Field) -> Option<Value> {
+fn default<'a>(owner: &str, field: &'a Field) -> Option<&'a Value> {
+    static ONE: LazyLock<Value> = LazyLock::new(|| 1.into());
+    static THREE: LazyLock<Value> = LazyLock::new(|| 3.into());
+    static TEN: LazyLock<Value> = LazyLock::new(|| 10.into());
     match (owner, field.name.as_ref()) {
-        ("Probe", "timeoutSeconds" | "successThreshold") => Some(1.into()),
-        ("Probe", "periodSeconds") => Some(10.into()),
-        ("Probe", "failureThreshold") => Some(3.into()),
-        _ => field.default.as_deref().filter(|default| !field.is_unset(default)).cloned(),
+        ("Probe", "timeoutSeconds" | "successThreshold") => Some(&ONE),
+        ("Probe", "periodSeconds") => Some(&TEN),
+        ("Probe", "failureThreshold") => Some(&THREE),
+        _ => field.default.as_deref().filter(|default| !field.is_unset(default)),
     }
 }
 

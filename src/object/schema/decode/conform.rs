@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use base64::Engine;
 
-use super::scalars;
 use super::scan::Node;
+use super::{scalars, to_node};
 use crate::object::schema::{Field, Or, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
@@ -58,6 +58,16 @@ impl FieldPath<'_> {
             FieldPathStep::Key(name) => append_field_name(out, name),
             FieldPathStep::Field(_, field) => append_field_name(out, &field.name),
         }
+    }
+
+    /// Formats the path of the field `name` below `at`.
+    pub(super) fn of_child(at: Option<&FieldPath>, name: &str) -> String {
+        let mut path = String::new();
+        if let Some(at) = at {
+            at.write_path(&mut path);
+        }
+        append_field_name(&mut path, name);
+        path
     }
 
     /// Formats the path for Go type errors: field and embedded struct names, without indices or keys.
@@ -127,12 +137,7 @@ impl<'s> TypedDecoder<'s> {
         if !self.strict || self.errors.strict.len() >= STRICT_ERRORS_MAX {
             return;
         }
-        let mut path = String::new();
-        if let Some(at) = at {
-            at.write_path(&mut path);
-        }
-        append_field_name(&mut path, name);
-        let text = format!("{what} field {path:?}");
+        let text = format!("{what} field {:?}", FieldPath::of_child(at, name));
         if !self.errors.strict.contains(&text) {
             self.errors.strict.push(text);
         }
@@ -185,6 +190,57 @@ impl<'s> TypedDecoder<'s> {
             (Type::SchemaOr(or, id), node) => self.decode_schema_union(*or, *id, node),
             (ty, node) => self.decode_formatted_scalar(node, ty, at),
         }
+    }
+
+    /// Like [`Self::decode_value`] for a value in memory, whose maps and strings are kept instead of
+    /// rebuilt. Returns false for `null` and on error.
+    pub(super) fn conform(&mut self, value: &mut Value, ty: &Type, at: Option<&FieldPath>) -> bool {
+        if is_canonical_leaf(value, ty) {
+            return true;
+        }
+        match (ty, value) {
+            (Type::Struct(id), Value::Object(map)) => {
+                self.conform_struct(map, self.schemas.get(*id), at);
+            }
+            (Type::Map(map), Value::Object(entries)) => {
+                for (name, value) in entries {
+                    let path = FieldPath { parent: at, step: FieldPathStep::Key(name) };
+                    if !self.conform(value, &map.item, Some(&path)) {
+                        *value = go_zero_value(&map.item);
+                    }
+                }
+            }
+            (Type::List(list), Value::Array(items)) => {
+                for (index, value) in items.iter_mut().enumerate() {
+                    let path = FieldPath { parent: at, step: FieldPathStep::Index(index) };
+                    if !self.conform(value, &list.item, Some(&path)) {
+                        *value = go_zero_value(&list.item);
+                    }
+                }
+            }
+            (_, value) => match self.decode_value(to_node(value.take()), ty, at) {
+                Some(decoded) => *value = decoded,
+                None => return false,
+            },
+        }
+        true
+    }
+
+    fn conform_struct(&mut self, map: &mut Map, definition: &Struct, at: Option<&FieldPath>) {
+        map.retain(|name, value| match definition.field(name) {
+            Some(field) => {
+                let path = FieldPath { parent: at, step: FieldPathStep::Field(definition, field) };
+                self.conform(value, &field.ty, Some(&path)) || field.nullable
+            }
+            None if definition.preserve => {
+                self.conform(value, &Type::Any, None);
+                true
+            }
+            None => {
+                self.record_strict_error("unknown", name, at);
+                false
+            }
+        });
     }
 
     /// Decodes bytes, timestamps, quantities and int-or-string values. Anything else is a type mismatch.
@@ -310,6 +366,29 @@ impl<'s> TypedDecoder<'s> {
     }
 }
 
+/// Returns whether `ty` has no fields or items to check, and decoding would not change `value`.
+fn is_canonical_leaf(value: &Value, ty: &Type) -> bool {
+    match (ty, value) {
+        (Type::Bool, Value::Bool(_)) | (Type::String(_), Value::String(_)) => true,
+        (Type::Int64, Value::Number(number)) => number.is_i64(),
+        (Type::Int32, Value::Number(number)) => {
+            number.as_i64().is_some_and(|number| i32::try_from(number).is_ok())
+        }
+        (Type::Any | Type::Fields, value) => !value.is_null() && !has_huge_integer(value),
+        _ => false,
+    }
+}
+
+/// Returns whether `value` contains an integer that Go can only hold as a float.
+fn has_huge_integer(value: &Value) -> bool {
+    match value {
+        Value::Number(number) => number.is_u64() && !number.is_i64(),
+        Value::Array(items) => items.iter().any(has_huge_integer),
+        Value::Object(map) => map.values().any(has_huge_integer),
+        _ => false,
+    }
+}
+
 /// Returns Go's name for a JSON type, as used in unmarshal errors.
 pub(super) fn type_name(node: &Node) -> &'static str {
     match node {
@@ -339,12 +418,12 @@ fn go_zero_value(ty: &Type) -> Value {
 /// key and its parent path to the `duplicate` callback.
 pub(super) fn decode_without_schema(
     node: Node,
-    duplicate: &mut dyn FnMut(&[String], &str),
+    duplicate: &mut dyn FnMut(Option<&FieldPath>, &str),
 ) -> Result<Value, String> {
     fn convert_untyped_node(
         node: Node,
-        path: &mut Vec<String>,
-        duplicate: &mut dyn FnMut(&[String], &str),
+        at: Option<&FieldPath>,
+        duplicate: &mut dyn FnMut(Option<&FieldPath>, &str),
     ) -> Result<Value, String> {
         Ok(match node {
             Node::Null => Value::Null,
@@ -356,9 +435,8 @@ pub(super) fn decode_without_schema(
             Node::Array(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for (index, item) in items.into_iter().enumerate() {
-                    path.push(format!("[{index}]"));
-                    list.push(convert_untyped_node(item, path, duplicate)?);
-                    path.pop();
+                    let path = FieldPath { parent: at, step: FieldPathStep::Index(index) };
+                    list.push(convert_untyped_node(item, Some(&path), duplicate)?);
                 }
                 Value::Array(list)
             }
@@ -366,18 +444,17 @@ pub(super) fn decode_without_schema(
                 let mut map = Map::new();
                 for (name, item) in fields {
                     if map.contains_key(name.as_ref()) {
-                        duplicate(path, &name);
+                        duplicate(at, &name);
                     }
-                    path.push(if path.is_empty() { name.to_string() } else { format!(".{name}") });
-                    let value = convert_untyped_node(item, path, duplicate)?;
-                    path.pop();
+                    let path = FieldPath { parent: at, step: FieldPathStep::Key(&name) };
+                    let value = convert_untyped_node(item, Some(&path), duplicate)?;
                     map.insert(name.into_owned(), value);
                 }
                 Value::Object(map)
             }
         })
     }
-    convert_untyped_node(node, &mut Vec::new(), duplicate)
+    convert_untyped_node(node, None, duplicate)
 }
 
 fn normalize_base64(text: &str) -> Result<String, String> {

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 pub use self::protobuf::protobuf;
 
-use self::conform::TypedDecoder;
+use self::conform::{FieldPath, TypedDecoder};
 use self::scan::Node;
 use super::{Root, Schemas, Type};
 use crate::object::{GroupVersion, Gvk, Status, Value};
@@ -76,8 +76,10 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
 
 /// Checks the types and fields of an in-memory object, such as a patch result, and canonicalizes its
 /// scalars. The caller must add context to the error message.
-pub fn value(value: Value, root: Root, validation: Validation) -> Result<Decoded, String> {
-    decode_typed(to_node(value), root, validation)
+pub fn value(mut value: Value, root: Root, validation: Validation) -> Result<Decoded, String> {
+    let mut decoder = TypedDecoder::new(root.schemas, validation != Validation::Ignore);
+    let is_present = decoder.conform(&mut value, &Type::Struct(root.id), None);
+    finish_typed(decoder, is_present.then_some(value), validation)
 }
 
 /// Parses a stored object that exceeds the request body depth limit. Other parsers reject such an object,
@@ -168,6 +170,14 @@ fn decode_object(
 fn decode_typed(node: Node, root: Root, validation: Validation) -> Result<Decoded, String> {
     let mut decoder = TypedDecoder::new(root.schemas, validation != Validation::Ignore);
     let value = decoder.decode_value(node, &Type::Struct(root.id), None);
+    finish_typed(decoder, value, validation)
+}
+
+fn finish_typed(
+    decoder: TypedDecoder,
+    value: Option<Value>,
+    validation: Validation,
+) -> Result<Decoded, String> {
     let errors = decoder.errors;
     if let Some(error) = errors.error {
         return Err(error);
@@ -202,8 +212,7 @@ fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String>
         if strict.len() >= DUPLICATES_MAX {
             return;
         }
-        let dot = if path.is_empty() { "" } else { "." };
-        let text = format!("duplicate field {:?}", format!("{}{dot}{name}", path.concat()));
+        let text = format!("duplicate field {:?}", FieldPath::of_child(path, name));
         if validation != Validation::Ignore && !strict.contains(&text) {
             strict.push(text);
         }
