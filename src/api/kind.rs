@@ -230,6 +230,12 @@ pub trait Strategy: Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Returns false if [`Strategy::companions`] never changes the object, which saves a copy on create.
+    #[doc(hidden)]
+    fn may_allocate(&self) -> bool {
+        true
+    }
+
     /// Called when a delete only marks the object as terminating, because of a grace period or
     /// finalizers. `deletionTimestamp` is already set.
     fn prepare_delete(&self, _write: &Write<'_>, _object: &mut Value) {}

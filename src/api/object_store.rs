@@ -181,7 +181,7 @@ impl ObjectStore {
 /// Encodes a value for the store. Also returns the offset of the empty `metadata.resourceVersion` string,
 /// where the store inserts the revision, or `None` if the value has no metadata.
 pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
-    let mut out = Vec::with_capacity(1024);
+    let mut out = Vec::with_capacity(4096);
     let (Some(object), Some(metadata)) =
         (value.as_object(), value.get("metadata").and_then(Value::as_object))
     else {
@@ -196,7 +196,7 @@ pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
             slot = Some(encode_metadata(&mut out, metadata));
         } else {
             write_field_name(&mut out, name, &mut written);
-            out.extend_from_slice(&super::body::to_bytes(field));
+            write_json(&mut out, field);
         }
     }
     out.push(b'}');
@@ -221,7 +221,7 @@ fn encode_metadata(out: &mut Vec<u8>, metadata: &Map) -> u32 {
         }
         if name != VERSION && name != "selfLink" {
             write_field_name(out, name, &mut written);
-            out.extend_from_slice(&super::body::to_bytes(field));
+            write_json(out, field);
         }
     }
     let slot = slot.unwrap_or_else(|| version(out, &mut written));
@@ -234,8 +234,13 @@ fn write_field_name(out: &mut Vec<u8>, name: &str, written: &mut usize) {
         out.push(b',');
     }
     *written += 1;
-    out.extend_from_slice(&super::body::to_bytes(&Value::from(name)));
+    write_json(out, name);
     out.push(b':');
+}
+
+fn write_json(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
+    // Writing to memory cannot fail.
+    let _ = serde_json::to_writer(out, value);
 }
 
 /// Decodes stored bytes, even if they are nested too deeply for clients.

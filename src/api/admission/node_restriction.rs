@@ -116,7 +116,10 @@ impl NodeRestriction {
         match request.operation {
             Operation::Create => self.check_pod_create(node, request),
             Operation::Delete => {
-                let pod = self.stored_pod(request, target_object_name(request))?;
+                let pod = match &request.old {
+                    Some(pod) => pod.clone(),
+                    None => self.stored_pod(request, target_object_name(request))?,
+                };
                 if meta::text(&pod, &["spec", "nodeName"]) == node {
                     return Ok(());
                 }

@@ -82,11 +82,11 @@ async fn attempt_delete(
     match plan {
         DeletionPlan::Remove => {
             if options.dry_run {
-                return Ok(Ok(Deleted::Gone(Box::new((*old).clone()))));
+                return Ok(Ok(Deleted::Gone(Box::new(Arc::unwrap_or_clone(old)))));
             }
             Ok(match write::remove(call, key, entry.mod_revision, &old).await? {
                 Outcome::Removed(revision) => {
-                    let mut last = (*old).clone();
+                    let mut last = Arc::unwrap_or_clone(old);
                     let revision = revision.to_string();
                     meta::set(&mut last, &["metadata", "resourceVersion"], revision);
                     Ok(Deleted::Gone(Box::new(last)))
@@ -97,7 +97,7 @@ async fn attempt_delete(
         }
         DeletionPlan::Pending => {
             let bytes = convert::entry_to_json_bytes(call, entry).await?;
-            let value = (*old).clone();
+            let value = Arc::unwrap_or_clone(old);
             Ok(Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false }))))
         }
         DeletionPlan::Mark(marked) => mark_for_deletion(call, options, key, entry, *marked).await,

@@ -23,7 +23,13 @@ pub fn apply_defaults(call: &Call, object: &mut Value) {
 }
 
 /// Applies [`apply_defaults`] to an updated object. Unchanged values keep their stored form.
-pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
+/// `normalized` caches `old` with its defaults between calls.
+pub fn defaults_of_changed(
+    call: &Call,
+    new: &mut Value,
+    old: &Value,
+    normalized: &mut Option<Value>,
+) {
     let Some(root) = schema::builtin().root(&call.kind.gvk) else {
         return apply_defaults(call, new);
     };
@@ -39,6 +45,12 @@ pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     if new.get("spec").is_some_and(|spec| Some(spec) == old.get("spec")) {
         return;
     }
+    let normalized = normalized.get_or_insert_with(|| normalized_content(call, old));
+    zeros::restore_unchanged(new, normalized, old);
+}
+
+/// Returns the object with its defaults, and without metadata and status.
+fn normalized_content(call: &Call, old: &Value) -> Value {
     let is_content =
         |(name, _): &(&String, &Value)| !matches!(name.as_str(), "metadata" | "status");
     let content = old.as_object().into_iter().flatten().filter(is_content);
@@ -47,7 +59,7 @@ pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     apply_defaults(call, &mut normalized);
     set_or_remove_field(&mut normalized, "metadata", None);
     set_or_remove_field(&mut normalized, "status", None);
-    zeros::restore_unchanged(new, &normalized, old);
+    normalized
 }
 
 /// Validates an update with ratcheting: errors that the stored object already has are ignored. An object
@@ -169,11 +181,7 @@ fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: 
             restore_field(new, old, &["status"]);
         }
         "status" => {
-            let written = [new.get("status").cloned(), new.get("metadata").cloned()];
-            new.clone_from(old);
-            let [status, metadata] = written;
-            set_or_remove_field(new, "status", status);
-            set_or_remove_field(new, "metadata", metadata);
+            restore_content(new, old);
             for field in metadata_closed_to_status(kind) {
                 restore_field(new, old, &["metadata", field]);
             }
@@ -216,6 +224,21 @@ fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: 
     }
 }
 
+/// Restores everything but metadata and status. Usually nothing differs, and nothing is copied.
+fn restore_content(new: &mut Value, old: &Value) {
+    if !new.is_object() {
+        *new = Value::Object(Map::new());
+    }
+    let (Value::Object(new), Value::Object(old)) = (new, old) else { return };
+    let is_written = |name: &str| matches!(name, "metadata" | "status");
+    new.retain(|name, _| is_written(name) || old.contains_key(name));
+    for (name, value) in old {
+        if !is_written(name) && new.get(name) != Some(value) {
+            new.insert(name.clone(), value.clone());
+        }
+    }
+}
+
 /// Returns the metadata fields that a write to `/status` cannot change. Upstream's older kinds allow such
 /// changes, and their controllers rely on that.
 fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
@@ -246,6 +269,7 @@ fn set_or_remove_field(object: &mut Value, field: &str, with: Option<Value>) {
 
 fn restore_field(new: &mut Value, old: &Value, path: &[&str]) {
     match meta::at(old, path) {
+        Some(value) if meta::at(new, path) == Some(value) => {}
         Some(value) => meta::set(new, path, value.clone()),
         None => drop(meta::remove(new, path)),
     }

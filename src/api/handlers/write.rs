@@ -114,7 +114,9 @@ async fn try_create_once(
     prepare_new_object(call, &mut object);
     let key = call.key(&name);
     for _ in 0..ALLOCATIONS_MAX {
-        let mut attempt = object.clone();
+        // A retry needs the object as it was before allocation and conversion.
+        let original = (kind.strategy.may_allocate() || !kind.is_stored()).then(|| object.clone());
+        let mut attempt = object;
         let view = call.api.data.cached();
         let write = call.write();
         let view = StoreView(view);
@@ -126,13 +128,11 @@ async fn try_create_once(
         let attempt = admission.validate(attempt).await?;
         companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
         if options.dry_run {
-            return match view.0.get(&key) {
-                Some(entry) => Err(already_exists_error(call, &name, &entry)),
-                None => Ok(Written::without_storing(
-                    convert::dry_run_result(call, attempt).await?,
-                    true,
-                )),
-            };
+            if let Some(entry) = view.0.get(&key) {
+                return Err(already_exists_error(call, &name, &entry));
+            }
+            let result = convert::dry_run_result(call, attempt).await?;
+            return Ok(Written::without_storing(result, true));
         }
         let stored = convert::to_storage_version(call, attempt, &mut companions).await?;
         let expires_at_ms = expiry_time_millis(call, &stored);
@@ -145,10 +145,8 @@ async fn try_create_once(
             patient: false,
             companions,
         };
-        match quota_write_for(call, &key, Some(&stored), None)
-            .commit(&call.api.data, change)
-            .await?
-        {
+        let quota = quota_write_for(call, &key, Some(&stored), None);
+        match quota.commit(&call.api.data, change).await? {
             Outcome::Stored(entry) => {
                 let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
                 return Ok(Written { value, bytes, created: true });
@@ -158,6 +156,7 @@ async fn try_create_once(
             }
             Outcome::Conflict(None) | Outcome::Taken | Outcome::Removed(_) => {}
         }
+        object = original.unwrap_or(stored);
     }
     let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
     Err(Status::conflict(&kind.gvr(), &name, reason))
@@ -373,7 +372,8 @@ async fn plan_update(
         && call.attributes.subresource == "status";
     let sent_spec = new.get("spec").filter(|_| is_node_status).cloned();
     prepare::restore_protected_fields(call, &mut new, &old);
-    prepare::defaults_of_changed(call, &mut new, &old);
+    let mut normalized = None;
+    prepare::defaults_of_changed(call, &mut new, &old, &mut normalized);
     dedup_owner_references(call, &mut new, "");
     let mut new = (rules.track)(Some(&old), new)?;
     if let Some(spec) = sent_spec {
@@ -385,7 +385,7 @@ async fn plan_update(
         .with_options(rules.options);
     let mut new = admission.mutate(new).await?;
     dedup_owner_references(call, &mut new, "after mutating admission");
-    prepare::defaults_of_changed(call, &mut new, &old);
+    prepare::defaults_of_changed(call, &mut new, &old, &mut normalized);
     prepare::update(call, &mut new, &old);
     let write = call.write();
     let view = StoreView(call.api.data.cached());
@@ -517,15 +517,27 @@ pub async fn rewrite(
     dry_run: bool,
     change: &(dyn Fn(&mut Value) -> Result<()> + Send + Sync),
 ) -> Result<Value> {
+    let compared = |object: &mut Value| {
+        let old = object.clone();
+        change(object).map(|()| *object != old)
+    };
+    rewrite_if_changed(call, name, dry_run, &compared).await
+}
+
+/// Like [`rewrite`], with a `change` that returns whether it modified the object.
+pub(crate) async fn rewrite_if_changed(
+    call: &Call,
+    name: &str,
+    dry_run: bool,
+    change: &(dyn Fn(&mut Value) -> Result<bool> + Send + Sync),
+) -> Result<Value> {
     let kind = &call.kind;
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let current = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
-        let old = convert::entry_to_object(call, &current).await?;
-        let mut new = old.clone();
-        change(&mut new)?;
-        if dry_run || new == old {
+        let mut new = convert::entry_to_object(call, &current).await?;
+        if !change(&mut new)? || dry_run {
             return Ok(new);
         }
         let mut companions = Vec::new();

@@ -48,8 +48,8 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     validate_binding(&body)?;
     let body = admission.validate(body).await?;
     let now = call.api.clock.now();
-    write::rewrite(call, name, dry_run, &|pod| {
-        assign_pod_to_node(pod, &body, now).map_err(|reason| {
+    write::rewrite_if_changed(call, name, dry_run, &|pod| {
+        assign_pod_to_node(pod, &body, now).map(|()| true).map_err(|reason| {
             let gvr = Gvr::new("", "v1", "pods/binding");
             Status::conflict(&gvr, name, &reason)
         })

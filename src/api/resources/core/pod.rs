@@ -108,6 +108,10 @@ impl Strategy for Pod {
         })
     }
 
+    fn may_allocate(&self) -> bool {
+        false
+    }
+
     fn returns_deleted(&self) -> bool {
         true
     }
