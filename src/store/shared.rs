@@ -26,6 +26,10 @@ use super::watcher::WatchRegistry;
 /// The number of views of past revisions that are cached.
 const OLD_VIEWS_MAX: usize = 4;
 
+/// The number of expiring keys above which the oldest are deleted before their time. They are all in
+/// memory, and starting 150,000 pods records 750,000 Events.
+const EXPIRING_KEYS_MAX: usize = 100_000;
+
 /// The current Raft leader and term, as known to this member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
@@ -353,6 +357,7 @@ impl ExpiryIndex {
         if let Some(at) = after {
             let earlier = due.first().is_none_or(|first| at < first.0);
             due.insert((at, keyspace, event.entry.key.clone()));
+            let earlier = earlier || due.len() > EXPIRING_KEYS_MAX;
             drop(due);
             if earlier {
                 self.earlier.notify_one();
@@ -365,10 +370,32 @@ impl ExpiryIndex {
         self.due.lock().first().map(|first| first.0)
     }
 
+    /// If there are too many expiring keys, returns the time at which `count` of them will have expired.
+    pub(super) fn early_deadline(&self, count: usize) -> Option<u64> {
+        let due = self.due.lock();
+        let last = (due.len() > EXPIRING_KEYS_MAX).then(|| due.iter().take(count).last())?;
+        last.map(|(at, ..)| *at)
+    }
+
     /// Returns up to `limit` keys that have expired at `now`.
     pub(super) fn expired_keys(&self, now: u64, limit: usize) -> Vec<(Keyspace, Bytes)> {
         let due = self.due.lock();
         let found = due.iter().take_while(|(at, ..)| *at <= now).take(limit);
         found.map(|(_, keyspace, key)| (*keyspace, key.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_keys_expire_early_only_above_the_limit() {
+        let index = ExpiryIndex::default();
+        let key = |at: usize| (at as u64, Keyspace::Kubernetes, Bytes::new());
+        *index.due.lock() = (1..=EXPIRING_KEYS_MAX).map(key).collect();
+        assert_eq!(index.early_deadline(500), None);
+        index.due.lock().insert(key(EXPIRING_KEYS_MAX + 1));
+        assert_eq!(index.early_deadline(500), Some(500));
     }
 }

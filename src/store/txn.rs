@@ -176,7 +176,8 @@ pub enum Op {
         /// The byte offset in `value` at which the store inserts the new revision as decimal digits, for
         /// example to fill in `metadata.resourceVersion`.
         slot: Option<u32>,
-        /// Unix time in milliseconds at which the leader proposes to delete the key.
+        /// Unix time in milliseconds at which the leader proposes to delete the key. It does so earlier
+        /// if more than 100,000 keys have an expiry time.
         expires_at_ms: Option<u64>,
     },
     /// Deletes a key. Does nothing if the key does not exist.

@@ -51,8 +51,9 @@ async fn run(store: &Store, clock: &SharedClock) -> Result<(), Error> {
     }
 }
 
-/// Deletes expired keys. Returns whether there were any.
+/// Deletes expired keys, or those that expire next if there are too many. Returns whether there were any.
 pub(crate) async fn delete_expired(store: &Store, term: u64, now: u64) -> Result<bool, Error> {
+    let now = now.max(store.shared.expiry.early_deadline(KEYS_PER_PASS_MAX).unwrap_or(0));
     let due = store.shared.expiry.expired_keys(now, KEYS_PER_PASS_MAX);
     let deletions = due.into_iter().filter_map(|(keyspace, key)| {
         let entry = store.view(keyspace).get(&key)?;
