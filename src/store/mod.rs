@@ -195,7 +195,9 @@ impl Store {
         };
         let (reply, response) = oneshot::channel();
         let waiter = TxnWaiter { reply, _permit: permit };
-        let proposal = Proposal { bytes, only_deletes, deferrable, waiter };
+        let writer = (!deferrable).then(|| self.shared.writers.clone());
+        let writers = writer.as_ref().map_or(0, |writer| Arc::strong_count(writer) - 1);
+        let proposal = Proposal { bytes, only_deletes, deferrable, writers, waiter };
         self.inputs.send(RaftThreadInput::Propose(proposal)).map_err(|_| Error::Closed)?;
         let result = match tokio::time::timeout_at(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Closed)?,

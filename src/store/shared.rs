@@ -164,6 +164,8 @@ pub(super) struct SharedStoreState {
     pub(super) watchers: WatchRegistry,
     /// Transaction batches that have been submitted but not applied, by sequence number.
     pub(super) pending: Mutex<BTreeMap<u64, PendingTxnBatch>>,
+    /// Each caller that waits for a transaction holds a clone, unless the transaction is deferrable.
+    pub(super) writers: Arc<()>,
     pub(super) expiry: ExpiryIndex,
     pub(super) lessor: Lessor,
     /// This member is the leader and the only member, so its applied state is linearizable.
@@ -220,6 +222,7 @@ impl SharedStoreState {
             leadership: watch::Sender::new(Leadership::default()),
             watchers,
             pending: Mutex::new(BTreeMap::new()),
+            writers: Arc::default(),
             expiry,
             lessor,
             supported_version: AtomicU32::new(crate::stdx::format::SUPPORTED),

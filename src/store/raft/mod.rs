@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `node` | the Raft thread: takes inputs, syncs the log, passes on committed entries |
 //! | `writes`, `reads` | proposing and forwarding transactions; ReadIndex requests |
+//! | `group_commit` | how long a write waits for concurrent ones |
 //! | `conf_change`, `snapshot` | membership changes; snapshot transfer |
 //! | `consistency` | comparison of the members' state hashes |
 //! | `storage`, `maintenance` | log storage and truncation |
@@ -11,12 +12,12 @@
 //! | `wire`, `logger` | the encoding of peer messages; the slog adapter |
 //!
 //! raft-rs is a plain state machine, so one thread drives it. Whatever arrives during an fsync forms the
-//! next batch, so group commit needs no timer. A single member runs the same code as a cluster of one
-//! voter, without a [`Transport`].
+//! next batch. A single member runs the same code as a cluster of one voter, without a [`Transport`].
 
 mod conf_change;
 mod consistency;
 mod election_timeout;
+mod group_commit;
 pub(super) mod logger;
 mod maintenance;
 pub(super) mod node;
@@ -49,6 +50,8 @@ pub(super) struct Proposal {
     pub(super) only_deletes: bool,
     /// Whether the transaction may wait up to one Raft tick to share an fsync with other writes.
     pub(super) deferrable: bool,
+    /// The number of callers that were waiting for a transaction when this one was sent, including its own.
+    pub(super) writers: usize,
     pub(super) waiter: TxnWaiter,
 }
 

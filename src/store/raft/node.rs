@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use super::conf_change::PendingRemoval;
 use super::consistency::HashChecks;
 use super::election_timeout::{self, AdaptiveTimeout};
+use super::group_commit::GroupCommit;
 use super::reads::PendingReads;
 use super::snapshot::IncomingSnapshot;
 use super::storage::{LogStore, encode_members, to_committed_entry, to_members};
@@ -61,6 +62,7 @@ pub(in crate::store) struct Node {
     pub(super) proposals: Vec<Proposal>,
     /// Deferrable transactions, which wait for another write or the next tick.
     pub(super) deferrable: Vec<Proposal>,
+    pub(super) group_commit: GroupCommit,
     /// The sequence number of the next transaction batch that this member proposes.
     pub(super) next_group: u64,
     /// The term and leader to which pending transactions were submitted; a change resubmits them.
@@ -154,6 +156,7 @@ impl Node {
             helpers,
             proposals: Vec::new(),
             deferrable: Vec::new(),
+            group_commit: GroupCommit::default(),
             next_group: 0,
             submitted_to: (0, 0),
             reads: PendingReads::default(),
@@ -190,7 +193,7 @@ impl Node {
         while is_running {
             let wait = next_tick.saturating_duration_since(Instant::now());
             let input = match inputs.recv_timeout(wait) {
-                Ok(input) => Some(input),
+                Ok(input) => self.wait_for_writers(input, inputs),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
@@ -201,6 +204,7 @@ impl Node {
                 next_tick = Instant::now() + self.config.tick;
             }
             is_running = self.run_once(input, inputs, tick)?;
+            self.group_commit.end_round(Instant::now());
         }
         Ok(())
     }
@@ -234,10 +238,7 @@ impl Node {
 
     fn handle_input(&mut self, input: RaftThreadInput) -> Result<(), Error> {
         match input {
-            RaftThreadInput::Propose(proposal) if proposal.deferrable => {
-                self.deferrable.push(proposal)
-            }
-            RaftThreadInput::Propose(proposal) => self.proposals.push(proposal),
+            RaftThreadInput::Propose(proposal) => self.enqueue_proposal(proposal),
             RaftThreadInput::Read(waiter) => self.reads.queued.push(waiter),
             RaftThreadInput::Message(from, wire) => self.handle_message(from, wire)?,
             RaftThreadInput::MemberDown(id) => self.handle_member_down(id),
