@@ -287,6 +287,8 @@ impl Reflector {
         let (started, mut had_events) = (Instant::now(), false);
         while let Some(event) = watch.next().await {
             had_events = true;
+            // An in-process watch with a backlog never waits.
+            tokio::task::coop::consume_budget().await;
             let event = match event {
                 // The server went away and another may take over. Resume without backoff.
                 Err(status) if status.code >= 500 && started.elapsed() > STABLE_WATCH_AGE => {
