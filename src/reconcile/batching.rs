@@ -9,13 +9,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The delay of a batched event (upstream's period for Jobs).
-pub(crate) const BATCH_PERIOD: Duration = Duration::from_secs(1);
+const BATCH_PERIOD: Duration = Duration::from_secs(1);
 /// The time in which the bucket regains the cost of an event: 50 events per second are not batched.
 const EVENT_COST: Duration = Duration::from_millis(20);
 /// The cost of reading one object in a reconcile, or of sending one update to a node.
 const OBJECT_COST: Duration = Duration::from_micros(200);
 /// The size of the bucket: 500 events, or the start of about 100 pods.
 const BURST: Duration = Duration::from_secs(10);
+
+/// Returns how long a loop without a work queue should pause after it has read this many objects.
+pub(crate) fn pause_after(objects: usize) -> Duration {
+    cost_of(objects).min(BATCH_PERIOD)
+}
+
+fn cost_of(objects: usize) -> Duration {
+    OBJECT_COST * u32::try_from(objects).unwrap_or(u32::MAX)
+}
 
 #[derive(Default)]
 pub(super) struct Load {
@@ -40,7 +49,7 @@ impl Load {
 
     /// Records a reconcile that handled this many objects.
     pub(super) fn record_objects(&mut self, objects: usize) {
-        self.charge(OBJECT_COST * u32::try_from(objects).unwrap_or(u32::MAX));
+        self.charge(cost_of(objects));
     }
 }
 

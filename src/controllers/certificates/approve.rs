@@ -26,12 +26,18 @@ use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 
 /// A placeholder namespace that marks a work queue key as naming a Node instead of a CSR. The dot makes
 /// it invalid as a real namespace.
 const NODE: &str = "a.node";
+
+/// The requests for a kubelet's client certificate, by their common name.
+static CLIENTS_BY_COMMON_NAME: IndexBy<CertificateSigningRequest> = IndexBy(|csr| {
+    let request = (csr.spec.signer_name == KUBELET_CLIENT).then(|| parse(csr).ok()).flatten();
+    Vec::from_iter(request.map(|request| request.common_name))
+});
 
 /// The CSR approval controller.
 pub struct Approver {
@@ -41,7 +47,9 @@ pub struct Approver {
 
 impl Approver {
     pub fn new(informers: &Informers) -> Self {
-        Self { requests: informers.of(), nodes: informers.of() }
+        let requests = informers.of::<CertificateSigningRequest>();
+        requests.add_index(&CLIENTS_BY_COMMON_NAME);
+        Self { requests, nodes: informers.of() }
     }
 
     /// Returns the denial message if the requested node name belongs to another machine.
@@ -62,14 +70,11 @@ impl Approver {
             ));
         }
         // Another CSR for this name was approved, and that machine has not registered its Node yet.
-        let reserved = self.requests.list("").into_iter().any(|other| {
-            let same = |other: &SigningRequest| {
-                other.common_name == request.common_name && other.key_id() != key
-            };
+        let others = self.requests.by_index(&CLIENTS_BY_COMMON_NAME, &request.common_name);
+        let reserved = others.iter().any(|other| {
             other.uid() != own.uid()
-                && other.spec.signer_name == KUBELET_CLIENT
-                && has_condition(&other, "Approved")
-                && parse(&other).is_ok_and(|other| same(&other))
+                && has_condition(other, "Approved")
+                && parse(other).is_ok_and(|other| other.key_id() != key)
         });
         reserved.then(|| {
             format!(
@@ -82,13 +87,9 @@ impl Approver {
     /// exists, and if kept would block a replacement machine.
     async fn delete_bootstrap_csrs(&self, name: &str, pass: &Pass) -> Result<()> {
         let common_name = format!("{NODE_PREFIX}{name}");
-        for csr in self.requests.list("") {
+        for csr in self.requests.by_index(&CLIENTS_BY_COMMON_NAME, &common_name) {
             let by_token = csr.spec.username.as_ref() != Some(&common_name);
-            let is_for_node = by_token
-                && csr.spec.signer_name == KUBELET_CLIENT
-                && is_issued(&csr)
-                && parse(&csr).is_ok_and(|parsed| parsed.common_name == common_name);
-            if is_for_node {
+            if by_token && is_issued(&csr) {
                 pass.apply(Change::delete(&*csr)).await?;
             }
         }
@@ -242,6 +243,7 @@ mod tests {
     fn a_node_name_is_bound_to_its_key() {
         let (ours, theirs) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let approver = Approver { requests: Informer::detached(), nodes: Informer::detached() };
+        approver.requests.add_index(&CLIENTS_BY_COMMON_NAME);
         let name_conflict = |node: &str, key: &KeyPair| {
             let csr = csr("new", node, key, false);
             approver.node_name_conflict_message(&csr, &parse(&csr).unwrap())

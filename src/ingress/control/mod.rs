@@ -28,6 +28,7 @@ pub(super) use self::secret_watch::get_secret;
 use super::acme::{AcmeConfig, AcmeController};
 use super::gateway::{self, Demand};
 use crate::client::SharedClient;
+use crate::reconcile::batching;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Controller, Executor, Informers, Recorder, driver};
 use crate::stdx::clock::SharedClock;
@@ -110,6 +111,7 @@ async fn run_gateway(
         if *sender.borrow() != new {
             sender.send_replace(new);
         }
+        tokio::time::sleep(batching::pause_after(caches.nodes.len())).await;
     }
 }
 

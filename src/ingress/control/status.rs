@@ -138,7 +138,11 @@ impl Controller for StatusController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let [for_class, for_node, for_port, for_pod, for_relist] = [(); 5].map(|()| {
+        let [for_node, for_pod] = [(); 2].map(|()| {
+            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            move || ingresses.keys().into_iter().for_each(|key| queue.add_batched(key))
+        });
+        let [for_class, for_port, for_relist] = [(); 3].map(|()| {
             let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
             move || ingresses.keys().into_iter().for_each(|key| queue.add(key))
         });
@@ -181,6 +185,7 @@ impl Controller for StatusController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        pass.record_objects(self.caches.nodes.len());
         let ingress = match self.caches.ingresses.get_by_key(key) {
             Some(ingress) if self.caches.served_classes().serves(&ingress) => ingress,
             other => {
