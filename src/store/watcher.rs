@@ -5,25 +5,30 @@
 //! with [`Error::Compacted`].
 //!
 //! Watchers of the same range share a group, and an event wakes the groups whose range contains its key.
-//! A group also records the revisions of its events, so that compaction does not end a watch on a range
-//! that has not changed.
+//! A group also records the revisions of its events. Its watchers therefore do not read the events of other
+//! ranges, and compaction does not end a watch on a range that has not changed.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
+use super::Store;
 use super::error::Error;
 use super::shared::SharedStoreState;
-use super::state::machine::{KeyspaceState, State};
+use super::state::machine::{EventId, KeyspaceState, State};
 use super::txn::{Event, KeyRange, Keyspace};
 
-/// The maximum number of watch events returned at once. The task that sends them yields between batches.
+/// The maximum number of watch events returned at once.
 const BATCH_EVENTS_MAX: usize = 1_000;
+
+/// Finding an event by its revision costs about as much as iterating over this many events.
+const LOOKUP_COST_EVENTS: u64 = 8;
 
 /// Key ranges without watchers are only cleaned up once at least this many ranges are registered.
 const SWEEP_RANGES_MIN: usize = 64;
@@ -42,19 +47,83 @@ struct WatchGroup {
 /// The revisions at which a watched key range changed.
 struct ChangeLog {
     /// The revision of the range's latest change that may have been compacted. It starts at the revision
-    /// at which the range was first watched, because earlier changes are not recorded.
+    /// at which the range was first watched, and moves back when a watch resumes from an earlier one.
     last_compacted: u64,
-    /// The revisions of the watched range's changes after `last_compacted`.
+    /// The revisions of the watched range's changes after `last_compacted`, in ascending order.
     changes: VecDeque<u64>,
 }
 
 impl ChangeLog {
+    fn push(&mut self, revision: u64) {
+        // A transaction can change several keys in one revision, and a snapshot can repeat revisions.
+        while self.changes.back().is_some_and(|last| *last >= revision) {
+            self.changes.pop_back();
+        }
+        if revision > self.last_compacted {
+            self.changes.push_back(revision);
+        }
+    }
+
     fn compact(&mut self, compacted: u64) {
         while let Some(revision) = self.changes.front().filter(|revision| **revision <= compacted) {
             self.last_compacted = *revision;
             self.changes.pop_front();
         }
     }
+}
+
+impl WatchGroup {
+    /// Extends the change log back to `after`, which must not be compacted in `space`. All watches that
+    /// resume on this range, as after a restart, share one pass over the history.
+    fn extend_change_log(&self, space: &KeyspaceState, after: u64) {
+        let until = self.change_log.lock().last_compacted;
+        if until <= after || until > space.revision {
+            return;
+        }
+        // The log is not locked meanwhile, because the apply thread would wait for it.
+        let earlier = changes_newest_first(space, &self.range, after, until);
+        let mut change_log = self.change_log.lock();
+        if change_log.last_compacted == until {
+            earlier.into_iter().for_each(|revision| change_log.changes.push_front(revision));
+            change_log.last_compacted = after;
+        }
+    }
+}
+
+/// Iterates over the events of one revision.
+fn events_at(space: &KeyspaceState, revision: u64) -> impl Iterator<Item = (&EventId, &Event)> {
+    space.history.range((revision, 0)..).take_while(move |(event_id, _)| event_id.0 == revision)
+}
+
+/// Returns the revisions above `after`, up to and including `until`, at which `range` changed.
+fn changes_newest_first(
+    space: &KeyspaceState,
+    range: &KeyRange,
+    after: u64,
+    mut until: u64,
+) -> Vec<u64> {
+    let mut changes = Vec::new();
+    // The versions of a single key link to each other, back to its creation.
+    let mut version = space.map.get(&range.start).filter(|_| range.is_single_key());
+    while let Some(entry) = version {
+        if entry.mod_revision <= after {
+            return changes;
+        }
+        if entry.mod_revision <= until {
+            changes.push(entry.mod_revision);
+            until = entry.mod_revision - 1;
+        }
+        let written =
+            events_at(space, entry.mod_revision).find(|(_, event)| event.entry.key == entry.key);
+        version = written.and_then(|(_, event)| event.prev.as_ref());
+    }
+    let linked = changes.len();
+    let events = space.history.range((after + 1, 0)..).take_while(|(id, _)| id.0 <= until);
+    changes
+        .extend(events.filter(|(_, event)| range.contains(&event.entry.key)).map(|(id, _)| id.0));
+    changes[linked..].reverse();
+    changes.dedup();
+    changes
 }
 
 /// All watched ranges, indexed so that an event wakes only the watchers that it affects.
@@ -64,6 +133,9 @@ pub(super) struct WatchRegistry {
     /// Per keyspace, the revision up to which events have been added to the `ChangeLog` of each watched
     /// range.
     recorded: [AtomicU64; 3],
+    /// The number of Raft snapshots installed since startup.
+    snapshots: AtomicU64,
+    closed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -81,7 +153,6 @@ struct WatchGroupIndex {
     sweep_at: usize,
     /// The number of event batches announced to watchers so far.
     batch: u64,
-    closed: bool,
 }
 
 /// Collects the watched ranges whose watchers must be woken for one batch of events.
@@ -94,7 +165,7 @@ struct WakeupCollector<'a> {
 impl WakeupCollector<'_> {
     fn record_range_change(&mut self, group: Arc<WatchGroup>, revision: u64) {
         let mut change_log = group.change_log.lock();
-        change_log.changes.push_back(revision);
+        change_log.push(revision);
         if group.batch.swap(self.batch, Ordering::Relaxed) != self.batch {
             change_log.compact(self.state.keyspace_state(group.keyspace).compacted);
             drop(change_log);
@@ -169,7 +240,7 @@ impl WatchRegistry {
         }
     }
 
-    /// Records the events of a state installed from a Raft snapshot, and wakes the affected watchers.
+    /// Records the events of a state installed from a Raft snapshot, and wakes all watchers.
     pub(super) fn catch_up_after_snapshot(&self, state: &State) {
         let recorded = self.recorded.each_ref().map(|recorded| recorded.load(Ordering::Acquire));
         for group in self.groups.lock().all() {
@@ -185,6 +256,8 @@ impl WatchRegistry {
             events.map(move |(event_id, event)| (keyspace, event_id.0, &event.entry.key[..]))
         });
         self.publish(state, events);
+        self.snapshots.fetch_add(1, Ordering::SeqCst);
+        self.wake_all(false);
     }
 
     /// Returns the revision of the latest change in the watched range that compacting to `compacted`
@@ -200,13 +273,8 @@ impl WatchRegistry {
 
     /// Wakes all watchers. If `closed` is set, their watches also end.
     pub(super) fn wake_all(&self, closed: bool) {
-        let mut groups = self.groups.lock();
-        groups.closed |= closed;
-        groups.all().for_each(|group| group.wake.notify_waiters());
-    }
-
-    fn is_closed(&self) -> bool {
-        self.groups.lock().closed
+        self.closed.fetch_or(closed, Ordering::SeqCst);
+        self.groups.lock().all().for_each(|group| group.wake.notify_waiters());
     }
 
     /// Returns the number of watched ranges.
@@ -299,7 +367,7 @@ impl Watcher {
                     return Some(Err(error));
                 }
             }
-            if self.shared.watchers.is_closed() {
+            if self.is_closed() {
                 self.ended = true;
                 return None;
             }
@@ -321,19 +389,25 @@ impl Watcher {
 
     /// Returns the events that are available now, possibly none, without waiting.
     pub fn take(&mut self) -> Result<Vec<Event>, Error> {
-        let state = self.shared.state.load_full();
-        self.next_event_batch(&state)
+        self.take_up_to(BATCH_EVENTS_MAX)
     }
 
-    fn next_event_batch(&mut self, state: &State) -> Result<Vec<Event>, Error> {
+    /// Returns whether the store has stopped, so that no further event follows those available now.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.shared.watchers.closed.load(Ordering::SeqCst)
+    }
+
+    /// Like [`Self::take`], but ends the batch with the revision that completes `limit` events.
+    pub(crate) fn take_up_to(&mut self, limit: usize) -> Result<Vec<Event>, Error> {
+        let state = self.shared.state.load_full();
         let space = state.keyspace_state(self.group.keyspace);
         let mut events: Vec<Event> = Vec::new();
         if !self.skip_compacted(space)? || self.cursor >= space.revision {
             return Ok(events);
         }
-        for ((revision, _), event) in space.history.range((self.cursor + 1, 0)..) {
+        for ((revision, _), event) in self.candidates(space, limit + 1) {
             // Never split a revision across batches, so that a transaction is seen atomically.
-            let full = events.len() >= BATCH_EVENTS_MAX;
+            let full = events.len() >= limit;
             if full && events.last().is_some_and(|last| last.revision < *revision) {
                 self.cursor = revision - 1;
                 return Ok(events);
@@ -344,6 +418,40 @@ impl Watcher {
         }
         self.cursor = space.revision;
         Ok(events)
+    }
+
+    /// Iterates over events after the cursor, including all those of the watched range. Few events of other
+    /// ranges precede the first `wanted` changes.
+    fn candidates<'a>(
+        &self,
+        space: &'a KeyspaceState,
+        wanted: usize,
+    ) -> impl Iterator<Item = (&'a EventId, &'a Event)> + use<'a> {
+        let (logged, scan_after) =
+            self.logged_changes(space, wanted).unwrap_or((Vec::new(), self.cursor));
+        let logged = logged.into_iter().flat_map(move |revision| events_at(space, revision));
+        logged.chain(space.history.range((scan_after + 1, 0)..))
+    }
+
+    /// Returns up to `wanted` revisions after the cursor at which the range changed, and the revision up to
+    /// which that list is complete. Returns `None` if scanning the history is cheaper, or necessary.
+    fn logged_changes(&self, space: &KeyspaceState, wanted: usize) -> Option<(Vec<u64>, u64)> {
+        let behind = space.revision.saturating_sub(self.cursor);
+        if behind <= LOOKUP_COST_EVENTS {
+            return None;
+        }
+        self.group.extend_change_log(space, self.cursor);
+        // A state is published before its events are recorded, and may have been replaced since.
+        let recorded = &self.shared.watchers.recorded[self.group.keyspace.index()];
+        let recorded = recorded.load(Ordering::Acquire).min(space.revision).max(self.cursor);
+        let log = self.group.change_log.lock();
+        let first = log.changes.partition_point(|revision| *revision <= self.cursor);
+        let count = log.changes.partition_point(|revision| *revision <= recorded) - first;
+        if self.cursor < log.last_compacted || count as u64 * LOOKUP_COST_EVENTS >= behind {
+            return None;
+        }
+        let logged = log.changes.range(first..first + count.min(wanted)).copied().collect();
+        Some((logged, if count > wanted { log.changes[first + wanted] - 1 } else { recorded }))
     }
 
     /// Advances the watch's cursor past compacted revisions if its key range did not change in them.
@@ -371,14 +479,81 @@ impl Watcher {
         let space = state.keyspace_state(self.group.keyspace);
         if self.skip_compacted(space).is_ok_and(|recorded| recorded) && self.cursor < space.revision
         {
-            let undelivered = space.history.range((self.cursor + 1, 0)..);
-            let mut undelivered =
-                undelivered.filter(|(_, event)| self.group.range.contains(&event.entry.key));
-            self.cursor = match undelivered.next() {
+            let mut candidates = self.candidates(space, 1);
+            let undelivered =
+                candidates.find(|(_, event)| self.group.range.contains(&event.entry.key));
+            self.cursor = match undelivered {
                 Some(((revision, _), _)) => revision - 1,
                 None => space.revision,
             };
         }
         self.cursor
+    }
+}
+
+impl Store {
+    /// Returns how often a Raft snapshot has replaced the state since startup. Each time wakes all watchers.
+    pub(crate) fn installed_snapshots(&self) -> u64 {
+        self.shared.watchers.snapshots.load(Ordering::SeqCst)
+    }
+
+    /// Returns the first event of an applied revision, or `None` if it has been compacted.
+    pub(crate) fn event_at(&self, keyspace: Keyspace, revision: u64) -> Option<Event> {
+        let state = self.shared.state.load();
+        let mut events = events_at(state.keyspace_state(keyspace), revision);
+        events.next().map(|(_, event)| event.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+    use crate::stdx::tasks::Tasks;
+    use crate::store::{Config, Op, Txn};
+
+    const SPACE: Keyspace = Keyspace::Kubernetes;
+
+    /// Changes one of three rarely changed keys, and then 20 others.
+    async fn write(store: &Store, random: &mut StdRng) {
+        let key = format!("rare/{}", random.random_range(0..3));
+        let op = if random.random_bool(0.3) { Op::delete(key) } else { Op::put(key, "v") };
+        let others = (0..20).map(|number| Op::put(format!("busy/{number}"), "v"));
+        store.txn(others.fold(Txn::new(SPACE).then(op), Txn::then)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn resumed_watchers_read_all_events_of_their_range_and_no_others() {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+        let config = Config { ballast_bytes: 0, ..Config::new(dir.path()) };
+        let store = Store::open(config, &tasks).await.unwrap();
+        let mut random = StdRng::seed_from_u64(1);
+        let mut watchers = Vec::new();
+        for _ in 0..30 {
+            write(&store, &mut random).await;
+            let after = random.random_range(1..=store.view(SPACE).revision());
+            let key = KeyRange::key(format!("rare/{}", random.random_range(0..4)));
+            for range in [key, KeyRange::prefix("rare/")] {
+                watchers.push((store.watch(SPACE, range, after).unwrap(), after));
+            }
+        }
+        let state = store.shared.state.load_full();
+        let space = state.keyspace_state(SPACE);
+        for (mut watcher, after) in watchers {
+            let range = watcher.group.range.clone();
+            let all = space.history.range((after + 1, 0)..).map(|(_, event)| event);
+            let wanted = all.filter(|event| range.contains(&event.entry.key));
+            let expected: Vec<u64> = wanted.map(|event| event.revision).collect();
+            let read = watcher.candidates(space, BATCH_EVENTS_MAX).count();
+            assert!(read <= expected.len() + LOOKUP_COST_EVENTS as usize, "{range:?}: {read}");
+            let bookmark = expected.first().map_or(space.revision, |first| first - 1);
+            assert_eq!(watcher.progress(), bookmark);
+            let batches = (0..=expected.len()).flat_map(|_| watcher.take_up_to(2).unwrap());
+            let received: Vec<u64> = batches.map(|event| event.revision).collect();
+            assert_eq!(received, expected, "{range:?} after {after}");
+        }
+        tasks.shutdown().await;
     }
 }
