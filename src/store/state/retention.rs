@@ -16,6 +16,11 @@ const SAMPLES: u32 = 30;
 /// The maximum number of bytes by which a size-based compaction goes below the history limit. It is small
 /// because writes wait while the memory is freed.
 const STEP_BYTES_MAX: usize = 512 * 1024;
+/// Above this many keys, the history limit of the Kubernetes keyspace grows in proportion to them. A larger
+/// cluster writes more, and its clients must still be able to resume their watches after a restart.
+const GROWTH_KEYS: usize = 32 * 1024;
+/// The largest multiple of the configured history limit.
+const GROWTH_MAX: usize = 8;
 
 /// Decides how far to compact each keyspace.
 pub(crate) struct Retention {
@@ -71,6 +76,14 @@ impl Retention {
         due
     }
 
+    /// Returns the maximum bytes of history for a keyspace with this many keys.
+    fn limit(&self, keyspace: Keyspace, keys: usize) -> usize {
+        if keyspace != Keyspace::Kubernetes || keys <= GROWTH_KEYS {
+            return self.bytes_max;
+        }
+        self.bytes_max.saturating_mul(keys.min(GROWTH_MAX * GROWTH_KEYS)) / GROWTH_KEYS
+    }
+
     fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
         let space = state.keyspace_state(keyspace);
         let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
@@ -81,11 +94,9 @@ impl Retention {
         let mut revision = self.aged[keyspace.index()].saturating_sub(retained);
         // Compact by size only if no proposed compaction is in flight, because `history_bytes` still
         // includes what that one will free.
-        if space.history_bytes > self.bytes_max
-            && compacted_to == space.compacted
-            && compacted_to < last
-        {
-            let bytes = self.bytes_max - (self.bytes_max / 4).min(STEP_BYTES_MAX);
+        let limit = self.limit(keyspace, space.map.len());
+        if space.history_bytes > limit && compacted_to == space.compacted && compacted_to < last {
+            let bytes = limit - (limit / 4).min(STEP_BYTES_MAX);
             revision = revision.max(compaction_for_size(space, bytes).min(last));
         }
         (revision > compacted_to).then_some(revision)
@@ -121,6 +132,15 @@ mod tests {
         let txns = Keyspace::ALL.repeat(writes).into_iter().map(write).collect();
         let position = (state.index + 1, 1);
         apply(state, position, Some(Command { compact, txns }), &mut AppliedEffects::default());
+    }
+
+    #[test]
+    fn history_limit_grows_with_a_large_cluster_only() {
+        let retention = Retention::new(AGE, 32 << 20);
+        let mib = |keyspace, keys| retention.limit(keyspace, keys) >> 20;
+        let limits = [0, 30_000, 170_000, 5_000_000].map(|keys| mib(Keyspace::Kubernetes, keys));
+        assert_eq!(limits, [32, 32, 166, 256]);
+        assert_eq!(mib(Keyspace::Etcd, 5_000_000), 32);
     }
 
     #[test]
