@@ -8,20 +8,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::objects::partial::{OBJECT_DEPTH_MAX, count_decode};
 use super::storage::{Companion, CompanionChange, Lookup};
 use crate::object::schema::decode::{deep_json, depth};
 use crate::object::status::{Cause, Details, Result, Status};
 use crate::object::{Map, Value, meta};
-use crate::stdx::limits::{BODY_DEPTH_MAX, OBJECT_BYTES_MAX};
+use crate::stdx::limits::OBJECT_BYTES_MAX;
 use crate::store::{
     Compare, Entry, Error, Event, KeyRange, Keyspace, Op, OpResult, Store, Txn, View, Watcher,
 };
 
 /// The store keyspace that holds Kubernetes objects.
 const KEYSPACE: Keyspace = Keyspace::Kubernetes;
-/// The maximum nesting depth of a stored object. A field's entry in `managedFields` is up to five levels
-/// deeper than the field itself.
-const OBJECT_DEPTH_MAX: usize = BODY_DEPTH_MAX + 5;
 /// How long a read waits for a resourceVersion that this master has not reached, before it fails with
 /// 504.
 const FUTURE_WAIT: Duration = Duration::from_secs(3);
@@ -245,6 +243,7 @@ fn write_json(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
 
 /// Decodes stored bytes, even if they are nested too deeply for clients.
 pub fn decode(bytes: &[u8]) -> Result<Value> {
+    count_decode();
     serde_json::from_slice(bytes).or_else(|_| deep_json(bytes)).map_err(Status::internal)
 }
 

@@ -1,7 +1,12 @@
 //! Read-only access to stored objects, for authentication, authorization, admission and allocation.
 //!
 //! These components get a few kinds by name and watch some of them. The [`Objects`] trait lets their
-//! tests run without a store or a server.
+//! tests run without a store or a server. The submodules index objects for lists, watches and authorization.
+
+pub(crate) mod index;
+pub(crate) mod indexes;
+pub(crate) mod partial;
+pub(crate) mod weak_map;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -49,8 +54,18 @@ pub trait Objects: Send + Sync + 'static {
 /// A shared handle to an [`Objects`].
 pub type SharedObjects = Arc<dyn Objects>;
 
-/// The capacity of the cache of decoded objects, which is cleared when full.
-const DECODED_OBJECTS_MAX: usize = 4096;
+/// The capacity of the cache of decoded objects, in bytes of their JSON. They take about ten times as much
+/// memory. The cache is cleared when full.
+const DECODED_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Longer lists bypass the cache of decoded objects.
+const CACHED_LIST_OBJECTS_MAX: usize = 64;
+
+#[derive(Default)]
+struct DecodedObjects {
+    /// The revision, JSON size and value of each object, by store key.
+    by_key: HashMap<Bytes, (u64, usize, Arc<Value>)>,
+    bytes: usize,
+}
 
 /// Implements [`Objects`] on this master's local copy of the store.
 ///
@@ -58,7 +73,7 @@ const DECODED_OBJECTS_MAX: usize = 4096;
 /// read on every request and rarely change.
 pub struct StoreObjects {
     store: Store,
-    decoded: RwLock<HashMap<Bytes, (u64, Arc<Value>)>>,
+    decoded: RwLock<DecodedObjects>,
 }
 
 impl StoreObjects {
@@ -66,10 +81,30 @@ impl StoreObjects {
     pub fn new(store: Store) -> Self {
         Self { store, decoded: RwLock::default() }
     }
+
+    fn decode_cached(&self, entry: &Entry) -> Option<Arc<Value>> {
+        if let Some((revision, _, value)) = self.decoded.read().by_key.get(&entry.key)
+            && *revision == entry.mod_revision
+        {
+            return Some(value.clone());
+        }
+        let (value, size) = (decode(entry)?, entry.value.len());
+        let mut decoded = self.decoded.write();
+        let is_full = decoded.bytes + size > DECODED_BYTES_MAX;
+        let evicted = is_full.then(|| std::mem::take(&mut *decoded));
+        let cached = (entry.mod_revision, size, value.clone());
+        let replaced = decoded.by_key.insert(entry.key.clone(), cached);
+        decoded.bytes = decoded.bytes + size - replaced.map_or(0, |(_, size, _)| size);
+        // Freeing the evicted objects takes milliseconds, so the lock is released first.
+        drop(decoded);
+        drop(evicted);
+        Some(value)
+    }
 }
 
 /// Decodes an entry. Logs an error and returns `None` if it is corrupt.
 fn decode(entry: &Entry) -> Option<Arc<Value>> {
+    partial::count_decode();
     match serde_json::from_slice(&entry.value) {
         Ok(value) => Some(Arc::new(value)),
         Err(error) => {
@@ -90,18 +125,7 @@ impl Objects for StoreObjects {
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
         let key = storage::key(resource, group, namespace, name);
         let entry = self.store.view(Keyspace::Kubernetes).get(&key)?;
-        if let Some((revision, value)) = self.decoded.read().get(&key)
-            && *revision == entry.mod_revision
-        {
-            return Some(value.clone());
-        }
-        let value = decode(&entry)?;
-        let mut decoded = self.decoded.write();
-        if decoded.len() >= DECODED_OBJECTS_MAX {
-            decoded.clear();
-        }
-        decoded.insert(key, (entry.mod_revision, value.clone()));
-        Some(value)
+        self.decode_cached(&entry)
     }
 
     fn list(&self, resource: &str, group: &str, namespace: &str) -> Vec<Arc<Value>> {
@@ -109,7 +133,12 @@ impl Objects for StoreObjects {
             "" => storage::prefix(resource, group),
             _ => storage::namespace_prefix(resource, group, namespace),
         };
-        decode_all(&self.store, prefix).1
+        let (view, range) = (self.store.view(Keyspace::Kubernetes), KeyRange::prefix(prefix));
+        let entries: Vec<_> = view.range(&range, None).collect();
+        let is_short = entries.len() <= CACHED_LIST_OBJECTS_MAX;
+        let decoded =
+            |entry: &Arc<Entry>| if is_short { self.decode_cached(entry) } else { decode(entry) };
+        entries.iter().filter_map(decoded).collect()
     }
 
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change> {

@@ -145,6 +145,11 @@ impl Version {
         self.scale.each_ref().map(|path| path_segments(path))
     }
 
+    /// Returns whether a webhook converts the objects, which may change their labels.
+    pub(crate) fn has_conversion_webhook(&self) -> bool {
+        self.spec.webhook.is_some()
+    }
+
     /// The value of a selectable field; "" if it is absent.
     pub(crate) fn selectable_field_value(object: &Value, field: &str) -> String {
         let value = meta::at(object, &path_segments(field)).filter(|value| !value.is_null());

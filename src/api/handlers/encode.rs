@@ -3,6 +3,9 @@
 //! The functions take stored bytes, so that the common case, a full object as JSON in the storage
 //! version, is sent without being decoded.
 
+use std::sync::Arc;
+use std::task::Poll;
+
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{HeaderValue, StatusCode, header};
@@ -10,6 +13,7 @@ use serde_json::json;
 
 use super::delete::Deleted;
 use super::list::Page;
+use super::watch::fan_out::{FanOut, Step};
 use super::write::Written;
 use crate::api::body::{self, Reply};
 use crate::api::negotiate::{Format, NegotiatedFormat, Shape, not_acceptable};
@@ -21,6 +25,10 @@ use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
+use crate::stdx::clock::SharedClock;
+
+/// The ready events of a watch are joined into one write until it has this size.
+const WATCH_CHUNK_BYTES: usize = 32 * 1024;
 
 /// Encodes a response with one object of the requested kind.
 pub fn object(
@@ -266,61 +274,109 @@ pub fn watch(
         }
         _ => return Err(not_acceptable(&[Format::Json])),
     };
-    let include = Include::parse(query.get("includeObject"))?;
-    let (kind, clock, shape) =
-        (call.kind.clone(), call.api.clock.clone(), negotiated.shape.clone());
-    let mut first = true;
-    let lines = events.map(move |event| {
-        let with_columns = std::mem::take(&mut first);
-        let shaped = |bytes: Bytes| -> Result<Bytes> {
-            Ok(match &shape {
-                Shape::Whole => bytes,
-                Shape::Metadata(version) => {
-                    body::to_bytes(&table::metadata(object_store::decode(&bytes)?, version)).into()
-                }
-                Shape::Table(version) => {
-                    let now = clock.now();
-                    let table = table::table(&kind, &[bytes], include, version, now, with_columns)?;
-                    body::to_bytes(&table).into()
-                }
-            })
-        };
-        let line = event.and_then(|event| {
-            let (name, object) = match event {
-                WatchEvent::Added(object) => ("ADDED", shaped(object)?),
-                WatchEvent::Modified(object) => ("MODIFIED", shaped(object)?),
-                WatchEvent::Deleted(object) => ("DELETED", shaped(object)?),
-                WatchEvent::Bookmark { resource_version, initial_events_end } => {
-                    let mark =
-                        bookmark_object(&kind.gvk, &shape, resource_version, initial_events_end);
-                    ("BOOKMARK", body::to_bytes(&mark).into())
-                }
+    let mut encoder = WatchEncoder {
+        fan_out: FanOut::of(call),
+        clock: call.api.clock.clone(),
+        shape: negotiated.shape.clone(),
+        include: Include::parse(query.get("includeObject"))?,
+        format,
+        gvk,
+        is_first: true,
+    };
+    let mut events = events.fuse();
+    let chunks = futures::stream::poll_fn(move |context| {
+        let mut chunk = Vec::new();
+        while chunk.len() < WATCH_CHUNK_BYTES {
+            let event = match events.poll_next_unpin(context) {
+                Poll::Ready(Some(event)) => event,
+                Poll::Ready(None) if chunk.is_empty() => return Poll::Ready(None),
+                Poll::Pending if chunk.is_empty() => return Poll::Pending,
+                _ => break,
             };
-            encode_watch_event(format, name, &gvk, &object)
-        });
-        line.or_else(|status| {
-            encode_watch_event(format, "ERROR", &status_gvk(), &body::to_bytes(&status.to_value()))
-        })
-        .map_err(|status| std::io::Error::other(status.message))
+            if let Err(status) = encoder.append(event, &mut chunk) {
+                return Poll::Ready(Some(Err(std::io::Error::other(status.message))));
+            }
+        }
+        Poll::Ready(Some(Ok(Bytes::from(chunk))))
     });
-    let mut reply = Reply::new(body::stream(lines));
+    let mut reply = Reply::new(body::stream(chunks));
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(reply)
 }
 
-fn encode_watch_event(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> {
-    if format == Format::Protobuf {
-        let object = encode::encode_builtin_object(gvk, &object_store::decode(object)?)
-            .ok_or_else(protobuf_unsupported_error)?;
-        return Ok(encode::encode_watch_frame(name, &object).into());
+struct WatchEncoder {
+    fan_out: Arc<FanOut>,
+    clock: SharedClock,
+    shape: Shape,
+    include: Include,
+    format: Format,
+    /// The kind of the objects that the client receives.
+    gvk: Gvk,
+    /// Only the first event of a Table has the column definitions.
+    is_first: bool,
+}
+
+impl WatchEncoder {
+    /// Appends one line or frame to `out`. A failure is encoded as an ERROR event.
+    fn append(&mut self, event: Result<WatchEvent>, out: &mut Vec<u8>) -> Result<()> {
+        let encoded = event.and_then(|event| match event {
+            WatchEvent::Added(object) => Ok(("ADDED", self.object(object)?)),
+            WatchEvent::Modified(object) => Ok(("MODIFIED", self.object(object)?)),
+            WatchEvent::Deleted(object) => Ok(("DELETED", self.object(object)?)),
+            WatchEvent::Bookmark { resource_version, initial_events_end } => {
+                let gvk = &self.fan_out.kind.gvk;
+                let mark = bookmark_object(gvk, &self.shape, resource_version, initial_events_end);
+                Ok(("BOOKMARK", self.value(&self.gvk, &mark)?))
+            }
+        });
+        self.is_first = false;
+        let (name, object) = match encoded {
+            Ok(encoded) => encoded,
+            Err(status) => ("ERROR", self.value(&status_gvk(), &status.to_value())?),
+        };
+        if self.format == Format::Protobuf {
+            out.extend_from_slice(&encode::encode_watch_frame(name, &object));
+            return Ok(());
+        }
+        out.reserve(object.len() + 40);
+        out.extend_from_slice(b"{\"type\":\"");
+        out.extend_from_slice(name.as_bytes());
+        out.extend_from_slice(b"\",\"object\":");
+        out.extend_from_slice(&object);
+        out.extend_from_slice(b"}\n");
+        Ok(())
     }
-    let mut line = Vec::with_capacity(object.len() + 40);
-    line.extend_from_slice(b"{\"type\":\"");
-    line.extend_from_slice(name.as_bytes());
-    line.extend_from_slice(b"\",\"object\":");
-    line.extend_from_slice(object);
-    line.extend_from_slice(b"}\n");
-    Ok(line.into())
+
+    fn object(&self, json: Bytes) -> Result<Bytes> {
+        let is_protobuf = self.format == Format::Protobuf;
+        let metadata_version = match &self.shape {
+            Shape::Whole if !is_protobuf => return Ok(json),
+            Shape::Whole => None,
+            Shape::Metadata(version) => Some(version),
+            // A table depends on the time, so it is not shared.
+            Shape::Table(version) => {
+                let (kind, now) = (&self.fan_out.kind, self.clock.now());
+                let table = table::table(kind, &[json], self.include, version, now, self.is_first)?;
+                return self.value(&self.gvk, &table);
+            }
+        };
+        let step = Step::Encode { is_protobuf, metadata_version: metadata_version.cloned() };
+        self.fan_out.once(&json, step, &|| {
+            let object = object_store::decode(&json)?;
+            match metadata_version {
+                Some(version) => self.value(&self.gvk, &table::metadata(object, version)),
+                None => self.value(&self.gvk, &object),
+            }
+        })
+    }
+
+    fn value(&self, gvk: &Gvk, value: &Value) -> Result<Bytes> {
+        if self.format != Format::Protobuf {
+            return Ok(body::to_bytes(value).into());
+        }
+        let encoded = encode::encode_builtin_object(gvk, value);
+        encoded.map(Bytes::from).ok_or_else(protobuf_unsupported_error)
+    }
 }
 
 fn bookmark_object(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: bool) -> Value {

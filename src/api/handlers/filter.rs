@@ -1,28 +1,37 @@
 //! Selects the objects of a list, watch or deletecollection.
 //!
-//! A label selector must examine every object in the key range, so only the labels are decoded.
+//! Pods are found by node through an index. Other selectors examine every object in the key range, but decode
+//! only those that contain the wanted text, and of those only the selectable fields where possible.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Deserialize;
+use memchr::memmem::Finder;
 
 use super::convert;
 use crate::api::custom::{self, conversion::Stored};
 use crate::api::kind::Kind;
-use crate::api::object_store;
+use crate::api::objects::index::{Extract, Index};
+use crate::api::objects::indexes::Indexes;
+use crate::api::objects::partial;
 use crate::api::state::{Api, Call};
-use crate::api::storage;
+use crate::api::{object_store, storage};
 use crate::client::ListOptions;
-use crate::object::selector::{FieldRequirement, Selector, parse_fields};
+use crate::object::schema::decode::depth;
+use crate::object::selector::{FieldRequirement, Operator, Selector, is_label_value, parse_fields};
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
-use crate::store::{Entry, KeyRange};
+use crate::object::{Map, Value, meta};
+use crate::store::{Entry, KeyRange, View};
 
 /// The number of objects that are converted and filtered in one batch.
 const BATCH_OBJECTS: usize = 512;
+/// The number of objects that a scan decodes before other tasks get a turn.
+const DECODES_PER_TURN: usize = 32;
+
+const NAME: &str = "metadata.name";
+const NAMESPACE: &str = "metadata.namespace";
+const LABELS: &str = "metadata.labels";
+const NODE_NAME: &str = "spec.nodeName";
 
 /// A key range with label and field selectors.
 #[derive(Clone)]
@@ -32,18 +41,70 @@ pub struct Filter {
     kind: Arc<Kind>,
     labels: Selector,
     fields: Vec<FieldRequirement>,
+    is_single_key: bool,
 }
 
-#[derive(Deserialize)]
-struct LabelsOnlyObject<'a> {
-    #[serde(borrow)]
-    metadata: LabelsOnlyMetadata<'a>,
+/// The selectable fields that a filter needs besides the labels.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Fields {
+    None,
+    Metadata,
+    All,
 }
 
-#[derive(Deserialize)]
-struct LabelsOnlyMetadata<'a> {
-    #[serde(borrow, default)]
-    labels: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+impl Fields {
+    fn needed_for(field: &str) -> Self {
+        if matches!(field, NAME | NAMESPACE) { Self::Metadata } else { Self::All }
+    }
+}
+
+/// The labels and selectable fields of a built-in object.
+pub(super) struct Selectable {
+    labels: Option<Map>,
+    fields: Vec<(&'static str, String)>,
+}
+
+fn is_pod(kind: &Kind) -> bool {
+    kind.resource == "pods" && kind.gvk.group.is_empty()
+}
+
+impl Selectable {
+    /// Returns `None` if fields are wanted of an object that clients cannot decode. Such an object would
+    /// break all their lists and watches.
+    pub(super) fn extract(kind: &Kind, entry: &Entry, wanted: Fields) -> Option<Self> {
+        let metadata = [NAME, NAMESPACE, LABELS];
+        let (object, levels) = if wanted != Fields::All {
+            partial::decode_paths(&entry.value, &metadata)
+        } else if is_pod(kind) {
+            // A pod's selectable fields are computed from the fields with the same names.
+            let paths = [&metadata[..], kind.strategy.selectable_names()].concat();
+            partial::decode_paths(&entry.value, &paths)
+        } else {
+            let object = convert::built_in_value(kind, &entry.value);
+            let object = object.map_err(|it| partial::log_unreadable(entry, &it.message)).ok()?;
+            let levels = depth(&object);
+            (object, levels)
+        };
+        let mut fields = match wanted {
+            Fields::All => kind.strategy.selectable_fields(&object),
+            _ => Vec::new(),
+        };
+        fields.push((NAME, meta::name(&object).to_owned()));
+        fields.push((NAMESPACE, meta::namespace(&object).to_owned()));
+        let is_usable = wanted == Fields::None || partial::is_readable(entry, levels);
+        is_usable.then(|| Self { labels: meta::labels(&object).cloned(), fields })
+    }
+
+    fn field(&self, name: &str) -> &str {
+        self.fields.iter().find(|(field, _)| *field == name).map_or("", |(_, value)| value)
+    }
+}
+
+/// The entries that a list must examine, in key order.
+pub(super) struct Candidates<'a> {
+    pub(super) entries: Box<dyn Iterator<Item = Arc<Entry>> + Send + 'a>,
+    /// Whether all of them are known to match.
+    pub(super) all_match: bool,
 }
 
 impl Filter {
@@ -62,14 +123,16 @@ impl Filter {
         let selected =
             wanted("metadata.namespace").filter(|_| kind.namespaced && namespace.is_empty());
         let namespace = selected.map_or(namespace, String::as_str).to_owned();
+        let mut is_single_key = false;
         let range = if kind.namespaced && namespace.is_empty() {
             KeyRange::prefix(storage::prefix(resource, group))
         } else if let Some(name) = wanted("metadata.name").filter(|name| !name.is_empty()) {
+            is_single_key = true;
             KeyRange::key(storage::key(resource, group, &namespace, name))
         } else {
             KeyRange::prefix(storage::namespace_prefix(resource, group, &namespace))
         };
-        Ok(Self { range, kind, labels, fields })
+        Ok(Self { range, kind, labels, fields, is_single_key })
     }
 
     /// Returns whether every object in the range matches.
@@ -84,23 +147,119 @@ impl Filter {
         if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }
 
-    /// Returns each entry's bytes in the requested version, or `None` if it does not match.
+    /// Returns whether the indexed value alone decides if an object in the range matches.
+    pub(super) fn has_one_requirement(&self) -> bool {
+        self.labels.requirements.len() + self.fields.len() == 1
+    }
+
+    /// Iterates over the labels that must have one particular value, as (key, value).
+    fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.labels.requirements.iter();
+        let exact = all.filter(|one| one.operator == Operator::In && one.values.len() == 1);
+        exact.filter_map(|one| Some((one.key.as_str(), one.values.first()?.as_str())))
+    }
+
+    /// Iterates over the fields that must have one particular value, as (field, value).
+    fn required_fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        let exact = self.fields.iter().filter(|one| !one.negated);
+        exact.map(|one| (one.field.as_str(), one.value.as_str()))
+    }
+
+    /// If the filter selects the pods of one node, returns their index and the node's name.
+    pub(super) async fn pod_index(&self, api: &Api) -> Option<(Arc<Index>, &str)> {
+        let (_, node) = self.required_fields().find(|(field, _)| *field == NODE_NAME)?;
+        if self.is_single_key || !is_pod(&self.kind) {
+            return None;
+        }
+        let indexes = api.get_or_init_extension::<Indexes>();
+        let index = indexes.pods_by_node(api.data.store(), &api.tasks).built().await?;
+        Some((index, node))
+    }
+
+    /// Returns a label or field by which a watch can be indexed: a name that identifies it, the function that
+    /// extracts it, and the value that matching objects have.
+    pub(super) fn indexable_value(&self) -> Option<(String, Extract, &str)> {
+        let version = self.kind.crd_version();
+        if self.is_single_key || version.is_some_and(custom::Version::has_conversion_webhook) {
+            return None;
+        }
+        let fields = self.required_fields().filter(|(field, _)| *field != NAMESPACE);
+        // The node's name is the most selective field.
+        let field = fields.min_by_key(|(field, _)| *field != NODE_NAME);
+        if let Some((field, value)) = field.filter(|_| version.is_none()) {
+            let (kind, name) = (self.kind.clone(), field.to_owned());
+            let extract: Extract = Box::new(move |entry: &Entry| {
+                let object = Selectable::extract(&kind, entry, Fields::needed_for(&name))?;
+                Some(object.field(&name).to_owned())
+            });
+            return Some((format!("field {field} of {}", self.kind.gvk), extract, value));
+        }
+        let (key, value) = self.required_labels().next()?;
+        let label = key.to_owned();
+        let extract: Extract = Box::new(move |entry: &Entry| partial::label(&entry.value, &label));
+        Some((format!("label {key}"), extract, value))
+    }
+
+    /// Returns the entries of `view` after the key `after` that may match.
+    pub(super) async fn candidates<'a>(
+        &'a self,
+        api: &Api,
+        view: &'a View,
+        after: Option<&'a [u8]>,
+    ) -> Candidates<'a> {
+        let index = self.pod_index(api).await;
+        match index.and_then(|(index, node)| index.entries(view, &self.range, node)) {
+            Some(mut found) => {
+                found.retain(|entry| after.is_none_or(|after| &entry.key[..] > after));
+                let all_match = self.has_one_requirement();
+                Candidates { entries: Box::new(found.into_iter()), all_match }
+            }
+            None => {
+                let entries = Box::new(view.range(&self.range, after));
+                Candidates { entries, all_match: self.is_everything() }
+            }
+        }
+    }
+
+    /// Returns a text that the JSON of each matching built-in object contains.
+    fn required_text(&self) -> Option<&str> {
+        let values = self.required_labels().chain(self.required_fields()).map(|(_, value)| value);
+        // Other characters may be escaped, and the two values stand for absent fields.
+        let literal = values.filter(|it| is_label_value(it) && !matches!(*it, "false" | "0"));
+        literal.max_by_key(|value| value.len())
+    }
+
+    /// Returns each entry's bytes in the requested version, or `None` if it does not match. `all_match` is
+    /// that of their [`Candidates`].
     pub async fn filter_entries(
         &self,
         api: &Api,
         entries: &[Arc<Entry>],
+        all_match: bool,
     ) -> Result<Vec<Option<Bytes>>> {
+        if entries.len() >= BATCH_OBJECTS {
+            tokio::task::yield_now().await;
+        }
         if let Some(version) = self.kind.crd_version() {
             let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
             return self.filter_custom_objects(api, version, stored).await;
         }
-        let mut matching = Vec::with_capacity(entries.len());
+        let text = self.required_text().filter(|_| !all_match).map(|it| Box::new(Finder::new(it)));
+        let decodes = !all_match || !self.kind.is_stored();
+        let (mut matching, mut examined) = (Vec::with_capacity(entries.len()), 0_usize);
         for entry in entries {
+            if text.as_ref().is_some_and(|text| text.find(&entry.value).is_none()) {
+                matching.push(None);
+                continue;
+            }
+            let matches = all_match
+                || Selectable::extract(&self.kind, entry, self.needed_fields())
+                    .is_some_and(|object| self.matches(&object));
             let bytes = || convert::built_in_bytes(&self.kind, &entry.value);
-            matching.push(self.matches(entry).then(bytes).transpose()?);
-            if !self.is_everything() {
-                // A selector may have to decode very many objects, so yield to other tasks.
-                tokio::task::coop::consume_budget().await;
+            matching.push(matches.then(bytes).transpose()?);
+            examined += 1;
+            if decodes && examined.is_multiple_of(DECODES_PER_TURN) {
+                tokio::task::yield_now().await;
             }
         }
         Ok(matching)
@@ -115,81 +274,44 @@ impl Filter {
     ) -> Result<Vec<Option<Bytes>>> {
         let mut matching = Vec::with_capacity(stored.len());
         for bytes in version.convert_stored_objects(api, stored).await? {
-            let matches = match self.matches_undecoded(&bytes) {
-                Some(matches) => matches,
-                None => self.matches_value(&object_store::decode(&bytes)?),
-            };
+            let matches = self.is_everything() || self.matches_custom_object(&bytes)?;
             matching.push(matches.then_some(bytes));
             tokio::task::coop::consume_budget().await;
         }
         Ok(matching)
     }
 
-    /// Evaluates the selectors without fully decoding the object. Returns `None` if that is not possible.
-    fn matches_undecoded(&self, bytes: &[u8]) -> Option<bool> {
-        if self.is_everything() {
-            return Some(true);
-        }
-        if !self.fields.is_empty() {
-            return None;
-        }
-        let labels = serde_json::from_slice::<LabelsOnlyObject<'_>>(bytes).ok()?.metadata.labels;
-        Some(self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref)))
+    fn matches_custom_object(&self, bytes: &[u8]) -> Result<bool> {
+        let object: Value = match self.needed_fields() {
+            Fields::All => object_store::decode(bytes)?,
+            _ => partial::decode_paths(bytes, &[NAME, NAMESPACE, LABELS]).0,
+        };
+        let holds = |one: &FieldRequirement| {
+            (custom::Version::selectable_field_value(&object, &one.field) == one.value)
+                != one.negated
+        };
+        Ok(self.labels.matches(meta::labels(&object)) && self.fields.iter().all(holds))
     }
 
-    /// Returns whether a stored built-in object matches the selectors. An object that clients cannot
-    /// decode never matches, because it would break all their lists and watches.
-    pub fn matches(&self, entry: &Entry) -> bool {
-        if let Some(matches) = self.matches_undecoded(&entry.value) {
-            return matches;
-        }
-        match convert::built_in_value(&self.kind, &entry.value) {
-            Ok(object) if !self.matches_value(&object) => false,
-            Ok(object) if object_store::is_unreadable(&object) => {
-                log_unreadable(entry, "it is nested too deeply for clients");
-                false
-            }
-            Ok(_) => true,
-            Err(status) => {
-                log_unreadable(entry, &status.message);
-                false
-            }
+    pub(super) fn needed_fields(&self) -> Fields {
+        match self.fields.iter().any(|one| Fields::needed_for(&one.field) == Fields::All) {
+            true => Fields::All,
+            false if self.fields.is_empty() => Fields::None,
+            false => Fields::Metadata,
         }
     }
 
-    fn matches_value(&self, object: &Value) -> bool {
-        if !self.labels.matches(meta::labels(object)) {
-            return false;
-        }
-        if self.fields.is_empty() {
-            return true;
-        }
-        let special = self.kind.strategy.selectable_fields(object);
-        self.fields.iter().all(|requirement| {
-            let value = match requirement.field.as_str() {
-                "metadata.name" => meta::name(object),
-                "metadata.namespace" => meta::namespace(object),
-                field if self.kind.crd_version().is_some() => {
-                    return (custom::Version::selectable_field_value(object, field)
-                        == requirement.value)
-                        != requirement.negated;
-                }
-                field => special.iter().find(|(name, _)| *name == field).map_or("", |(_, v)| v),
-            };
-            (value == requirement.value) != requirement.negated
-        })
+    /// Returns whether a built-in object matches the selectors.
+    pub(super) fn matches(&self, object: &Selectable) -> bool {
+        let holds = |one: &FieldRequirement| (object.field(&one.field) == one.value) != one.negated;
+        self.labels.matches(object.labels.as_ref()) && self.fields.iter().all(holds)
     }
-}
-
-fn log_unreadable(entry: &Entry, reason: &str) {
-    tracing::error!(key = ?entry.key, reason, "omitted an unreadable object from a list or watch; delete it");
 }
 
 /// Restricts the field selector to the object name in the URL, which is the only name that was
 /// authorized.
 fn restrict_to_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
-    const FIELD: &str = "metadata.name";
-    let selects = |one: &FieldRequirement| one.field == FIELD && one.value == name && !one.negated;
+    let selects = |one: &FieldRequirement| one.field == NAME && one.value == name && !one.negated;
     if name.is_empty() || fields.iter().any(selects) {
         return Ok(());
     }
@@ -197,7 +319,7 @@ fn restrict_to_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()
         let text = "fieldSelector metadata.name doesn't match requested name";
         return Err(Status::bad_request(text));
     }
-    let (field, value) = (FIELD.to_owned(), name.to_owned());
+    let (field, value) = (NAME.to_owned(), name.to_owned());
     fields.push(FieldRequirement { field, value, negated: false });
     Ok(())
 }

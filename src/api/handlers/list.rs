@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::filter::Filter;
+use super::filter::{Candidates, Filter};
 use crate::api::state::Call;
 use crate::client::ListOptions;
 use crate::object::status::{Result, Status};
@@ -56,7 +56,8 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         items: Vec::new(),
     };
     let mut last: Option<Bytes> = None;
-    let mut entries = view.range(&filter.range, after.as_deref());
+    let Candidates { mut entries, all_match } =
+        filter.candidates(&call.api, &view, after.as_deref()).await;
     loop {
         // Read one extra object to find out whether another page follows.
         let wanted = (limit - page.items.len()).saturating_add(1);
@@ -64,7 +65,7 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         if batch.is_empty() {
             return Ok(page);
         }
-        let matching = filter.filter_entries(&call.api, &batch).await?;
+        let matching = filter.filter_entries(&call.api, &batch, all_match).await?;
         for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
             if page.items.len() == limit {

@@ -53,7 +53,7 @@ pub(super) fn new_local_client(store: &Store, tasks: &Tasks) -> LocalClient {
     LocalClient::new(new_api_server(store, tasks), User::default(), "test")
 }
 
-fn new_api_server(store: &Store, tasks: &Tasks) -> Arc<Api> {
+pub(super) fn new_api_server(store: &Store, tasks: &Tasks) -> Arc<Api> {
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let authorizer: Arc<dyn Authorizer> = Arc::new(AllowAllAuth);
     let rbac = Arc::new(Rbac::load(&objects));

@@ -3,42 +3,54 @@
 //! A watch is a cursor into the store's history and has no buffer of its own. A slow client therefore
 //! costs no memory: it gets a 410 when it falls behind, and never misses an event.
 
+pub(super) mod fan_out;
+mod pacing;
+mod source;
+#[cfg(test)]
+mod tests;
+
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
 use rand::Rng;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, Sleep};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{Instrument, Span};
 
-use super::filter::Filter;
-use super::{convert, list};
+use self::fan_out::FanOut;
+use self::source::Source;
+use super::filter::{Candidates, Filter};
+use super::list;
 use crate::api::custom;
-use crate::api::kind::Kind;
 use crate::api::state::{Api, Call};
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
-use crate::store::{Entry, Event, EventKind, Watcher};
+use crate::store::{Entry, Event, EventKind, View};
 
 /// How long before its timeout a watch sends a final bookmark.
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 
 struct WatchState {
     api: Arc<Api>,
-    kind: Arc<Kind>,
+    fan_out: Arc<FanOut>,
     filter: Filter,
-    watcher: Watcher,
-    ready: VecDeque<Result<WatchEvent>>,
-    bookmarks: Option<Interval>,
-    /// The latest store revision that this watch has processed.
+    source: Source,
+    /// The objects to send as ADDED before any other event.
+    initial: std::vec::IntoIter<Bytes>,
+    ready: VecDeque<WatchEvent>,
+    /// The error to send after the ready events.
+    error: Option<Box<Status>>,
+    /// A revision that the client is known to have reached. A bookmark must be newer.
     last_revision: u64,
-    last_bookmark: Option<Instant>,
+    /// Fires for the next bookmark, or at `end`.
+    timer: Pin<Box<Sleep>>,
     end: Instant,
-    stop: CancellationToken,
+    stopped: Pin<Box<WaitForCancellationFutureOwned>>,
     /// For a custom resource, a token that is cancelled when its CRD changes.
     replaced: Option<CancellationToken>,
     ended: bool,
@@ -49,81 +61,76 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let filter = Filter::new(call, options)?;
     let version = options.resource_version.as_str();
     let from_state = matches!(version, "" | "0") || options.send_initial_events;
-    let mut ready = VecDeque::new();
-    let after = if from_state {
-        let view = list::view(call, version).await?;
-        let entries: Vec<_> = view.range(&filter.range, None).collect();
-        for batch in entries.chunks(filter.batch(usize::MAX)) {
-            let matching = filter.filter_entries(&call.api, batch).await?;
-            ready.extend(matching.into_iter().flatten().map(|bytes| Ok(WatchEvent::Added(bytes))));
-        }
-        if options.send_initial_events && options.allow_bookmarks {
-            let resource_version = view.revision();
-            let end = WatchEvent::Bookmark { resource_version, initial_events_end: true };
-            ready.push_back(Ok(end));
-        }
-        view.revision()
-    } else {
-        list::revision(version)?
+    let view = if from_state { Some(list::view(call, version).await?) } else { None };
+    let after =
+        match view.as_ref().map_or_else(|| list::revision(version), |it| Ok(it.revision()))? {
+            0 => call.api.data.cached().revision(),
+            after => after,
+        };
+    let source = Source::open(call, &filter, after).await?;
+    let initial = match &view {
+        Some(view) => matching_objects(&call.api, &filter, view).await?,
+        None => Vec::new(),
     };
-    let watcher = call.api.data.watch(filter.range.clone(), after)?;
+    let mut ready = VecDeque::new();
+    if options.send_initial_events && options.allow_bookmarks {
+        ready.push_back(WatchEvent::Bookmark { resource_version: after, initial_events_end: true });
+    }
     let timeout = match options.timeout_seconds {
         0 => WATCH_TIMEOUT_MIN.mul_f64(1.0 + rand::rng().random_range(0.0..1.0)),
         seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
     };
-    let end = Instant::now() + timeout;
-    let bookmarks = options.allow_bookmarks.then(|| {
-        let first = Instant::now() + WATCH_BOOKMARK_INTERVAL;
-        let mut ticks = tokio::time::interval_at(first, WATCH_BOOKMARK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        ticks
-    });
-    let last_bookmark = bookmarks.as_ref().and_then(|_| end.checked_sub(LAST_BOOKMARK_BEFORE_END));
-    let state = WatchState {
+    let (now, bookmarks) = (Instant::now(), options.allow_bookmarks);
+    let first = timeout.saturating_sub(LAST_BOOKMARK_BEFORE_END).min(WATCH_BOOKMARK_INTERVAL);
+    let state = Box::new(WatchState {
         api: call.api.clone(),
-        kind: call.kind.clone(),
+        fan_out: FanOut::of(call),
         filter,
-        watcher,
+        source,
+        initial: initial.into_iter(),
         ready,
-        bookmarks,
+        error: None,
         last_revision: after,
-        last_bookmark,
-        end,
-        stop: call.api.tasks.stop_token(),
+        timer: Box::pin(tokio::time::sleep_until(now + if bookmarks { first } else { timeout })),
+        end: now + timeout,
+        stopped: Box::pin(call.api.tasks.stop_token().cancelled_owned()),
         replaced: call.kind.crd_version().map(custom::Version::definition_changed_token),
         ended: false,
-    };
+    });
     // The stream is polled after this function has returned, so it carries the request's span itself.
     let span = Span::current();
-    let step = move |mut state: WatchState| {
+    let step = move |mut state: Box<WatchState>| {
         async move { state.next().await.map(|event| (event, state)) }.instrument(span.clone())
     };
     Ok(futures::stream::unfold(state, step).boxed())
 }
 
+async fn matching_objects(api: &Api, filter: &Filter, view: &View) -> Result<Vec<Bytes>> {
+    let Candidates { mut entries, all_match } = filter.candidates(api, view, None).await;
+    let mut objects = Vec::new();
+    loop {
+        let batch: Vec<_> = entries.by_ref().take(filter.batch(usize::MAX)).collect();
+        if batch.is_empty() {
+            return Ok(objects);
+        }
+        objects.extend(filter.filter_entries(api, &batch, all_match).await?.into_iter().flatten());
+    }
+}
+
 impl WatchState {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
+        if let Some(object) = self.initial.next() {
+            return Some(Ok(WatchEvent::Added(object)));
+        }
         loop {
             if let Some(event) = self.ready.pop_front() {
-                self.ended |= event.is_err();
-                return Some(event);
+                return Some(Ok(event));
             }
-            if self.ended {
-                return None;
+            if self.ended || Instant::now() >= self.end {
+                return self.error.take().map(|status| Err(*status));
             }
-            let tick = async {
-                match &mut self.bookmarks {
-                    Some(ticks) => drop(ticks.tick().await),
-                    None => std::future::pending().await,
-                }
-            };
-            let last = self.last_bookmark;
-            let last = async move {
-                match last {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
+            // An idle watch holds no buffers.
+            (self.initial, self.ready) = Default::default();
             let replaced = async {
                 match &self.replaced {
                     Some(token) => token.cancelled().await,
@@ -132,49 +139,54 @@ impl WatchState {
             };
             tokio::select! {
                 biased;
-                () = self.stop.cancelled() => self.ended = true,
-                () = tokio::time::sleep_until(self.end) => self.ended = true,
+                () = &mut self.stopped => self.ended = true,
                 () = replaced => Box::pin(self.flush_and_close()).await,
-                events = self.watcher.next() => match events {
+                events = self.source.next() => match events {
                     Some(Ok(events)) => self.enqueue(events).await,
-                    Some(Err(error)) => {
-                        self.ready.push_back(Err(crate::api::object_store::failure(error)));
-                    }
+                    Some(Err(status)) => self.fail(status),
                     None => self.ended = true,
                 },
-                () = tick => self.enqueue_bookmark(),
-                () = last => {
-                    self.last_bookmark = None;
-                    self.enqueue_bookmark();
-                }
+                () = &mut self.timer => self.enqueue_bookmark(),
             }
         }
     }
 
+    fn fail(&mut self, status: Status) {
+        (self.error, self.ended) = (Some(Box::new(status)), true);
+    }
+
+    /// Sends a bookmark unless the watch has timed out, and sets the timer for the next one.
     fn enqueue_bookmark(&mut self) {
-        let resource_version = self.watcher.progress();
+        let now = Instant::now();
+        if now >= self.end {
+            return;
+        }
+        let resource_version = self.source.progress();
         if resource_version > self.last_revision {
             self.last_revision = resource_version;
             let mark = WatchEvent::Bookmark { resource_version, initial_events_end: false };
-            self.ready.push_back(Ok(mark));
+            self.ready.push_back(mark);
         }
+        let last = self.end.checked_sub(LAST_BOOKMARK_BEFORE_END).filter(|last| *last > now);
+        let next = last.map_or(self.end, |last| last.min(now + WATCH_BOOKMARK_INTERVAL));
+        self.timer.as_mut().reset(next);
     }
 
     /// Ends the watch after sending pending events, such as the DELETED events that precede a CRD's
     /// removal.
     async fn flush_and_close(&mut self) {
         let last = self.api.data.cached().revision();
-        while !self.ended && self.last_revision < last {
-            let Some(Some(Ok(events))) = self.watcher.next().now_or_never() else { break };
-            self.enqueue(events).await;
+        while !self.ended {
+            match self.source.take_until(last) {
+                Ok(events) if !events.is_empty() => self.enqueue(events).await,
+                _ => self.ended = true,
+            }
         }
-        self.ended = true;
     }
 
-    async fn enqueue(&mut self, events: Vec<Event>) {
-        self.last_revision =
-            events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
-        let filtered = match self.kind.crd_version() {
+    async fn enqueue(&mut self, mut events: Vec<Event>) {
+        events.retain(|event| self.filter.range.contains(&event.entry.key));
+        let filtered = match self.fan_out.kind.crd_version() {
             Some(version) => {
                 Box::pin(filter_custom_events(&self.api, version, &self.filter, &events)).await
             }
@@ -183,43 +195,39 @@ impl WatchState {
             }
         };
         match filtered {
-            Ok(filtered) => self.ready.extend(filtered.into_iter().map(Ok)),
-            Err(status) => {
-                self.ready.push_back(Err(status));
-                self.ended = true;
+            Ok(filtered) => {
+                if let Some(last) = events.last().filter(|_| filtered.len() == events.len()) {
+                    self.last_revision = last.revision;
+                }
+                self.ready.extend(filtered);
             }
+            Err(status) => self.fail(status),
         }
+    }
+
+    fn matches(&self, entry: &Entry) -> bool {
+        let filter = &self.filter;
+        if filter.is_everything() || (self.source.is_indexed() && filter.has_one_requirement()) {
+            return true;
+        }
+        let object = self.fan_out.selectable(entry, filter.needed_fields());
+        object.is_some_and(|object| filter.matches(&object))
     }
 
     /// Applies the filter to an event: an object that starts to match is ADDED, and one that stops
     /// matching is DELETED.
     fn filter_event(&self, event: &Event) -> Result<Option<WatchEvent>> {
-        let matched =
-            |entry: Option<&Arc<Entry>>| entry.is_some_and(|entry| self.filter.matches(entry));
-        let last_state =
-            |entry: &Entry| self.to_served_version(&entry.value_at_revision(event.revision));
-        if event.kind == EventKind::Delete {
-            let last = &event.entry;
-            return Ok(match matched(Some(last)) {
-                true => Some(WatchEvent::Deleted(last_state(last)?)),
-                false => None,
-            });
-        }
-        let (before, after) = (matched(event.prev.as_ref()), matched(Some(&event.entry)));
-        Ok(match (before, after, &event.prev) {
-            (false, true, _) => {
-                Some(WatchEvent::Added(self.to_served_version(&event.entry.value)?))
-            }
-            (true, true, _) => {
-                Some(WatchEvent::Modified(self.to_served_version(&event.entry.value)?))
-            }
-            (true, false, Some(prev)) => Some(WatchEvent::Deleted(last_state(prev)?)),
-            _ => None,
+        let (old, new) = match event.kind {
+            EventKind::Put => (event.prev.as_ref(), Some(&event.entry)),
+            EventKind::Delete => (Some(&event.entry), None),
+        };
+        let object = |entry: &Entry| self.fan_out.object(entry, event.revision);
+        Ok(match (old.filter(|it| self.matches(it)), new.filter(|it| self.matches(it))) {
+            (None, Some(new)) => Some(WatchEvent::Added(object(new)?)),
+            (Some(_), Some(new)) => Some(WatchEvent::Modified(object(new)?)),
+            (Some(old), None) => Some(WatchEvent::Deleted(object(old)?)),
+            (None, None) => None,
         })
-    }
-
-    fn to_served_version(&self, stored: &Bytes) -> Result<Bytes> {
-        convert::built_in_bytes(&self.kind, stored)
     }
 }
 

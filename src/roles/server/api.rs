@@ -83,6 +83,7 @@ pub(super) fn build_api(
         clock: clock.clone(),
         tasks: tasks.clone(),
     });
+    authorization.use_pod_index(&api);
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok((api, authorization))
 }

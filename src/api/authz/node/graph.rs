@@ -1,22 +1,19 @@
 //! Relates nodes to the objects that their pods refer to.
 //!
-//! Only pods are indexed: every other object is one lookup away from a pod, and a node has at most a few
-//! hundred pods. The index is a persistent data structure, so an update shares most of its memory with
-//! the previous version and readers need no lock.
+//! Nothing is stored per pod. A check finds the node's pods through the index that lists and watches use,
+//! and decodes those that mention the object. It sees a pod as soon as a kubelet's watch can.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwap;
-use futures::StreamExt;
-use imbl::{HashMap, OrdMap};
+use memchr::memmem;
 
-use crate::api::objects::{Change, SharedObjects};
+use crate::api::objects::SharedObjects;
+use crate::api::objects::indexes::PodsByNode;
+use crate::api::storage;
 use crate::object::{Value, meta};
-use crate::stdx::tasks::{RESTART, Tasks};
-
-/// The maximum number of pod events applied before readers get the updated index.
-const CHANGES_PER_INDEX_MAX: usize = 256;
+use crate::stdx::tasks::Tasks;
+use crate::store::{KeyRange, Keyspace, Store};
 
 /// The kind of an object that a pod refers to in its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,133 +32,78 @@ pub enum ReferenceKind {
 
 type NamespacedName = (String, String);
 
-/// A pod's node and the objects that the pod refers to.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct PodReferences {
-    node: String,
-    needs: HashSet<(ReferenceKind, String)>,
-}
-
-/// An index of pods by node.
-#[derive(Clone, Default)]
-struct PodsByNode {
-    pods: HashMap<NamespacedName, Arc<PodReferences>>,
-    by_node: HashMap<String, OrdMap<NamespacedName, Arc<PodReferences>>>,
-}
-
-impl PodsByNode {
-    fn remove(&mut self, names: &NamespacedName) {
-        let Some(pod) = self.pods.remove(names) else { return };
-        if let Some(pods) = self.by_node.get_mut(&pod.node) {
-            pods.remove(names);
-            if pods.is_empty() {
-                self.by_node.remove(&pod.node);
-            }
-        }
-    }
-
-    fn upsert_pod(&mut self, object: &Value) {
-        let names = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
-        let pod = extract_pod_references(object);
-        if self.pods.get(&names).is_some_and(|old| **old == pod) {
-            return;
-        }
-        self.remove(&names);
-        if pod.node.is_empty() {
-            return;
-        }
-        let pod = Arc::new(pod);
-        self.by_node.entry(pod.node.clone()).or_default().insert(names.clone(), pod.clone());
-        self.pods.insert(names, pod);
-    }
-
-    fn apply_change(&mut self, change: Change) {
-        match change {
-            Change::Reset(all) => {
-                *self = Self::default();
-                for object in all {
-                    self.upsert_pod(&object);
-                }
-            }
-            Change::Put(object) => self.upsert_pod(&object),
-            Change::Gone { namespace, name } => self.remove(&(namespace, name)),
-        }
-    }
-}
-
-/// Tracks which objects the pods of each node refer to.
+/// Tells which objects the pods of each node refer to.
 pub struct Graph {
-    index: ArcSwap<PodsByNode>,
     objects: SharedObjects,
+    index: OnceLock<(Store, PodsByNode)>,
 }
 
 impl Graph {
-    /// Builds the graph once from the current pods.
+    /// Creates a graph that reads the current pods of `objects` for each check.
     pub fn load(objects: SharedObjects) -> Self {
-        let mut index = PodsByNode::default();
-        index.apply_change(Change::Reset(objects.list("pods", "", "")));
-        Self { index: ArcSwap::from_pointee(index), objects }
+        Self { objects, index: OnceLock::new() }
     }
 
-    /// Builds the graph and starts a task that keeps it up to date.
-    pub fn start(objects: SharedObjects, tasks: &Tasks) -> Arc<Self> {
-        let this = Arc::new(Self::load(objects));
-        let graph = this.clone();
-        tasks.spawn("node-authorizer-index", RESTART, move |stop| {
-            let graph = graph.clone();
-            async move {
-                let changes = graph.objects.follow("pods", "");
-                let mut changes = changes.ready_chunks(CHANGES_PER_INDEX_MAX);
-                loop {
-                    let batch = tokio::select! {
-                        batch = changes.next() => batch,
-                        () = stop.cancelled() => return Ok(()),
-                    };
-                    let Some(batch) = batch else { anyhow::bail!("the pod watch ended") };
-                    let mut index = PodsByNode::clone(&graph.index.load());
-                    for change in batch {
-                        index.apply_change(change);
-                    }
-                    graph.index.store(Arc::new(index));
-                }
-            }
-        });
-        this
+    /// Like [`Graph::load`], for shared use.
+    pub fn start(objects: SharedObjects, _tasks: &Tasks) -> Arc<Self> {
+        Arc::new(Self::load(objects))
+    }
+
+    /// Makes later checks find a node's pods through `index`, instead of reading a whole namespace.
+    pub(in crate::api) fn use_index(&self, store: Store, index: PodsByNode) {
+        self.index.get_or_init(|| (store, index));
+    }
+
+    /// Waits while the index is being built, which is much cheaper than a check without it.
+    pub(super) async fn wait_for_index(&self) {
+        if let Some((_, index)) = self.index.get() {
+            index.built().await;
+        }
     }
 
     /// Returns whether the pod is bound to `node`.
     pub fn has_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
-        let names = (namespace.to_owned(), name.to_owned());
-        let indexed = self.index.load().pods.get(&names).is_some_and(|pod| pod.node == node);
-        indexed || {
-            let pod = self.objects.get("pods", "", namespace, name);
-            pod.is_some_and(|pod| meta::text(&pod, &["spec", "nodeName"]) == node)
-        }
+        self.names_node(node, "pods", "", namespace, name)
     }
 
     /// Returns whether a pod on `node` refers to this object.
     pub fn needs(&self, node: &str, kind: ReferenceKind, namespace: &str, name: &str) -> bool {
-        let index = self.index.load();
         let key = (kind, name.to_owned());
-        let indexed = index.by_node.get(node).is_some_and(|pods| {
-            pods.iter().any(|((at, _), pod)| at == namespace && pod.needs.contains(&key))
-                || (kind == ReferenceKind::Secret
-                    && self.volumes_use_secret(node, pods, namespace, name))
-        });
-        indexed || self.scan_namespace(node, namespace, |pod| pod.needs.contains(&key))
+        // The name of an ephemeral volume's claim is derived, so the pod does not contain it.
+        let text = if kind == ReferenceKind::Claim { "" } else { name };
+        let refers = |pod: &Value| granted_references(pod).contains(&key);
+        let mounts = |pod: &Value| self.volumes_use_secret(node, pod, namespace, name);
+        !namespace.is_empty()
+            && (self.any_pod(node, namespace, text, &refers)
+                || (kind == ReferenceKind::Secret && self.any_pod(node, "", "", &mounts)))
     }
 
-    /// Scans the stored pods of a namespace, bypassing the index. A kubelet may request a pod's Secrets
-    /// before the index has the pod, and a denial would put the pod into backoff.
-    fn scan_namespace(
+    /// Returns whether `predicate` holds for a pod on `node` in `namespace`, or in any (""). Pods whose JSON
+    /// does not contain `text` may be skipped.
+    fn any_pod(
         &self,
         node: &str,
         namespace: &str,
-        predicate: impl Fn(&PodReferences) -> bool,
+        text: &str,
+        predicate: &dyn Fn(&Value) -> bool,
     ) -> bool {
-        let pods = self.objects.list("pods", "", namespace);
-        let is_on_node = |pod: &&Arc<Value>| meta::text(pod, &["spec", "nodeName"]) == node;
-        pods.iter().filter(is_on_node).any(|pod| predicate(&extract_pod_references(pod)))
+        let holds =
+            |pod: Arc<Value>| meta::text(&pod, &["spec", "nodeName"]) == node && predicate(&pod);
+        let range = KeyRange::prefix(match namespace {
+            "" => storage::prefix("pods", ""),
+            _ => storage::namespace_prefix("pods", "", namespace),
+        });
+        let indexed = self.index.get().and_then(|(store, index)| {
+            index.current()?.entries(&store.view(Keyspace::Kubernetes), &range, node)
+        });
+        let Some(pods) = indexed else {
+            return self.objects.list("pods", "", namespace).into_iter().any(holds);
+        };
+        pods.iter()
+            .filter(|pod| memmem::find(&pod.value, text.as_bytes()).is_some())
+            .filter_map(|pod| storage::names(&pod.key))
+            .filter_map(|(namespace, name)| self.objects.get("pods", "", namespace, name))
+            .any(holds)
     }
 
     /// Returns whether a pod on `node` uses the claim that the PersistentVolume is bound to.
@@ -174,30 +116,21 @@ impl Graph {
         })
     }
 
-    /// Returns whether a PersistentVolume used by `pods` refers to this Secret.
-    fn volumes_use_secret(
-        &self,
-        node: &str,
-        pods: &OrdMap<NamespacedName, Arc<PodReferences>>,
-        namespace: &str,
-        name: &str,
-    ) -> bool {
-        pods.iter().any(|((at, _), pod)| {
-            pod.needs.iter().filter(|(needs, _)| *needs == ReferenceKind::Claim).any(
-                |(_, claim)| {
-                    let claim = self.objects.get("persistentvolumeclaims", "", at, claim);
-                    let volume = claim
-                        .as_ref()
-                        .map(|claim| meta::text(claim, &["spec", "volumeName"]))
-                        .filter(|volume| !volume.is_empty())
-                        .and_then(|volume| self.objects.get("persistentvolumes", "", "", volume));
-                    volume.is_some_and(|volume| {
-                        secrets_of_volume(&volume, at)
-                            .contains(&(namespace.to_owned(), name.to_owned()))
-                            && self.needs_volume(node, meta::name(&volume))
-                    })
-                },
-            )
+    /// Returns whether a PersistentVolume used by `pod` refers to this Secret.
+    fn volumes_use_secret(&self, node: &str, pod: &Value, namespace: &str, name: &str) -> bool {
+        let (at, secret) = (meta::namespace(pod), (namespace.to_owned(), name.to_owned()));
+        let references = granted_references(pod);
+        references.iter().filter(|(kind, _)| *kind == ReferenceKind::Claim).any(|(_, claim)| {
+            let claim = self.objects.get("persistentvolumeclaims", "", at, claim);
+            let volume = claim
+                .as_ref()
+                .map(|claim| meta::text(claim, &["spec", "volumeName"]))
+                .filter(|volume| !volume.is_empty())
+                .and_then(|volume| self.objects.get("persistentvolumes", "", "", volume));
+            volume.is_some_and(|volume| {
+                secrets_of_volume(&volume, at).contains(&secret)
+                    && self.needs_volume(node, meta::name(&volume))
+            })
         })
     }
 
@@ -249,14 +182,12 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
     names
 }
 
-/// Extracts a pod's node and references.
-fn extract_pod_references(object: &Value) -> PodReferences {
-    let node = meta::text(object, &["spec", "nodeName"]).to_owned();
-    let is_mirror = meta::annotations(object)
+/// Returns the objects that a pod gives its node access to.
+fn granted_references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
+    let is_mirror = meta::annotations(pod)
         .is_some_and(|annotations| annotations.contains_key("kubernetes.io/config.mirror"));
     // A node writes its own mirror pods and could refer to any object, so they grant the node no access.
-    let needs = if is_mirror { HashSet::new() } else { references(object) };
-    PodReferences { node, needs }
+    if is_mirror { HashSet::new() } else { references(pod) }
 }
 
 /// Returns the objects that a pod refers to.

@@ -22,6 +22,15 @@ pub const NODES: &str = "system:nodes";
 pub const NODE_PREFIX: &str = "system:node:";
 /// The namespace of node Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// The resources that a node may access if one of its pods refers to them.
+const REFERENCED_RESOURCES: [&str; 6] = [
+    "configmaps",
+    "persistentvolumeclaims",
+    "persistentvolumes",
+    "resourceclaims",
+    "secrets",
+    "serviceaccounts",
+];
 
 /// Returns the node name if the user is a node. The name is empty for the user `system:node:`.
 pub fn node_of(user: &User) -> Option<&str> {
@@ -283,6 +292,9 @@ impl Authorizer for NodeAuthorizer {
         if node.is_empty() {
             let name = &attrs.user.name;
             return Decision::NoOpinion(format!("unknown node for user {name:?}"));
+        }
+        if attrs.gvr.as_ref().is_some_and(|gvr| REFERENCED_RESOURCES.contains(&&*gvr.resource)) {
+            self.graph.wait_for_index().await;
         }
         match self.authorize_node_request(node, attrs) {
             Ok(()) => Decision::Allow(String::new()),

@@ -5,8 +5,13 @@ use serde_json::{Value, json};
 use super::*;
 use crate::api::authz::rbac::rule::rules_of;
 use crate::api::authz::tests::{resource, user};
-use crate::api::objects::{MemoryObjects, SharedObjects};
+use crate::api::objects::indexes::Indexes;
+use crate::api::objects::partial::DECODES;
+use crate::api::objects::{MemoryObjects, Objects, SharedObjects, StoreObjects};
+use crate::api::storage;
+use crate::object::meta;
 use crate::stdx::tasks::Tasks;
+use crate::store::{Config, Keyspace, Op, Store, Txn};
 
 fn pod(name: &str, node: &str, spec: Value) -> Value {
     let mut pod = json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec});
@@ -143,7 +148,44 @@ const CASES: &[(&str, &str, &str, Option<&str>)] = &[
 
 #[tokio::test]
 async fn node_may_access_only_what_its_pods_refer_to() {
-    let authorizer = authorizer(Arc::new(fixture_objects()));
+    check_cases(&authorizer(Arc::new(fixture_objects()))).await;
+}
+
+#[tokio::test]
+async fn indexed_checks_are_current_and_decode_no_other_pods() {
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let config = Config { ballast_bytes: 0, ..Config::new(dir.path()) };
+    let store = Store::open(config, &tasks).await.unwrap();
+    let write = async |ops: Vec<Op>| {
+        store.txn(ops.into_iter().fold(Txn::new(Keyspace::Kubernetes), Txn::then)).await.unwrap();
+    };
+    let put = |resource, group, object: &Value| {
+        let key = storage::key(resource, group, meta::namespace(object), meta::name(object));
+        Op::put(key, object.to_string())
+    };
+    let core = ["pods", "persistentvolumeclaims", "persistentvolumes"].map(|name| (name, ""));
+    for (resource, group) in core.into_iter().chain([("volumeattachments", "storage.k8s.io")]) {
+        let objects = fixture_objects().list(resource, group, "");
+        write(objects.iter().map(|object| put(resource, group, object)).collect()).await;
+    }
+    let late = |name: &str, node| pod(name, node, json!({"serviceAccountName": "late"}));
+    write((0..50).map(|n| put("pods", "", &late(&format!("p{n}"), "n2"))).collect()).await;
+    let authorizer = authorizer(Arc::new(StoreObjects::new(store.clone())));
+    let graph = &authorizer.graph;
+    graph.use_index(store.clone(), Indexes::default().pods_by_node(&store, &tasks).clone());
+    check_cases(&authorizer).await;
+
+    let is_allowed = || graph.needs("n1", ReferenceKind::ServiceAccount, "ns", "late");
+    DECODES.set(0);
+    assert_eq!((is_allowed(), DECODES.get()), (false, 0));
+    write(vec![put("pods", "", &late("new", "n1"))]).await;
+    assert_eq!((is_allowed(), DECODES.get()), (true, 2), "one for the index, one for the check");
+    write(vec![Op::delete(storage::key("pods", "", "ns", "new"))]).await;
+    assert!(!is_allowed());
+    tasks.shutdown().await;
+}
+
+async fn check_cases(authorizer: &NodeAuthorizer) {
     let node = Arc::new(user("system:node:n1", &[NODES]));
     for (verb, target, name, denial) in CASES {
         let words: Vec<&str> =

@@ -1,0 +1,131 @@
+//! What the watches of one kind share, so that the work on an event is done once and not per watch.
+//!
+//! All watches get the same buffer for an object from the store. A result is therefore cached by the
+//! address of its input, which the cache keeps alive. The next step finds the result's address in turn.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+
+use crate::api::handlers::convert;
+use crate::api::handlers::filter::{Fields, Selectable};
+use crate::api::kind::Kind;
+use crate::api::objects::weak_map::WeakMap;
+use crate::api::state::Call;
+use crate::object::status::Result;
+use crate::store::Entry;
+
+/// With fewer users, repeating the work is cheaper than the memory of a cache.
+const USERS_MIN: usize = 8;
+/// The input bytes that one generation of a cache holds, per user and at most.
+const BYTES_PER_USER: usize = 32 * 1024;
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+const RESULT_OVERHEAD_BYTES: usize = 512;
+
+/// An operation on an object's bytes.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(in crate::api::handlers) enum Step {
+    Select(Fields),
+    /// Set `resourceVersion` to the revision of a deletion.
+    SetRevision(u64),
+    Convert,
+    /// Encode as protobuf or JSON; only the metadata, if a version of `meta.k8s.io` is given.
+    Encode {
+        is_protobuf: bool,
+        metadata_version: Option<String>,
+    },
+}
+
+type Generation<V> = HashMap<(usize, usize, Step), (Bytes, Arc<OnceLock<V>>)>;
+
+/// Recent results. When the current generation is full, it replaces the previous one.
+struct Cache<V> {
+    current: Generation<V>,
+    previous: Generation<V>,
+    bytes: usize,
+}
+
+impl<V> Cache<V> {
+    fn new() -> Mutex<Self> {
+        Mutex::new(Self { current: HashMap::default(), previous: HashMap::default(), bytes: 0 })
+    }
+
+    /// Returns the place of a result. It is filled without the cache's lock.
+    fn slot(&mut self, input: &Bytes, step: Step, users: usize) -> Arc<OnceLock<V>> {
+        let key = (input.as_ptr() as usize, input.len(), step);
+        if let Some((_, slot)) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
+            return slot.clone();
+        }
+        if self.bytes >= (users * BYTES_PER_USER).min(BYTES_MAX) {
+            (self.previous, self.bytes) = (std::mem::take(&mut self.current), 0);
+        }
+        let slot = Arc::new(OnceLock::new());
+        self.bytes += input.len() + RESULT_OVERHEAD_BYTES;
+        self.current.insert(key, (input.clone(), slot.clone()));
+        slot
+    }
+}
+
+/// The caches of one kind in one version. They are freed with its last watch.
+pub(in crate::api::handlers) struct FanOut {
+    pub(in crate::api::handlers) kind: Arc<Kind>,
+    selectables: Mutex<Cache<Option<Arc<Selectable>>>>,
+    objects: Mutex<Cache<Result<Bytes>>>,
+}
+
+/// By the address of the kind, which the value keeps alive.
+type FanOuts = WeakMap<usize, FanOut>;
+
+impl FanOut {
+    pub(in crate::api::handlers) fn of(call: &Call) -> Arc<Self> {
+        let all = call.api.get_or_init_extension::<FanOuts>();
+        let mut all = all.lock();
+        all.get_or_insert(Arc::as_ptr(&call.kind) as usize, || Self {
+            kind: call.kind.clone(),
+            selectables: Cache::new(),
+            objects: Cache::new(),
+        })
+    }
+
+    fn users(self: &Arc<Self>) -> Option<usize> {
+        Some(Arc::strong_count(self)).filter(|users| *users >= USERS_MIN)
+    }
+
+    /// Returns the result of `step` on `input`, which `compute` provides unless another watch has.
+    pub(in crate::api::handlers) fn once(
+        self: &Arc<Self>,
+        input: &Bytes,
+        step: Step,
+        compute: &dyn Fn() -> Result<Bytes>,
+    ) -> Result<Bytes> {
+        let Some(users) = self.users() else { return compute() };
+        let slot = self.objects.lock().slot(input, step, users);
+        slot.get_or_init(compute).clone()
+    }
+
+    pub(super) fn selectable(
+        self: &Arc<Self>,
+        entry: &Entry,
+        fields: Fields,
+    ) -> Option<Arc<Selectable>> {
+        let extract = || Selectable::extract(&self.kind, entry, fields).map(Arc::new);
+        let Some(users) = self.users() else { return extract() };
+        let slot = self.selectables.lock().slot(&entry.value, Step::Select(fields), users);
+        slot.get_or_init(extract).clone()
+    }
+
+    /// Returns a built-in object in the requested version, with `revision` as its resourceVersion.
+    pub(super) fn object(self: &Arc<Self>, entry: &Entry, revision: u64) -> Result<Bytes> {
+        let mut stored = entry.value.clone();
+        if revision != entry.mod_revision {
+            let set_revision = || Ok(entry.value_at_revision(revision));
+            stored = self.once(&stored, Step::SetRevision(revision), &set_revision)?;
+        }
+        if self.kind.is_stored() {
+            return Ok(stored);
+        }
+        self.once(&stored, Step::Convert, &|| convert::built_in_bytes(&self.kind, &stored))
+    }
+}
