@@ -197,8 +197,7 @@ async fn run_filters(
         term: None,
     };
     let (limit, route) = (limit?, Route::clone(&route));
-    let is_large_list =
-        seats == work::SEATS_MAX && !long_running && !wants_stored_bytes(&parts, &query);
+    let is_large_list = seats > 1 && !long_running && !wants_stored_bytes(&parts, &query);
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
     run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await
@@ -229,7 +228,7 @@ async fn run_handler(
 ) -> Result<Reply> {
     let handler = std::pin::pin!(async move {
         if is_large_list {
-            // Encoding it as protobuf or as a table takes many milliseconds.
+            // Encoding it as protobuf or as a table takes milliseconds.
             offload::offload_if_large(usize::MAX).await;
         }
         handler.await

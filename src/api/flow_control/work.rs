@@ -8,7 +8,7 @@ use crate::store::{KeyRange, View};
 
 const BYTES_PER_SEAT: usize = 100_000;
 /// Upstream's maximum for a list that is served from memory, as all of ours are.
-pub(crate) const SEATS_MAX: u32 = 10;
+const SEATS_MAX: u32 = 10;
 
 /// Returns whether a request reads a whole collection, and may therefore need more than one seat.
 pub(crate) fn reads_collection(route: &Route, query: &Query) -> bool {
