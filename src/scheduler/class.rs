@@ -1,12 +1,11 @@
 //! The equivalence cache: results of node-local filter and score plugins, shared by equivalent pods.
 //!
 //! The pods of a workload get the same results on the same nodes, and between two of them usually only
-//! one node changes. Only changed nodes are evaluated again, so a cycle over thousands of nodes is a scan
-//! of arrays.
+//! one node changes. Only changed nodes are evaluated again, and only when a cycle looks at them.
 
 use std::collections::HashMap;
 
-use super::cluster::table::NodeTable;
+use super::cluster::table::{NodeRow, NodeTable};
 use super::framework::{FilterFailure, Normalization, Plugin, SCORE_MAX};
 use super::pod::PodInfo;
 
@@ -45,9 +44,21 @@ pub struct EquivalenceClass {
 }
 
 impl EquivalenceClass {
-    /// Whether the node at `row` passed the node-local filters.
+    /// Whether the node at `row` passed the node-local filters when it was last evaluated. In a large
+    /// cluster, a cycle evaluates only the nodes that it samples.
     pub fn fits(&self, row: usize) -> bool {
         self.verdicts[row] == FITS
+    }
+
+    /// Like [`Self::fits`], but false if the node has not been evaluated since it last changed.
+    pub(crate) fn is_known_to_fit(&self, node: &NodeRow<'_>) -> bool {
+        self.generations[node.index] == node.generation() && self.fits(node.index)
+    }
+
+    /// Whether a plugin scores against the node, as it does for a `PreferNoSchedule` taint.
+    pub(crate) fn is_avoided(&self, row: usize) -> bool {
+        let mut relative = self.relative.iter();
+        relative.any(|(_, scale, scores)| *scale == Normalization::Less && scores[row] > 0)
     }
 
     /// The index in [`EquivalenceClass::failures`] of the node's filter failure, if it has one.
@@ -62,6 +73,12 @@ impl EquivalenceClass {
 
     /// Reruns the node-local filter and score plugins on the nodes that changed since the last call.
     pub fn refresh(&mut self, pod: &PodInfo, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
+        self.resize(table, plugins);
+        table.rows().for_each(|row| self.refresh_node(pod, table, row, plugins));
+    }
+
+    /// Makes room for the results of all nodes.
+    pub(crate) fn resize(&mut self, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
         let end = table.rows_end();
         self.generations.resize(end, 0);
         self.verdicts.resize(end, FITS);
@@ -74,12 +91,20 @@ impl EquivalenceClass {
                 relative.map(|plugin| (plugin.weight(), plugin.scale(), Vec::new())).collect();
         }
         self.relative.iter_mut().for_each(|(_, _, scores)| scores.resize(end, 0));
-        for row in table.rows() {
-            let generation = table.row(row).generation();
-            if self.generations[row] != generation {
-                self.generations[row] = generation;
-                self.run_plugins_on_node(pod, table, row, plugins);
-            }
+    }
+
+    /// Like [`Self::refresh`], for one node. [`Self::resize`] must have been called in this cycle.
+    pub(crate) fn refresh_node(
+        &mut self,
+        pod: &PodInfo,
+        table: &NodeTable,
+        row: usize,
+        plugins: &[Box<dyn Plugin>],
+    ) {
+        let generation = table.row(row).generation();
+        if self.generations[row] != generation {
+            self.generations[row] = generation;
+            self.run_plugins_on_node(pod, table, row, plugins);
         }
     }
 

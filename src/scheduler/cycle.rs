@@ -3,7 +3,9 @@
 //! The cycle is deterministic. The caller passes the tie-break, so that equal nodes share the load and
 //! tests are repeatable.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+mod sample;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::class::{EquivalenceClass, PluginFailure};
@@ -128,8 +130,7 @@ pub fn schedule(
     }
     cluster.table.begin_decision();
     let mut class = cluster.classes.take(pod);
-    class.refresh(pod, &cluster.table, plugins);
-    let decision = run_scheduling_cycle(pod, cluster, plugins, &class, tie_break);
+    let decision = run_scheduling_cycle(pod, cluster, plugins, &mut class, tie_break);
     cluster.classes.return_to_cache(class);
     decision
 }
@@ -138,9 +139,14 @@ fn run_scheduling_cycle(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
     plugins: &[Box<dyn Plugin>],
-    class: &EquivalenceClass,
+    class: &mut EquivalenceClass,
     tie_break: u64,
 ) -> Decision {
+    let search_order = sample::search_order(pod, cluster, tie_break);
+    match search_order {
+        Some(_) => class.resize(&cluster.table, plugins),
+        None => class.refresh(pod, &cluster.table, plugins),
+    }
     let mut state = CycleState::new(pod, cluster, plugins, class);
     // Try the nominated node first, and use it without scoring if it is feasible.
     let nominated = state.cluster.nominated.node_of(&pod.uid);
@@ -148,6 +154,15 @@ fn run_scheduling_cycle(
         && state.fits(row).is_ok()
     {
         return Decision::Bind(state.cluster.table.row(row).name().to_owned());
+    }
+    if let Some(rows) = search_order {
+        let feasible = sample::find_feasible_sample(&mut state, class, plugins, rows);
+        if !feasible.is_empty() {
+            drop(state);
+            return Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break));
+        }
+        // The message and preemption need the failure of every node.
+        class.refresh(pod, &state.cluster.table, plugins);
     }
     let mut diagnosis = Diagnosis { failures: class.failures().to_vec(), rows: Vec::new() };
     let feasible = find_feasible_nodes(&mut state, class, &mut diagnosis);
@@ -164,19 +179,14 @@ fn find_feasible_nodes(
     class: &EquivalenceClass,
     diagnosis: &mut Diagnosis,
 ) -> Vec<usize> {
-    let (nominated, table) = (&state.cluster.nominated, &state.cluster.table);
-    let has_nominated: HashSet<usize> =
-        nominated.nodes().filter_map(|node| table.find(node)).collect();
-    let rows: Vec<usize> = table.rows().collect();
+    let rows: Vec<usize> = state.cluster.table.rows().collect();
     let mut feasible = Vec::with_capacity(rows.len());
     for row in rows {
         if let Some(index) = class.failure_index(row) {
             diagnosis.rows.push((row, index));
             continue;
         }
-        let has_nominated = !has_nominated.is_empty() && has_nominated.contains(&row);
-        let result = if has_nominated { state.fits(row) } else { state.run_stateful_filters(row) };
-        match result {
+        match state.run_uncached_filters(row) {
             Ok(()) => feasible.push(row),
             Err(failure) => diagnosis.push(row, failure),
         }

@@ -62,6 +62,15 @@ impl<'a> CycleState<'a> {
         Ok(())
     }
 
+    /// Runs the filters that remain for a node that passed the cached ones.
+    pub(crate) fn run_uncached_filters(&mut self, row: usize) -> Result<(), PluginFailure> {
+        let (nominated, table) = (&self.cluster.nominated, &self.cluster.table);
+        if nominated.is_empty() || nominated.on(table.row(row).name()).is_empty() {
+            return self.run_stateful_filters(row);
+        }
+        self.fits(row)
+    }
+
     fn run_filters(&self, row: usize) -> Result<(), PluginFailure> {
         let node = self.cluster.table.row(row);
         for plugin in self.plugins {

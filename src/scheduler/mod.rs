@@ -6,6 +6,7 @@
 //! messages. If no node fits, [`preemption`] looks for lower-priority victims.
 //!
 //! # Performance
+//! - In a large cluster, a pod without preferences is scored on a sample of the nodes (`cycle::sample`).
 //! - Node resources are stored in columns ([`cluster::table`]).
 //! - Equivalent pods share plugin results, and only changed nodes are evaluated again ([`class`]).
 //! - Matching pods are counted incrementally ([`cluster::groups`]), and the affinity terms of assigned

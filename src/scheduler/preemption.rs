@@ -57,6 +57,11 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
         return Preemption::NotAllowed(reason.to_owned());
     }
     let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
+    if !state.cluster.table.has_pods_below(state.pod.priority) {
+        let mut failed = Diagnosis::default();
+        potential.iter().for_each(|row| failed.push(*row, no_victims()));
+        return Preemption::Useless(failed.explain(state.cluster.table.len(), NOT_HELPFUL));
+    }
     let budgets: Vec<Budget> = state.cluster.budgets.values().cloned().collect();
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut without_violation = false;
@@ -128,6 +133,11 @@ impl Candidate {
     }
 }
 
+fn no_victims() -> PluginFailure {
+    let refusal = FilterFailure::unresolvable("No preemption victims found for incoming pod");
+    PluginFailure { plugin: NAME, refusal }
+}
+
 /// Selects a minimal set of victims on the node at `row`. Leaves `state` unchanged.
 fn select_victims(
     state: &mut CycleState<'_>,
@@ -138,8 +148,7 @@ fn select_victims(
     let pods = state.cluster.table.row(row).pods().filter(lower);
     let mut lower: Vec<Arc<PodInfo>> = pods.cloned().collect();
     if lower.is_empty() {
-        let refusal = FilterFailure::unresolvable("No preemption victims found for incoming pod");
-        return Err(PluginFailure { plugin: NAME, refusal });
+        return Err(no_victims());
     }
     lower.iter().for_each(|other| state.remove(row, other));
     if let Err(failed) = state.fits(row) {

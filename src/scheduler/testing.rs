@@ -1,5 +1,6 @@
 //! Test fixtures: nodes, pods and a scheduler cache built from short JSON.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -18,6 +19,22 @@ use crate::client::fake::FakeServer;
 use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
+
+thread_local! {
+    static VISITS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Called whenever the scheduler reads a node or a node's domain, or tests a pod against a selector.
+pub fn count_visit() {
+    VISITS.set(VISITS.get() + 1);
+}
+
+/// Returns the number of nodes and pods that `work` visits.
+pub fn count_visits(work: impl FnOnce()) -> usize {
+    let before = VISITS.get();
+    work();
+    VISITS.get() - before
+}
 
 /// A node with a hostname label, ten pod slots and 1 GiB. `more` replaces top-level fields.
 pub fn node(name: &str, cpu: &str, more: Value) -> Arc<Node> {

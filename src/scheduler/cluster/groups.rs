@@ -7,11 +7,16 @@
 use std::collections::HashMap;
 
 use super::podset::{NamespaceLabels, PodSet, SetIndex};
+use super::topology::Topology;
 use crate::scheduler::pod::PodInfo;
 
 /// Maximum number of label selector lists with cached pod counts. The least recently used is evicted and
 /// recounted when needed.
 pub const GROUPS_MAX: usize = 4_096;
+/// Totals by topology domain are cached for a group that is on more nodes than this.
+const UNCACHED_ROWS_MAX: usize = 64;
+/// The totals by topology domain are dropped if they fall behind by more changes than this.
+const PENDING_CHANGES_MAX: usize = 256;
 
 /// The number of pods on one node that match a group's selectors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,8 +31,19 @@ pub struct PodCounts {
 struct PodSelectorGroup {
     /// The pod selectors that a pod must all match to be counted.
     sets: Vec<PodSet>,
-    rows: HashMap<usize, PodCounts>,
+    rows: foldhash::HashMap<usize, PodCounts>,
+    totals: Option<Box<DomainTotals>>,
     last_used: u64,
+}
+
+/// A group's pods that are not terminating, by the domains of one topology key.
+#[derive(Debug)]
+struct DomainTotals {
+    /// The index of the topology key, and the version of the topology.
+    valid_for: (usize, u64),
+    pods: Vec<i64>,
+    /// Changes that `pods` does not include yet: a node index and an amount.
+    pending: Vec<(usize, i64)>,
 }
 
 /// An LRU cache of the per-node counts of the pods that match each list of selectors.
@@ -63,7 +79,8 @@ impl Groups {
             self.evict_oldest();
         }
         self.uses += 1;
-        let mut group = PodSelectorGroup { sets, rows: HashMap::new(), last_used: self.uses };
+        let mut group =
+            PodSelectorGroup { sets, rows: Default::default(), totals: None, last_used: self.uses };
         for (row, pod) in pods {
             if group.sets.iter().all(|set| set.matches(pod, namespaces)) {
                 group.adjust_pod_count(row, pod, 1);
@@ -86,6 +103,37 @@ impl Groups {
     pub fn rows(&self, id: usize) -> impl Iterator<Item = (usize, PodCounts)> {
         let group = self.groups.get(id).and_then(Option::as_ref);
         group.into_iter().flat_map(|group| group.rows.iter().map(|(row, counts)| (*row, *counts)))
+    }
+
+    /// The number of a group's pods on one node that are not terminating.
+    pub(crate) fn staying_on(&self, id: usize, row: usize) -> i64 {
+        let group = self.groups.get(id).and_then(Option::as_ref);
+        group.and_then(|group| group.rows.get(&row)).map_or(0, |counts| counts.staying)
+    }
+
+    /// The number of a group's pods that are not terminating, by the domains of a topology key.
+    pub(crate) fn staying_by_domain(
+        &mut self,
+        id: usize,
+        key: usize,
+        topology: &Topology,
+    ) -> Vec<i64> {
+        let empty = || vec![0; topology.domains(key)];
+        let Some(group) = self.groups.get_mut(id).and_then(Option::as_mut) else { return empty() };
+        let valid_for = (key, topology.version());
+        let cached = group.totals.take().filter(|totals| totals.valid_for == valid_for);
+        let mut totals = cached.unwrap_or_else(|| {
+            let pending = group.rows.iter().map(|(row, counts)| (*row, counts.staying)).collect();
+            Box::new(DomainTotals { valid_for, pods: empty(), pending })
+        });
+        for (row, amount) in std::mem::take(&mut totals.pending) {
+            if let Some(domain) = topology.domain(key, row) {
+                totals.pods[domain] += amount;
+            }
+        }
+        let pods = totals.pods.clone();
+        group.totals = (group.rows.len() > UNCACHED_ROWS_MAX).then_some(totals);
+        pods
     }
 
     /// Updates the counts for a pod that was added to (`sign` 1) or removed from (-1) a node.
@@ -136,6 +184,10 @@ impl PodSelectorGroup {
         if *counts == PodCounts::default() {
             self.rows.remove(&row);
         }
+        self.totals.take_if(|totals| totals.pending.len() >= PENDING_CHANGES_MAX);
+        if let Some(totals) = self.totals.as_mut().filter(|_| !pod.terminating) {
+            totals.pending.push((row, sign));
+        }
     }
 }
 
@@ -152,5 +204,45 @@ impl Groups {
         namespaces: &NamespaceLabels,
     ) -> usize {
         self.insert(sets, pods, namespaces)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::selector::Selector;
+    use crate::scheduler::cluster::Cluster;
+    use crate::scheduler::testing::{node, pod};
+
+    #[test]
+    fn cached_totals_follow_pods_and_nodes() {
+        let set_zone = |cluster: &mut Cluster, at: usize, zone: usize| {
+            let metadata = json!({"name": at.to_string(), "labels": {"zone": zone.to_string()}});
+            cluster.set_node(node("", "1", json!({"metadata": metadata})));
+        };
+        let totals = |cluster: &mut Cluster| {
+            let key = cluster.table.topology_key("zone");
+            let id = cluster.group(vec![PodSet::in_namespace("default", Selector::everything())]);
+            cluster.groups.staying_by_domain(id, key, cluster.table.topology())
+        };
+        let cluster = &mut Cluster::default();
+        for at in 0..100 {
+            set_zone(cluster, at, at % 2);
+            cluster.add_pod(pod(&format!("p{at}"), "0", json!({})), &at.to_string());
+        }
+        assert_eq!(totals(cluster), [50, 50]);
+        cluster.remove_pod("p0");
+        let terminating = PodInfo { terminating: true, ..(*pod("p2", "0", json!({}))).clone() };
+        cluster.add_pod(terminating.into(), "2");
+        assert_eq!(totals(cluster), [48, 50]);
+        set_zone(cluster, 1, 2);
+        cluster.table.remove_node("3");
+        assert_eq!(totals(cluster), [48, 48, 1]);
+        for at in 0..=PENDING_CHANGES_MAX {
+            cluster.add_pod(pod(&format!("q{at}"), "0", json!({})), "1");
+        }
+        assert_eq!(totals(cluster), [48, 48, 258]);
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod groups;
 pub mod nominated;
+mod pod_index;
 pub mod podset;
 pub mod table;
 pub mod terms;
@@ -95,7 +96,10 @@ impl Cluster {
     pub fn group(&mut self, sets: Vec<PodSet>) -> usize {
         match self.groups.find(&sets) {
             Some(id) => id,
-            None => self.groups.insert(sets, self.table.pods(), &self.namespaces),
+            None => {
+                let pods = self.table.pods_matching(&sets, &self.namespaces);
+                self.groups.insert(sets, pods.into_iter(), &self.namespaces)
+            }
         }
     }
 

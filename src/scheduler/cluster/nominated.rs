@@ -3,8 +3,9 @@
 //! Otherwise a pod of equal or lower priority could take the freed resources while the victims terminate
 //! (upstream's nominator).
 
-use std::collections::HashMap;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 use crate::scheduler::pod::PodInfo;
 
@@ -37,6 +38,11 @@ impl Nominator {
     /// The node that a pod is nominated for.
     pub fn node_of(&self, uid: &str) -> Option<&str> {
         self.node_by_pod.get(uid).map(String::as_str)
+    }
+
+    /// Whether no pod is nominated.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
     }
 
     /// The pods that are nominated for a node.

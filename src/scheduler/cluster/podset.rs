@@ -33,6 +33,8 @@ impl PodSet {
 
     /// Whether the pod's namespace and labels match this selector.
     pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
+        #[cfg(test)]
+        crate::scheduler::testing::count_visit();
         let namespace = &pod.key.0;
         let inside = self.namespaces.contains(namespace)
             || self.namespace_selector.matches_labels(namespaces.get(namespace));
@@ -59,13 +61,13 @@ pub fn selector_of(selector: Option<&LabelSelector>) -> Selector {
     result
 }
 
-/// Returns a label that every matching pod must have.
-fn required_label(selector: &Selector) -> Option<(&str, &str)> {
+/// Iterates over the labels that every matching pod must have.
+pub(super) fn required_labels(selector: &Selector) -> impl Iterator<Item = (&str, &str)> {
     let exact = |requirement: &&Requirement| {
         requirement.operator == Operator::In && requirement.values.len() == 1
     };
-    let requirement = selector.requirements.iter().find(exact)?;
-    Some((&requirement.key, requirement.values.first()?))
+    let requirements = selector.requirements.iter().filter(exact);
+    requirements.filter_map(|one| Some((one.key.as_str(), one.values.first()?.as_str())))
 }
 
 #[derive(Debug, Default)]
@@ -75,8 +77,13 @@ struct LabelIndex {
 }
 
 impl LabelIndex {
+    /// Chooses the label that the fewest selectors use, because many may share one such as `tier=web`.
     fn bucket_for_selector(&mut self, selector: &Selector) -> &mut Vec<usize> {
-        match required_label(selector) {
+        let users = |(key, value): &(&str, &str)| {
+            self.by_label.get(*key).and_then(|values| values.get(*value)).map_or(0, Vec::len)
+        };
+        let rarest = required_labels(selector).min_by_key(users);
+        match rarest {
             Some((key, value)) => {
                 let values = self.by_label.entry(key.to_owned()).or_default();
                 values.entry(value.to_owned()).or_default()
@@ -86,10 +93,10 @@ impl LabelIndex {
     }
 
     fn remove(&mut self, id: usize, selector: &Selector) {
-        self.bucket_for_selector(selector).retain(|other| *other != id);
-        if let Some((key, value)) = required_label(selector)
-            && let Some(values) = self.by_label.get_mut(key)
-        {
+        self.unindexed.retain(|other| *other != id);
+        for (key, value) in required_labels(selector) {
+            let Some(values) = self.by_label.get_mut(key) else { continue };
+            values.get_mut(value).into_iter().for_each(|ids| ids.retain(|other| *other != id));
             if values.get(value).is_some_and(Vec::is_empty) {
                 values.remove(value);
             }

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
+use super::pod_index::PodIndex;
+use super::podset::{NamespaceLabels, PodSet};
 use super::topology::Topology;
 use crate::reconcile::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
@@ -47,6 +49,7 @@ pub struct NodeTable {
     /// Per node index: whether the Node object exists. A deleted node keeps its index while it still has
     /// pods.
     present: Vec<bool>,
+    present_count: usize,
     allocatable: [Vec<i64>; 3],
     requested: [Vec<i64>; 3],
     non_zero_requested: [Vec<i64>; 2],
@@ -57,6 +60,7 @@ pub struct NodeTable {
     generation: u64,
     /// The index of each pod's node, by pod uid.
     row_by_pod: HashMap<String, usize>,
+    pod_index: PodIndex,
     images: HashMap<String, Image>,
     topology: Topology,
 }
@@ -130,12 +134,17 @@ impl<'a> NodeRow<'a> {
 impl NodeTable {
     /// The number of nodes.
     pub fn len(&self) -> usize {
-        self.present.iter().filter(|present| **present).count()
+        self.present_count
     }
 
     /// Whether the cluster has no nodes.
     pub fn is_empty(&self) -> bool {
-        !self.present.contains(&true)
+        self.present_count == 0
+    }
+
+    /// Whether a node exists at this index.
+    pub(crate) fn is_present(&self, row: usize) -> bool {
+        self.present[row]
     }
 
     /// The exclusive upper bound of node indexes.
@@ -150,6 +159,8 @@ impl NodeTable {
 
     /// Returns a view of the node at `index`.
     pub fn row(&self, index: usize) -> NodeRow<'_> {
+        #[cfg(test)]
+        crate::scheduler::testing::count_visit();
         NodeRow { table: self, index }
     }
 
@@ -191,6 +202,7 @@ impl NodeTable {
             self.allocatable[column][row] = allocatable.remove(*resource).unwrap_or(0);
         }
         self.pods_max[row] = allocatable.remove("pods").unwrap_or(0);
+        self.present_count += usize::from(!self.present[row]);
         self.present[row] = true;
         let before = self.details[row].node.replace(node.clone());
         self.set_images(row, before.as_deref(), Some(&node));
@@ -205,6 +217,7 @@ impl NodeTable {
         let Some(row) = self.names.get(name).copied() else { return };
         let before = self.details[row].node.take();
         self.set_images(row, before.as_deref(), None);
+        self.present_count -= usize::from(self.present[row]);
         self.present[row] = false;
         self.topology.set(row, |_| None);
         self.bump_generation(row);
@@ -251,6 +264,7 @@ impl NodeTable {
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
         let row = self.node_row_index(node);
         self.adjust_requested(row, &info, 1);
+        self.pod_index.add(row, &info);
         self.row_by_pod.insert(info.uid.clone(), row);
         self.details[row].pods.insert(info.uid.clone(), info);
         self.bump_generation(row);
@@ -262,6 +276,7 @@ impl NodeTable {
         let row = self.row_by_pod.remove(uid)?;
         let info = self.details[row].pods.remove(uid)?;
         self.adjust_requested(row, &info, -1);
+        self.pod_index.remove(row, &info);
         self.bump_generation(row);
         self.release_if_empty(row);
         Some((row, info))
@@ -271,7 +286,10 @@ impl NodeTable {
     /// state.
     pub fn update_pod(&mut self, info: Arc<PodInfo>) {
         if let Some(row) = self.row_by_pod.get(&info.uid) {
-            self.details[*row].pods.insert(info.uid.clone(), info);
+            self.pod_index.add(*row, &info);
+            if let Some(old) = self.details[*row].pods.insert(info.uid.clone(), info) {
+                self.pod_index.remove(*row, &old);
+            }
         }
     }
 
@@ -290,6 +308,20 @@ impl NodeTable {
     pub fn pods(&self) -> impl Iterator<Item = (usize, &PodInfo)> {
         let rows = self.details.iter().enumerate();
         rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &**pod)))
+    }
+
+    /// Like [`Self::pods`], for the pods that match all of `sets`.
+    pub(super) fn pods_matching(
+        &self,
+        sets: &[PodSet],
+        namespaces: &NamespaceLabels,
+    ) -> Vec<(usize, &PodInfo)> {
+        self.pod_index.matching(sets, namespaces)
+    }
+
+    /// Whether any bound or assumed pod has a lower priority than this.
+    pub(crate) fn has_pods_below(&self, priority: i32) -> bool {
+        self.pod_index.lowest_priority().is_some_and(|lowest| lowest < priority)
     }
 
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests and host ports on a node, without changing the

@@ -61,6 +61,7 @@ impl TopologyKeyDomains {
 pub struct Topology {
     keys: HashMap<String, usize>,
     columns: Vec<TopologyKeyDomains>,
+    version: u64,
 }
 
 impl Topology {
@@ -86,13 +87,23 @@ impl Topology {
     /// Updates the domains of a node that was added, changed or removed.
     pub fn set<'a>(&mut self, row: usize, label: impl Fn(&str) -> Option<&'a str>) {
         for (key, column) in &self.keys {
-            self.columns[*column].set_node_domain(row, label(key));
+            let column = &mut self.columns[*column];
+            let before = column.domains.get(row).copied();
+            column.set_node_domain(row, label(key));
+            self.version += u64::from(before != Some(column.domains[row]));
         }
+    }
+
+    /// A number that increases whenever a node's domain or the index of a key changes.
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns the id of the topology domain of the node at `row` for topology key `key`, or `None` if
     /// the node lacks the label.
     pub fn domain(&self, key: usize, row: usize) -> Option<usize> {
+        #[cfg(test)]
+        crate::scheduler::testing::count_visit();
         let domain = self.columns[key].domains.get(row).copied()?;
         (domain != NO_DOMAIN).then_some(domain as usize)
     }
@@ -106,7 +117,7 @@ impl Topology {
     /// indexes.
     pub fn trim(&mut self) {
         if self.columns.len() >= TOPOLOGY_KEYS_MAX {
-            *self = Self::default();
+            *self = Self { version: self.version + 1, ..Self::default() };
         }
     }
 }

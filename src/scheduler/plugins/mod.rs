@@ -14,6 +14,8 @@ mod pod_topology_spread;
 mod scheduling_gates;
 mod taint_toleration;
 
+pub(super) use self::node_affinity::required_node_names;
+pub(super) use self::pod_topology_spread::has_soft_constraints;
 use super::framework::Plugin;
 
 /// Returns the built-in plugins in filter order. Register a new plugin here.

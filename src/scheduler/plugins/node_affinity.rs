@@ -17,7 +17,7 @@ pub struct NodeAffinity;
 
 /// Returns the node names that the pod is restricted to, if every term selects by `metadata.name`, as for
 /// DaemonSet pods. Upstream excludes all other nodes in PreFilter, with a different message.
-fn required_node_names(pod: &PodInfo) -> Option<BTreeSet<&str>> {
+pub(crate) fn required_node_names(pod: &PodInfo) -> Option<BTreeSet<&str>> {
     let affinity = pod.pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let named = |term: &'_ NodeSelectorTerm| {

@@ -65,6 +65,19 @@ fn hard_constraints(pod: &PodInfo) -> impl Iterator<Item = &TopologySpreadConstr
     pod_spread_constraints(pod).iter().filter(|one| one.when_unsatisfiable == "DoNotSchedule")
 }
 
+/// Whether the pod has a `ScheduleAnyway` constraint of its own.
+pub(crate) fn has_soft_constraints(pod: &PodInfo) -> bool {
+    pod_spread_constraints(pod).iter().any(|one| one.when_unsatisfiable == "ScheduleAnyway")
+}
+
+/// Whether the pod has a `nodeSelector` or a node affinity.
+fn selects_nodes(pod: &PodInfo) -> bool {
+    pod.pod.spec.as_ref().is_some_and(|spec| {
+        spec.node_selector.is_some()
+            || spec.affinity.as_ref().is_some_and(|affinity| affinity.node_affinity.is_some())
+    })
+}
+
 impl Constraint {
     fn new(key: &str, max_skew: i64, labels: Selector, pod: &PodInfo, into: &mut Cluster) -> Self {
         let pods = PodSet::in_namespace(&pod.key.0, labels);
@@ -119,10 +132,37 @@ impl Constraint {
         class: &EquivalenceClass,
         row: usize,
     ) -> bool {
-        let Some(node) = cluster.table.row(row).node() else { return false };
-        class.fits(row)
-            || ((!self.honors_affinity || node_affinity_matches(&pod.pod, node))
-                && (!self.honors_taints || tolerates_node_taints(pod, node)))
+        let node = cluster.table.row(row);
+        class.is_known_to_fit(&node)
+            || node.node().is_some_and(|node| {
+                (!self.honors_affinity || node_affinity_matches(&pod.pod, node))
+                    && (!self.honors_taints || tolerates_node_taints(pod, node))
+            })
+    }
+
+    /// Counts the matching pods by domain, on the included nodes that have the keys of `required`.
+    fn count_by_domain(
+        &self,
+        pod: &PodInfo,
+        cluster: &mut Cluster,
+        class: &EquivalenceClass,
+        required: &[Self],
+    ) -> Vec<i64> {
+        let topology = cluster.table.topology();
+        let includes_all_nodes = required.is_empty() && !self.honors_taints && !selects_nodes(pod);
+        if includes_all_nodes && let Some(id) = self.group {
+            return cluster.groups.staying_by_domain(id, self.key, topology);
+        }
+        let mut counts = vec![0; topology.domains(self.key)];
+        for (row, matching) in self.group.into_iter().flat_map(|id| cluster.groups.rows(id)) {
+            if let Some(domain) = topology.domain(self.key, row)
+                && has_all_keys(topology, required, row)
+                && self.includes_node(pod, cluster, class, row)
+            {
+                counts[domain] += matching.staying;
+            }
+        }
+        counts
     }
 }
 
@@ -249,41 +289,31 @@ impl Plugin for PodTopologySpread {
         }
         // With explicit spread constraints, nodes that lack a topology label are ignored in scoring; with
         // the default constraints they are scored.
-        let topology = cluster.table.topology();
-        let strict = !pod_spread_constraints(pod).is_empty();
-        let is_eligible = |row: usize| !strict || has_all_keys(topology, &constraints, row);
-        let scored: Vec<bool> = rows.iter().map(|row| is_eligible(*row)).collect();
+        let required: &[Constraint] =
+            if pod_spread_constraints(pod).is_empty() { &[] } else { &constraints };
+        let is_eligible = |row: &usize| has_all_keys(cluster.table.topology(), required, *row);
+        let scored: Vec<bool> = rows.iter().map(is_eligible).collect();
         let mut sums = vec![0.0; rows.len()];
         for constraint in &constraints {
-            let matching = constraint.group.into_iter().flat_map(|id| cluster.groups.rows(id));
-            let matching = matching.filter(|(row, _)| is_eligible(*row));
-            let ranked = rows.iter().copied().filter(|row| is_eligible(*row));
-            let mut counts = vec![0; topology.domains(constraint.key)];
-            let domains = if constraint.by_host {
-                for (row, matching) in matching {
-                    if let Some(domain) = topology.domain(constraint.key, row) {
-                        counts[domain] += matching.staying;
-                    }
-                }
-                ranked.count()
-            } else {
-                for (row, matching) in matching {
-                    if let Some(domain) = topology.domain(constraint.key, row)
-                        && constraint.includes_node(pod, cluster, class, row)
-                    {
-                        counts[domain] += matching.staying;
-                    }
-                }
-                count_distinct_domains(
-                    ranked.map(|row| topology.domain(constraint.key, row)),
+            let by_domain = (!constraint.by_host)
+                .then(|| constraint.count_by_domain(pod, cluster, class, required));
+            let topology = cluster.table.topology();
+            let ranked = rows.iter().zip(&scored).filter(|(_, scored)| **scored);
+            let domains = match &by_domain {
+                Some(counts) => count_distinct_domains(
+                    ranked.map(|(row, _)| topology.domain(constraint.key, *row)),
                     counts.len(),
-                )
+                ),
+                None => ranked.count(),
             };
             let weight = ((domains + 2) as f64).ln();
             for (sum, row) in sums.iter_mut().zip(rows) {
-                if let Some(domain) = topology.domain(constraint.key, *row) {
-                    *sum += counts[domain] as f64 * weight + (constraint.max_skew - 1) as f64;
-                }
+                let Some(domain) = topology.domain(constraint.key, *row) else { continue };
+                let pods = match &by_domain {
+                    Some(counts) => counts[domain],
+                    None => constraint.group.map_or(0, |id| cluster.groups.staying_on(id, *row)),
+                };
+                *sum += pods as f64 * weight + (constraint.max_skew - 1) as f64;
             }
         }
         Some(normalize_scores(&sums, &scored))

@@ -1,0 +1,154 @@
+//! An index of the assigned pods by label, so that counting the pods of a new selector reads only those
+//! that may match it.
+//!
+//! Pods that share a [`PodInfo`], as replicas do, share an entry.
+
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use foldhash::{HashMap, HashSet};
+
+use super::podset::{NamespaceLabels, PodSet, required_labels};
+use crate::scheduler::pod::PodInfo;
+
+/// The address of a [`PodInfo`]. Its entry keeps it allocated.
+type EntryId = usize;
+
+#[derive(Debug)]
+struct Entry {
+    info: Arc<PodInfo>,
+    /// The number of pods by node index.
+    rows: HashMap<usize, usize>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PodIndex {
+    entries: HashMap<EntryId, Entry>,
+    /// By the hash of a namespace, a label key and its value. A collision only adds candidates.
+    by_label: HashMap<u64, HashSet<EntryId>>,
+    hasher: foldhash::fast::RandomState,
+    /// The number of entries by pod priority.
+    priorities: BTreeMap<i32, usize>,
+}
+
+impl PodIndex {
+    fn label_hash(&self, namespace: &str, key: &str, value: &str) -> u64 {
+        self.hasher.hash_one((namespace, key, value))
+    }
+
+    pub(super) fn add(&mut self, row: usize, info: &Arc<PodInfo>) {
+        let id = Arc::as_ptr(info).addr();
+        if !self.entries.contains_key(&id) {
+            for (key, value) in info.labels().into_iter().flatten() {
+                let hash = self.label_hash(&info.key.0, key, value);
+                self.by_label.entry(hash).or_default().insert(id);
+            }
+            *self.priorities.entry(info.priority).or_default() += 1;
+        }
+        let new_entry = || Entry { info: info.clone(), rows: HashMap::default() };
+        *self.entries.entry(id).or_insert_with(new_entry).rows.entry(row).or_default() += 1;
+    }
+
+    pub(super) fn remove(&mut self, row: usize, info: &Arc<PodInfo>) {
+        let id = Arc::as_ptr(info).addr();
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        match entry.rows.get_mut(&row) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = entry.rows.remove(&row),
+        }
+        if !entry.rows.is_empty() {
+            return;
+        }
+        self.entries.remove(&id);
+        for (key, value) in info.labels().into_iter().flatten() {
+            let hash = self.label_hash(&info.key.0, key, value);
+            let Some(ids) = self.by_label.get_mut(&hash) else { continue };
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.by_label.remove(&hash);
+            }
+        }
+        match self.priorities.get_mut(&info.priority) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.priorities.remove(&info.priority),
+        }
+    }
+
+    pub(super) fn lowest_priority(&self) -> Option<i32> {
+        self.priorities.keys().next().copied()
+    }
+
+    /// Returns the pods that match all of `sets`, each with the index of its node.
+    pub(super) fn matching(
+        &self,
+        sets: &[PodSet],
+        namespaces: &NamespaceLabels,
+    ) -> Vec<(usize, &PodInfo)> {
+        let candidates: Vec<&Entry> = match sets.iter().find_map(|set| self.candidates(set)) {
+            Some(ids) => ids.iter().filter_map(|id| self.entries.get(id)).collect(),
+            None => self.entries.values().collect(),
+        };
+        let mut pods = Vec::new();
+        for entry in candidates {
+            if sets.iter().all(|set| set.matches(&entry.info, namespaces)) {
+                for (row, count) in &entry.rows {
+                    pods.extend(std::iter::repeat_n((*row, &*entry.info), *count));
+                }
+            }
+        }
+        pods
+    }
+
+    /// Returns the entries with the rarest label that `set` requires, or `None` if the index cannot
+    /// narrow the search.
+    fn candidates(&self, set: &PodSet) -> Option<HashSet<EntryId>> {
+        if !set.namespace_selector.nothing {
+            return None;
+        }
+        let mut ids = HashSet::default();
+        for namespace in &set.namespaces {
+            let rarest = required_labels(&set.labels)
+                .map(|(key, value)| self.by_label.get(&self.label_hash(namespace, key, value)))
+                .min_by_key(|ids| ids.map_or(0, |ids| ids.len()))?;
+            ids.extend(rarest.into_iter().flatten().copied());
+        }
+        Some(ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::selector::Selector;
+    use crate::scheduler::testing::pod_with_labels;
+
+    #[test]
+    fn pods_are_found_by_any_selector_until_they_are_removed() {
+        let web = pod_with_labels("web", "1", json!({"app": "web", "tier": "a"}), json!({}));
+        let labels = json!({"app": "db", "tier": "a"});
+        let db = pod_with_labels("db", "1", labels, json!({"priority": -5}));
+        let mut index = PodIndex::default();
+        let pods = [(0, &web), (0, &web), (1, &web), (2, &db)];
+        pods.iter().for_each(|(row, pod)| index.add(*row, pod));
+        let rows = |index: &PodIndex, namespace: &str, selector: &str| {
+            let set = PodSet::in_namespace(namespace, Selector::parse(selector).unwrap());
+            let found = index.matching(&[set], &NamespaceLabels::new());
+            let mut rows: Vec<usize> = found.iter().map(|(row, _)| *row).collect();
+            rows.sort_unstable();
+            rows
+        };
+        assert_eq!(rows(&index, "default", "app=web,tier=a"), [0, 0, 1]);
+        assert_eq!(rows(&index, "default", "app notin (web)"), [2]);
+        assert!(rows(&index, "default", "app=other,tier=a").is_empty());
+        assert!(rows(&index, "other", "app=web").is_empty());
+        assert_eq!(index.lowest_priority(), Some(-5));
+        index.remove(0, &web);
+        assert_eq!(rows(&index, "default", "tier=a"), [0, 1, 2]);
+        pods[1..].iter().for_each(|(row, pod)| index.remove(*row, pod));
+        assert!(index.entries.is_empty() && index.by_label.is_empty());
+        assert_eq!(index.lowest_priority(), None);
+    }
+}
