@@ -5,11 +5,11 @@
 //! up to [`WRITES_MAX`] run concurrently and the store commits them in batches.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -37,8 +37,8 @@ pub const USER: &str = "system:kube-scheduler";
 /// Maximum number of in-flight API writes. At the limit, the next scheduling cycle waits for one to
 /// finish.
 pub const WRITES_MAX: usize = 256;
-/// Number of scheduling cycles between two polls of the in-flight writes.
-const CYCLES_PER_POLL: usize = 16;
+/// The scheduling loop lets other tasks run after working for this long.
+const TIME_SLICE: Duration = Duration::from_micros(400);
 
 /// The scheduler's dependencies.
 #[derive(Clone)]
@@ -106,24 +106,35 @@ impl Scheduler {
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;
+        let mut slice_start = Instant::now();
         loop {
-            let mut decided = 0;
-            while writes.len() < WRITES_MAX && decided < CYCLES_PER_POLL {
+            if writes.len() < WRITES_MAX
+                && let Some(work) = self.clone().schedule_one(tie_break)
+            {
                 tie_break = tie_break.wrapping_add(1);
-                let Some(work) = self.clone().schedule_one(tie_break) else { break };
                 match work {
-                    PostCycleAction::Write(write) => writes.push(write),
+                    // Start the write now. `writes` would start hundreds of them in one long poll.
+                    PostCycleAction::Write(mut write) => {
+                        if write.as_mut().now_or_never().is_none() {
+                            writes.push(write);
+                        }
+                    }
                     PostCycleAction::Wait(wait) => waits.push(wait),
                 }
-                decided += 1;
             }
             let timer = self.time_to_wait(writes.len() < WRITES_MAX);
             tokio::select! {
+                biased;
                 () = stop.cancelled() => return,
-                Some(()) = writes.next(), if !writes.is_empty() => {}
                 Some(()) = waits.next(), if !waits.is_empty() => {}
+                Some(()) = writes.next(), if !writes.is_empty() => {}
+                () = std::future::ready(()), if timer.is_zero() => {}
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(timer) => {}
+            }
+            if slice_start.elapsed() >= TIME_SLICE {
+                tokio::task::yield_now().await;
+                slice_start = Instant::now();
             }
         }
     }
