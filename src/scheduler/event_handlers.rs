@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ReplicationController, Service};
+use k8s_openapi::api::core::v1::{Namespace, Node, ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use super::cluster::Cluster;
@@ -14,11 +14,10 @@ use super::cluster::podset::selector_of;
 use super::cluster::workloads::Budget;
 use super::framework::ClusterEvent;
 use super::pod::PodInfo;
-use super::run::{NAME, Scheduler};
+use super::run::{ClusterAndQueue, NAME, Scheduler};
 use crate::object::selector::Selector;
-use crate::reconcile::Object;
 use crate::reconcile::informer::{CacheSync, InformerEvent, Subscription};
-use crate::reconcile::predicates::is_terminal;
+use crate::reconcile::{CachedPod, Object};
 
 /// The scheduler's informers and event handlers. Dropping it unregisters the handlers.
 #[derive(Default)]
@@ -36,10 +35,10 @@ impl EventHandlers {
     }
 }
 
-fn is_responsible_for(pod: &Pod) -> bool {
-    let spec = pod.spec.as_ref();
+fn is_responsible_for(pod: &CachedPod) -> bool {
+    let spec = pod.shared().spec.as_ref();
     let scheduler = spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(NAME);
-    scheduler == NAME && pod.metadata.deletion_timestamp.is_none() && !is_terminal(pod)
+    scheduler == NAME && !pod.is_deleting()
 }
 
 /// Whether a node update changed a field that plugins read. Heartbeats do not.
@@ -75,7 +74,7 @@ impl Scheduler {
         });
         self.add_storage_handlers(&mut handlers);
         self.register_handler::<Node>(&mut handlers, Self::node_changed);
-        self.register_handler::<Pod>(&mut handlers, Self::pod_changed);
+        self.register_handler::<CachedPod>(&mut handlers, Self::pod_changed);
         handlers
     }
 
@@ -116,75 +115,70 @@ impl Scheduler {
         self.wake.notify_one();
     }
 
-    fn pod_changed(&self, event: InformerEvent<'_, Pod>) {
+    fn pod_changed(&self, event: InformerEvent<'_, CachedPod>) {
         // After a relist, a recreated pod appears as an update with a different uid.
         if let (Some(old), Some(new)) = (event.old, event.new)
             && old.uid() != new.uid()
         {
-            self.remove_pod(&PodInfo::new(old.clone()));
-            return self.pod_changed(InformerEvent { old: None, ..event });
+            self.remove_pod(old.uid());
         }
         let Some(newest) = event.newest() else { return };
-        let info = Arc::new(PodInfo::new(newest.clone()));
-        if event.new.is_none() || is_terminal(newest) {
-            self.remove_pod(&info);
-        } else if !info.node().is_empty() {
-            self.add_assigned_pod(info);
-        } else if is_responsible_for(newest) {
-            self.enqueue_pod(info, event.old);
-        } else {
-            self.remove_pod(&info);
+        if event.new.is_none() || newest.is_terminal() {
+            self.remove_pod(newest.uid());
+        } else if !newest.node_name.is_empty() {
+            self.add_assigned_pod(newest);
+        } else if !is_responsible_for(newest) {
+            self.remove_pod(newest.uid());
+        } else if let Some(pod) = newest.decode() {
+            self.enqueue_pod(Arc::new(PodInfo::new(Arc::new(pod))));
+            self.wake.notify_one();
         }
-        self.wake.notify_one();
     }
 
     /// Removes a pod that was deleted, has finished, or is no longer this scheduler's responsibility.
-    fn remove_pod(&self, info: &PodInfo) {
-        let now = self.context.clock.monotonic();
+    fn remove_pod(&self, uid: &str) {
         let mut state = self.state.lock();
-        state.queue.remove(&info.uid);
-        state.cluster.doomed.remove(&info.uid);
-        let was_nominated = state.cluster.nominated.node_of(&info.uid).is_some();
-        state.cluster.nominated.remove(&info.uid);
-        let removed = state.cluster.remove_pod(&info.uid);
-        self.volumes.wake_waiting_pod(&info.uid);
         // Deleting a nominated pod also frees resources.
-        let removed = removed.as_deref().or(was_nominated.then_some(info));
-        if removed.is_some() {
-            state.on_cluster_event(
-                &ClusterEvent::Pod { old: removed, new: None },
-                &self.plugins,
-                now,
-            );
+        let was_nominated = state.cluster.nominated.node_of(uid).is_some();
+        let nominated = state.queue.get(uid).filter(|_| was_nominated).cloned();
+        state.queue.remove(uid);
+        state.cluster.doomed.remove(uid);
+        state.cluster.nominated.remove(uid);
+        let removed = state.cluster.remove_pod(uid);
+        self.volumes.wake_waiting_pod(uid);
+        if let Some(removed) = removed.or(nominated) {
+            state.cluster.groups.forget_emptied_by(&removed);
+            self.requeue_after(&mut state, &ClusterEvent::Pod { old: Some(&removed), new: None });
         }
     }
 
-    fn add_assigned_pod(&self, info: Arc<PodInfo>) {
-        let now = self.context.clock.monotonic();
+    fn add_assigned_pod(&self, object: &Arc<CachedPod>) {
+        let uid = object.uid();
         let mut state = self.state.lock();
-        let node = info.node().to_owned();
-        state.queue.remove(&info.uid);
-        state.cluster.nominated.remove(&info.uid);
-        if info.terminating {
-            state.cluster.doomed.remove(&info.uid);
+        state.queue.remove(uid);
+        state.cluster.nominated.remove(uid);
+        if object.is_deleting() {
+            state.cluster.doomed.remove(uid);
         }
-        let old = state.cluster.table.pod(&info.uid).cloned();
-        state.cluster.add_pod(info.clone(), &node);
         // An assumed pod is already in the scheduler cache, but unschedulable pods are requeued for it
         // only once it is bound.
-        let changed =
-            old.as_ref().is_none_or(|old| old.node().is_empty() || !old.has_same_footprint(&info));
-        if changed {
-            let old = old.as_deref().filter(|old| !old.node().is_empty());
-            state.on_cluster_event(
-                &ClusterEvent::Pod { old, new: Some(&info) },
-                &self.plugins,
-                now,
-            );
+        let old = state.cluster.table.assigned_pod(uid).filter(|old| !old.is_assumed());
+        let old = old.map(|old| old.info.clone());
+        let new = state.cluster.add_bound_pod(object);
+        if old.as_ref().is_none_or(|old| !old.has_same_footprint(&new)) {
+            let event = ClusterEvent::Pod { old: old.as_deref(), new: Some(&new) };
+            self.requeue_after(&mut state, &event);
         }
     }
 
-    fn enqueue_pod(&self, info: Arc<PodInfo>, old: Option<&Arc<Pod>>) {
+    fn requeue_after(&self, state: &mut ClusterAndQueue, event: &ClusterEvent<'_>) {
+        if !state.queue.is_empty() {
+            state.on_cluster_event(event, &self.plugins, self.context.clock.monotonic());
+            self.wake.notify_one();
+        }
+    }
+
+    fn enqueue_pod(&self, info: Arc<PodInfo>) {
         let gated = self.plugins.iter().any(|plugin| plugin.pre_enqueue(&info).is_some());
         let mut state = self.state.lock();
         // An assumed pod is already being bound.
@@ -192,20 +186,15 @@ impl Scheduler {
             state.queue.update(info);
             return;
         }
-        let before = old.map(|old| {
-            old.status.as_ref().and_then(|handlers| handlers.nominated_node_name.as_deref())
-        });
-        match (before.flatten().unwrap_or(""), info.nominated_node()) {
+        let old = state.queue.get(&info.uid).cloned();
+        match (old.as_ref().map_or("", |old| old.nominated_node()), info.nominated_node()) {
             (old, new) if old == new => {}
             (_, "") => state.cluster.nominated.remove(&info.uid),
             (_, node) => state.cluster.nominated.set(info.clone(), node),
         }
-        let changed = |old: &Arc<Pod>| {
-            old.spec != info.pod.spec || old.metadata.labels != info.pod.metadata.labels
-        };
         // A pod status update, such as the scheduler's own PodScheduled condition, does not trigger
         // another scheduling attempt.
-        if old.is_none_or(changed) {
+        if old.is_none_or(|old| old.pod.spec != info.pod.spec || old.labels() != info.labels()) {
             state.queue.put(info, gated);
         } else {
             state.queue.update(info);
@@ -272,7 +261,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::scheduler::testing::{idle_scheduler, pod_from_json};
+    use crate::scheduler::testing::{cached_pod, idle_scheduler};
     use crate::stdx::tasks::Tasks;
 
     #[tokio::test]
@@ -281,7 +270,7 @@ mod tests {
         let running = |uid: &str| {
             let metadata = json!({"name": "db-0", "namespace": "default", "uid": uid});
             let spec = json!({"nodeName": "n", "containers": []});
-            pod_from_json(json!({"metadata": metadata, "spec": spec})).pod.clone()
+            cached_pod(json!({"metadata": metadata, "spec": spec}))
         };
         let (old, new) = (running("1"), running("2"));
         scheduler.pod_changed(InformerEvent { old: None, new: Some(&old) });

@@ -7,6 +7,7 @@
 //!
 //! # Performance
 //! - In a large cluster, a pod without preferences is scored on a sample of the nodes (`cycle::sample`).
+//! - Only pending pods are decoded in full. Bound replicas share one entry (`cluster::assigned`).
 //! - Node resources are stored in columns ([`cluster::table`]).
 //! - Equivalent pods share plugin results, and only changed nodes are evaluated again ([`class`]).
 //! - Matching pods are counted incrementally ([`cluster::groups`]), and the affinity terms of assigned

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::class::PluginFailure;
+use super::cluster::assigned::AssignedPod;
 use super::cluster::workloads::Budget;
 use super::cycle::Diagnosis;
 use super::cycle_state::CycleState;
@@ -46,7 +47,7 @@ pub enum Preemption {
 
 struct Candidate {
     row: usize,
-    victims: Vec<Arc<PodInfo>>,
+    victims: Vec<AssignedPod>,
     violations: usize,
 }
 
@@ -84,7 +85,8 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
     match candidates.into_iter().min_by_key(Candidate::preemption_cost) {
         Some(best) => {
             let node = state.cluster.table.row(best.row).name().to_owned();
-            Preemption::Possible { node, victims: best.victims }
+            let victims = best.victims.iter().map(AssignedPod::with_identity).collect();
+            Preemption::Possible { node, victims }
         }
         None => Preemption::Useless(failed.explain(state.cluster.table.len(), NOT_HELPFUL)),
     }
@@ -100,21 +102,24 @@ fn ineligibility_reason(state: &CycleState<'_>, potential: &[usize]) -> Option<&
         return Some("not eligible due to preemptionPolicy=Never.");
     }
     let row = cluster.table.find(cluster.nominated.node_of(&pod.uid)?)?;
-    let is_terminating_victim =
-        |other: &Arc<PodInfo>| other.priority < pod.priority && cluster.is_preemption_victim(other);
-    (potential.contains(&row) && cluster.table.row(row).pods().any(is_terminating_victim))
+    let is_terminating_victim = |other: &AssignedPod| {
+        other.info.priority < pod.priority
+            && (cluster.doomed.contains(other.uid())
+                || (other.info.terminating && other.was_preempted()))
+    };
+    (potential.contains(&row) && cluster.table.row(row).assigned_pods().any(is_terminating_victim))
         .then_some("not eligible due to a terminating pod on the nominated node.")
 }
 
 /// The pod's start time. A pod that has not started sorts as the newest.
-fn start_time(pod: &PodInfo) -> Timestamp {
-    let status = pod.pod.status.as_ref();
-    status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0)
+fn start_time(pod: &AssignedPod) -> Timestamp {
+    pod.start_time().unwrap_or(Timestamp::MAX)
 }
 
-/// Orders the most important pod first (upstream's `MoreImportantPod`).
-fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, Timestamp, String) {
-    (Reverse(pod.priority), start_time(pod), pod.uid.clone())
+/// Sorts the most important pod first (upstream's `MoreImportantPod`).
+fn sort_by_importance(pods: &mut [AssignedPod]) {
+    let key = |pod: &AssignedPod| (Reverse(pod.info.priority), start_time(pod));
+    pods.sort_by(|one, other| key(one).cmp(&key(other)).then_with(|| one.uid().cmp(other.uid())));
 }
 
 impl Candidate {
@@ -122,12 +127,12 @@ impl Candidate {
     /// fewest PDB violations, then the lowest maximum victim priority, the lowest sum of priorities, the
     /// fewest victims, and the latest start time of the highest-priority victims.
     fn preemption_cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
-        let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
+        let highest = self.victims.iter().map(|pod| pod.info.priority).max().unwrap_or(i32::MIN);
         // Shift each priority to be non-negative, so that more victims with negative priorities do not
         // lower the sum.
-        let sum = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
-        let top = self.victims.iter().filter(|pod| pod.priority == highest);
-        let earliest = top.map(|pod| start_time(pod)).min().unwrap_or(Timestamp::MAX);
+        let sum = |pod: &AssignedPod| i64::from(pod.info.priority) + i64::from(i32::MAX) + 1;
+        let top = self.victims.iter().filter(|pod| pod.info.priority == highest);
+        let earliest = top.map(start_time).min().unwrap_or(Timestamp::MAX);
         let sum = self.victims.iter().map(sum).sum();
         (self.violations, highest, sum, self.victims.len(), Reverse(earliest))
     }
@@ -144,45 +149,45 @@ fn select_victims(
     row: usize,
     budgets: &[Budget],
 ) -> Result<Candidate, PluginFailure> {
-    let lower = |other: &&Arc<PodInfo>| other.priority < state.pod.priority;
-    let pods = state.cluster.table.row(row).pods().filter(lower);
-    let mut lower: Vec<Arc<PodInfo>> = pods.cloned().collect();
+    let lower = |other: &&AssignedPod| other.info.priority < state.pod.priority;
+    let pods = state.cluster.table.row(row).assigned_pods().filter(lower);
+    let mut lower: Vec<AssignedPod> = pods.cloned().collect();
     if lower.is_empty() {
         return Err(no_victims());
     }
-    lower.iter().for_each(|other| state.remove(row, other));
+    lower.iter().for_each(|other| state.remove(row, &other.info));
     if let Err(failed) = state.fits(row) {
-        lower.iter().for_each(|other| state.add(row, other));
+        lower.iter().for_each(|other| state.add(row, &other.info));
         return Err(failed);
     }
-    lower.sort_by_cached_key(importance_sort_key);
+    sort_by_importance(&mut lower);
     let (violating, non_violating) = split_by_budget(lower, budgets);
     let (mut victims, mut violations) = (Vec::new(), 0);
     let violating = violating.into_iter().map(|other| (other, 1));
     for (other, violation) in violating.chain(non_violating.into_iter().map(|other| (other, 0))) {
-        state.add(row, &other);
+        state.add(row, &other.info);
         if state.fits(row).is_err() {
-            state.remove(row, &other);
+            state.remove(row, &other.info);
             violations += violation;
             victims.push(other);
         }
     }
-    victims.iter().for_each(|other| state.add(row, other));
-    victims.sort_by_cached_key(importance_sort_key);
+    victims.iter().for_each(|other: &AssignedPod| state.add(row, &other.info));
+    sort_by_importance(&mut victims);
     Ok(Candidate { row, victims, violations })
 }
 
 /// Partitions pods into those whose removal violates a PodDisruptionBudget and the rest, preserving
 /// order.
 fn split_by_budget(
-    pods: Vec<Arc<PodInfo>>,
+    pods: Vec<AssignedPod>,
     budgets: &[Budget],
-) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
+) -> (Vec<AssignedPod>, Vec<AssignedPod>) {
     let mut allowed: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
     pods.into_iter().partition(|pod| {
         let mut violates = false;
         for (budget, allowed) in budgets.iter().zip(&mut allowed) {
-            if budget.applies_to_pod(pod) {
+            if budget.applies_to_replica(&pod.info, pod.name()) {
                 *allowed -= 1;
                 violates |= *allowed < 0;
             }

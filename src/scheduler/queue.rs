@@ -107,6 +107,11 @@ impl Queue {
         }
     }
 
+    /// Returns the latest version of a queued pod.
+    pub(super) fn get(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        self.pods.get(uid).map(|queued| &queued.info)
+    }
+
     /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, uid: &str) {
         self.set_pod_state(uid, QueuedPodState::Gated);

@@ -16,7 +16,7 @@ use super::pod::PodInfo;
 use super::queue::Queue;
 use super::run::{ClusterAndQueue, Context, NAME, Scheduler};
 use crate::client::fake::FakeServer;
-use crate::reconcile::{Informers, Recorder};
+use crate::reconcile::{CachedPod, Informers, Recorder};
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
@@ -64,6 +64,11 @@ pub fn pod_with_labels(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc
 /// Builds a pod from a complete JSON object.
 pub fn pod_from_json(pod: Value) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap())))
+}
+
+/// Builds a pod as the informer delivers it.
+pub(crate) fn cached_pod(pod: Value) -> Arc<CachedPod> {
+    Arc::new(serde_json::from_value(pod).unwrap())
 }
 
 /// A scheduler whose loop is not running, so that a test can call its event handlers directly.

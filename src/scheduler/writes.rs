@@ -77,8 +77,7 @@ impl Scheduler {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         // The informer may have reported the pod as bound in the meantime; then it stays in the cache.
-        let counted = state.cluster.table.pod(&pod.uid);
-        let is_assumed = counted.is_some_and(|counted| counted.node().is_empty());
+        let is_assumed = state.cluster.table.is_assumed(&pod.uid);
         let removed = if is_assumed { state.cluster.remove_pod(&pod.uid) } else { None };
         if is_deleted {
             state.queue.remove(&pod.uid);

@@ -147,6 +147,15 @@ impl Groups {
         }
     }
 
+    /// Evicts the groups in which a removed pod was the last.
+    pub(crate) fn forget_emptied_by(&mut self, pod: &PodInfo) {
+        for id in self.index.candidates(pod) {
+            if self.groups[id].as_ref().is_some_and(|group| group.rows.is_empty()) {
+                self.remove_group(id);
+            }
+        }
+    }
+
     /// Evicts the pod counts that depend on a namespace selector. Called when namespace labels change.
     pub fn forget_selected_namespaces(&mut self) {
         let by_label =

@@ -4,6 +4,7 @@
 //! Adding or removing a pod updates the node table, the per-selector pod counts and the affinity term
 //! index together. Tests build a cluster with the same calls as the event handlers.
 
+pub(crate) mod assigned;
 pub mod groups;
 pub mod nominated;
 mod pod_index;
@@ -20,6 +21,8 @@ use k8s_openapi::api::core::v1::Node;
 
 use super::class::EquivalenceCache;
 use super::pod::PodInfo;
+use crate::reconcile::CachedPod;
+use assigned::AssignedPod;
 use groups::Groups;
 use nominated::Nominator;
 use podset::{NamespaceLabels, PodSet};
@@ -53,15 +56,28 @@ pub struct Cluster {
 impl Cluster {
     /// Adds a bound or assumed pod to a node, replacing an earlier version of the pod.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) {
-        let known = self.table.pod(&info.uid);
+        self.assign(AssignedPod::new(info), node);
+    }
+
+    /// Like [`Self::add_pod`], for a pod that the informer reports as bound. Returns its template.
+    pub(crate) fn add_bound_pod(&mut self, object: &Arc<CachedPod>) -> Arc<PodInfo> {
+        let pod = self.table.templates.acquire(object);
+        let template = pod.info.clone();
+        self.assign(pod, &object.node_name);
+        template
+    }
+
+    fn assign(&mut self, pod: AssignedPod, node: &str) {
+        let info = pod.info.clone();
+        let known = self.table.pod(pod.uid());
         let same = known.is_some_and(|known| known.has_same_footprint(&info))
-            && self.table.node_of(&info.uid) == Some(node);
+            && self.table.node_of(pod.uid()) == Some(node);
         if same {
-            self.table.update_pod(info);
+            self.table.replace_pod(pod);
             return;
         }
-        self.remove_pod(&info.uid);
-        let row = self.table.add_pod(info.clone(), node);
+        self.remove_pod(pod.uid());
+        let row = self.table.insert_pod(pod, node);
         self.groups.count(row, &info, 1, &self.namespaces);
         self.terms.count(row, &info, 1);
     }

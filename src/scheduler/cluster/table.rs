@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
+use super::assigned::{AssignedPod, Templates};
 use super::pod_index::PodIndex;
 use super::podset::{NamespaceLabels, PodSet};
 use super::topology::Topology;
@@ -27,8 +28,8 @@ struct NodeDetails {
     /// Extended resources and huge pages: allocatable and requested.
     scalars: Amounts,
     scalars_used: Amounts,
-    ports: Vec<(String, HostPort)>,
-    pods: HashMap<String, Arc<PodInfo>>,
+    ports: Vec<HostPort>,
+    pods: foldhash::HashMap<Arc<str>, AssignedPod>,
 }
 
 /// A container image that is present on at least one node.
@@ -59,7 +60,8 @@ pub struct NodeTable {
     generations: Vec<u64>,
     generation: u64,
     /// The index of each pod's node, by pod uid.
-    row_by_pod: HashMap<String, usize>,
+    row_by_pod: foldhash::HashMap<Arc<str>, usize>,
+    pub(super) templates: Templates,
     pod_index: PodIndex,
     images: HashMap<String, Image>,
     topology: Topology,
@@ -117,12 +119,17 @@ impl<'a> NodeRow<'a> {
 
     /// The bound and assumed pods.
     pub fn pods(self) -> impl Iterator<Item = &'a Arc<PodInfo>> {
+        self.assigned_pods().map(|pod| &pod.info)
+    }
+
+    /// Like [`Self::pods`], with what tells replicas apart.
+    pub(crate) fn assigned_pods(self) -> impl Iterator<Item = &'a AssignedPod> {
         self.table.details[self.index].pods.values()
     }
 
     /// The host ports in use.
     pub fn host_ports(&self) -> impl Iterator<Item = &'a HostPort> {
-        self.table.details[self.index].ports.iter().map(|(_, port)| port)
+        self.table.details[self.index].ports.iter()
     }
 
     /// A number that increases whenever the node or its pods change; never 0.
@@ -262,11 +269,16 @@ impl NodeTable {
 
     /// Adds a bound or assumed pod that is not in the node table yet. Returns the index of its node.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
+        self.insert_pod(AssignedPod::new(info), node)
+    }
+
+    pub(super) fn insert_pod(&mut self, pod: AssignedPod, node: &str) -> usize {
         let row = self.node_row_index(node);
-        self.adjust_requested(row, &info, 1);
-        self.pod_index.add(row, &info);
-        self.row_by_pod.insert(info.uid.clone(), row);
-        self.details[row].pods.insert(info.uid.clone(), info);
+        self.adjust_requested(row, &pod.info, 1);
+        self.pod_index.add(row, &pod.info);
+        let uid: Arc<str> = pod.uid().into();
+        self.row_by_pod.insert(uid.clone(), row);
+        self.details[row].pods.insert(uid, pod);
         self.bump_generation(row);
         row
     }
@@ -274,7 +286,9 @@ impl NodeTable {
     /// Removes a pod. Returns the index of its node and the cached pod.
     pub fn remove_pod(&mut self, uid: &str) -> Option<(usize, Arc<PodInfo>)> {
         let row = self.row_by_pod.remove(uid)?;
-        let info = self.details[row].pods.remove(uid)?;
+        let pod = self.details[row].pods.remove(uid)?;
+        self.templates.release(&pod);
+        let info = pod.info;
         self.adjust_requested(row, &info, -1);
         self.pod_index.remove(row, &info);
         self.bump_generation(row);
@@ -285,12 +299,17 @@ impl NodeTable {
     /// Replaces a cached pod with a version that has the same requests, labels, priority and deletion
     /// state.
     pub fn update_pod(&mut self, info: Arc<PodInfo>) {
-        if let Some(row) = self.row_by_pod.get(&info.uid) {
-            self.pod_index.add(*row, &info);
-            if let Some(old) = self.details[*row].pods.insert(info.uid.clone(), info) {
-                self.pod_index.remove(*row, &old);
-            }
+        self.replace_pod(AssignedPod::new(info));
+    }
+
+    pub(super) fn replace_pod(&mut self, pod: AssignedPod) {
+        let Some(row) = self.row_by_pod.get(pod.uid()).copied() else { return };
+        let Some(known) = self.details[row].pods.get_mut(pod.uid()) else { return };
+        if !Arc::ptr_eq(&known.info, &pod.info) {
+            self.pod_index.add(row, &pod.info);
+            self.pod_index.remove(row, &known.info);
         }
+        self.templates.release(&std::mem::replace(known, pod));
     }
 
     /// The name of the node that a pod is bound to or assumed on.
@@ -300,6 +319,15 @@ impl NodeTable {
 
     /// Looks up a bound or assumed pod by uid.
     pub fn pod(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        self.assigned_pod(uid).map(|pod| &pod.info)
+    }
+
+    /// Whether a pod is assumed on a node, and its binding has not been observed yet.
+    pub(crate) fn is_assumed(&self, uid: &str) -> bool {
+        self.assigned_pod(uid).is_some_and(AssignedPod::is_assumed)
+    }
+
+    pub(crate) fn assigned_pod(&self, uid: &str) -> Option<&AssignedPod> {
         let row = self.row_by_pod.get(uid)?;
         self.details[*row].pods.get(uid)
     }
@@ -307,7 +335,7 @@ impl NodeTable {
     /// All bound and assumed pods, each with the index of its node.
     pub fn pods(&self) -> impl Iterator<Item = (usize, &PodInfo)> {
         let rows = self.details.iter().enumerate();
-        rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &**pod)))
+        rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &*pod.info)))
     }
 
     /// Like [`Self::pods`], for the pods that match all of `sets`.
@@ -340,10 +368,12 @@ impl NodeTable {
         self.non_zero_requested[1][row] += sign * info.weighed.1;
         self.pods[row] += sign;
         let ports = &mut self.details[row].ports;
-        if sign > 0 {
-            ports.extend(info.host_ports.iter().map(|port| (info.uid.clone(), port.clone())));
-        } else if !info.host_ports.is_empty() {
-            ports.retain(|(owner, _)| *owner != info.uid);
+        for port in &info.host_ports {
+            if sign > 0 {
+                ports.push(port.clone());
+            } else if let Some(index) = ports.iter().position(|used| used == port) {
+                ports.swap_remove(index);
+            }
         }
     }
 

@@ -37,10 +37,14 @@ pub struct Affinity {
 impl Affinity {
     /// Parses a pod's terms. Returns `None` if it has none.
     pub fn of(pod: &Pod) -> Option<Self> {
+        Self::in_namespace(pod, pod.metadata.namespace.as_deref().unwrap_or(""))
+    }
+
+    /// Like [`Self::of`], for a pod without metadata.
+    pub(super) fn in_namespace(pod: &Pod, namespace: &str) -> Option<Self> {
         let affinity = pod.spec.as_ref()?.affinity.as_ref()?;
         let (attract, repel) =
             (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or("");
         let terms = |all: Option<&Vec<PodAffinityTerm>>| -> Vec<Term> {
             all.into_iter().flatten().map(|one| parse_affinity_term(namespace, one)).collect()
         };

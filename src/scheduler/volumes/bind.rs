@@ -124,7 +124,7 @@ impl Scheduler {
     }
 
     fn is_assumed(&self, pod: &PodInfo) -> bool {
-        self.state.lock().cluster.table.pod(&pod.uid).is_some_and(|it| it.node().is_empty())
+        self.state.lock().cluster.table.is_assumed(&pod.uid)
     }
 
     async fn bind_claims(&self, pod: &PodInfo, reservation: &Reservation) -> Result<(), String> {
