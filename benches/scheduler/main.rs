@@ -1,0 +1,65 @@
+//! Pods scheduled per second, for the workloads of upstream's `scheduler_perf`.
+//!
+//! Run `cargo bench --bench scheduler [-- SHAPE…]`. The shape `deployments` compares the time per pod at
+//! 100 and 5,000 nodes. The argument `small` divides all sizes by 25.
+
+mod bindings;
+mod decisions;
+mod shapes;
+
+use anyhow::{Result, ensure};
+use tikv_jemallocator::Jemalloc;
+
+/// The same allocator as the executable.
+#[global_allocator]
+static ALLOCATOR: Jemalloc = Jemalloc;
+
+const DEPLOYMENTS: &str = "deployments";
+const METHOD: &str = "\
+A threshold is the minimum that upstream's own test accepts, with its API server and etcd on other
+hardware; upstream's scheduler may be much faster than that. Nothing of upstream runs here.
+decisions/s: scheduling cycles alone, without decoding, an API server, a store or volumes.
+durable bindings/s: from the scheduler's start until a watch has seen the last binding, with Events and
+a store that syncs its writes. Unlike upstream's test, it leaves out the creation of the pods, HTTP,
+authentication, authorization and admission. Churn runs at ten times upstream's rate.
+Not covered: in-tree volumes and dynamic resource allocation.";
+
+fn main() -> Result<()> {
+    let mut names: Vec<String> = std::env::args().skip(1).collect();
+    // `cargo test --benches` also runs this, as a smoke test.
+    let is_test = !names.iter().any(|arg| arg == "--bench");
+    let divisor = if is_test || names.iter().any(|arg| arg == "small") { 25 } else { 1 };
+    names.retain(|arg| arg != "--bench" && arg != "small");
+    let shapes = shapes::all();
+    let known: Vec<&str> = shapes.iter().map(|shape| shape.name).chain([DEPLOYMENTS]).collect();
+    for name in names.iter().filter(|_| !is_test) {
+        ensure!(known.contains(&name.as_str()), "unknown shape {name:?}; use {}", known.join(", "));
+    }
+    let is_wanted = |name: &str| match names.as_slice() {
+        [] => !is_test || name == "basic",
+        names => names.iter().any(|wanted| wanted == name),
+    };
+    println!("{METHOD}");
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    for shape in shapes.into_iter().filter(|shape| is_wanted(shape.name)) {
+        let shape = shape.scaled_down(divisor);
+        let report = |rate: f64, unit: &str| {
+            println!("RESULT {}: {rate:.0} {unit}/s ({})", shape.name, shape.compare(rate));
+        };
+        let mut scheduler = decisions::Scheduler::new(&shape)?;
+        let existing = scheduler.place_existing(&shape)?;
+        if !shape.has_claims {
+            report(scheduler.measure(&shape)?, "decisions");
+        }
+        report(runtime.block_on(bindings::measure(&shape, existing))?, "durable bindings");
+    }
+    if is_wanted(DEPLOYMENTS) {
+        let nodes = 5_000 / divisor;
+        let (small, large) = (decisions::deployments(100)?, decisions::deployments(nodes)?);
+        let ratio = large.div_duration_f64(small);
+        println!(
+            "RESULT {DEPLOYMENTS}: {small:.1?} a pod at 100 nodes, {large:.1?} at {nodes} ({ratio:.2}x)"
+        );
+    }
+    Ok(())
+}
