@@ -377,7 +377,7 @@ impl Client for Http {
             .body(Full::default())
             .map_err(Status::internal)?;
         match self.feeds.as_ref().zip(node::feed_for_watch(target, options)) {
-            Some((feeds, feed)) => self.watch_feed(feeds, feed, options, request).await,
+            Some((feeds, feed)) => self.watch_feed(feeds, feed, target, options, request).await,
             None => Ok(watch_events(self.open_stream(request).await?.1)),
         }
     }

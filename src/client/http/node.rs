@@ -14,7 +14,7 @@ use crate::client::kubeconfig::Access;
 use crate::client::node_feed::projection::Projection;
 use crate::client::node_feed::reader::Replicas;
 use crate::client::node_feed::{CONTENT_TYPE, HEADER, VERSION};
-use crate::client::{ListOptions, Target, Watch};
+use crate::client::{Client, ListOptions, Target, Watch};
 use crate::object::status::Result;
 use crate::stdx::tasks::Tasks;
 
@@ -58,6 +58,7 @@ impl Http {
         &self,
         feeds: &Replicas,
         feed: Projection,
+        target: &Target,
         options: &ListOptions,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Watch> {
@@ -67,7 +68,14 @@ impl Http {
             return Ok(watch_events(body));
         }
         let resume = options.resource_version.parse().ok().filter(|_| !options.send_initial_events);
-        feeds.read(feed, resume, body)
+        let expired = match feeds.read(feed, resume, body) {
+            Ok(watch) => return Ok(watch),
+            Err(expired) => expired,
+        };
+        // A master without quorum resumes watches but cannot list. Report that instead of the 410, or the
+        // caller would alternate between this request and the watch cache.
+        self.list(target, &ListOptions { limit: 1, ..ListOptions::default() }).await?;
+        Err(expired)
     }
 }
 
