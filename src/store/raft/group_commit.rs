@@ -15,6 +15,9 @@ use super::{Proposal, RaftThreadInput};
 const DELAY_MAX: Duration = Duration::from_millis(1);
 /// The number of writes that are committed without waiting for more.
 const WRITERS_MAX: usize = 16;
+/// The number of deferrable writes that are committed before the next tick. Each holds a seat of the API
+/// server's flow control meanwhile.
+const DEFERRED_MAX: usize = 32;
 
 /// The recent concurrency of this member's writes.
 #[derive(Default)]
@@ -44,7 +47,11 @@ impl GroupCommit {
 impl Node {
     pub(super) fn enqueue_proposal(&mut self, proposal: Proposal) {
         if proposal.deferrable {
-            return self.deferrable.push(proposal);
+            self.deferrable.push(proposal);
+            if self.deferrable.len() >= DEFERRED_MAX {
+                self.enqueue_deferred_proposals();
+            }
+            return;
         }
         self.group_commit.writers = self.group_commit.writers.max(proposal.writers);
         self.proposals.push(proposal);
