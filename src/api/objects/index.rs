@@ -17,6 +17,7 @@ use tokio::sync::futures::OwnedNotified;
 
 use crate::store::{Entry, Error, Event, EventKind, KeyRange, Keyspace, Store, View, Watcher};
 
+/// Each of its events has a revision of its own, even within a transaction.
 const KEYSPACE: Keyspace = Keyspace::Kubernetes;
 /// The number of events that are indexed before other tasks get a turn.
 const BATCH_EVENTS: usize = 64;
