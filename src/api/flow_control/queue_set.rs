@@ -211,6 +211,22 @@ impl QueueSet {
         Some(request)
     }
 
+    /// Leaves a running request one seat, until `expires`.
+    pub(super) fn keep_one_seat(&mut self, now: Duration, id: u64, expires: Duration) {
+        self.advance(now);
+        let Some(mut request) = self.requests.remove(&id) else { return };
+        let freed = std::mem::replace(&mut request.seats, 1) - 1;
+        request.expires = expires;
+        *self.seats_of(&request) -= freed;
+        if let Some(queue) = request.queue.and_then(|index| self.queues.get_mut(&index)) {
+            let seconds = now.saturating_sub(request.started.unwrap_or(now)).as_secs_f64();
+            queue.running_seats -= freed;
+            queue.next_round += f64::from(freed) * (seconds - ESTIMATED_SECONDS);
+        }
+        self.requests.insert(id, request);
+        self.dispatch(now);
+    }
+
     /// Frees the seats of the requests that have held them for too long.
     pub(super) fn expire(&mut self, now: Duration) {
         let expired = self.requests.iter().filter(|(_, request)| request.expires <= now);

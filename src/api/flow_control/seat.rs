@@ -1,4 +1,4 @@
-//! The seats that a request holds, and the response body that keeps them while it has data ready.
+//! The seats that a request holds, and the response body that keeps one while it has data ready.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::queue_set::Rejection;
 use crate::api::body::{Body, Reply};
 use crate::stdx::pacer::{Account, Paced, Turn};
 
-/// How long a response body may keep its seats. A slow reader must not block its level.
+/// How long a response body may keep its seat. A slow reader must not block its level.
 const BODY_SEAT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A response body needs a turn each time it has sent this much.
 const TURN_BYTES: usize = 64 * 1024;
@@ -69,8 +69,8 @@ impl Permit {
         }
     }
 
-    /// Ends the request. A streamed body keeps the seats until it first has to wait, which a watch does
-    /// after its initial events.
+    /// Ends the request. A streamed body keeps one seat until it first has to wait, which a watch does
+    /// after its initial events. It needs no more, because it copies only one chunk at a time.
     pub(crate) fn finish(self, reply: Reply) -> Reply {
         let Self { seat, account } = self;
         if let Some(length) = reply.body().size_hint().exact() {
@@ -79,9 +79,8 @@ impl Permit {
             }
             return reply;
         }
-        if let Some(request) = seat.level.state.lock().queue_set.requests.get_mut(&seat.id) {
-            request.expires = seat.level.clock.monotonic() + BODY_SEAT_TIME_MAX;
-        }
+        let now = seat.level.clock.monotonic();
+        seat.level.state.lock().queue_set.keep_one_seat(now, seat.id, now + BODY_SEAT_TIME_MAX);
         let seat = Some(seat);
         reply.map(|body| PacedBody { body, seat, account, unpaid: 0, turn: None }.boxed_unsync())
     }

@@ -308,6 +308,17 @@ async fn a_watch_holds_its_seat_only_during_its_initial_events() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_list_keeps_one_seat_while_it_is_sent() {
+    let server = Server::with_level(100, queuing(1, 1, 10));
+    let permit = started(&mut server.send_as(user("alice", &[]), "GET", PODS, 10)).unwrap();
+    assert_eq!(server.metric("current_executing_seats", ""), 10.0);
+    let reply = permit.finish(Reply::new(body::stream(futures::stream::pending())));
+    assert_eq!(server.metric("current_executing_seats", ""), 1.0);
+    drop(reply);
+    server.run("alice", 100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_is_paced_unless_it_is_alone() {
     let server = Server::with_defaults();
     let is_paced = |name: &str| server.run(name, 1)[0].account.is_some();
