@@ -106,7 +106,7 @@ impl LocalClient {
     /// Creates a client that acts as `user`. `agent` is its user agent and default field manager.
     pub fn new(api: Arc<Api>, mut user: User, agent: impl Into<String>) -> Self {
         authn::add_group(&mut user, authn::AUTHENTICATED);
-        let account = api.flow_control.pacer.new_account();
+        let account = api.flow_control.pacer.new_internal_account();
         Self { api, user: Arc::new(user), agent: agent.into(), term: None, account }
     }
 

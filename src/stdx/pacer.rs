@@ -32,6 +32,7 @@ pub(crate) struct Pacer {
     clock: SharedClock,
     backlog: Mutex<Backlog>,
     has_waiters: Notify,
+    has_internal_waiters: Notify,
 }
 
 #[derive(Default)]
@@ -46,6 +47,8 @@ struct Backlog {
 /// The CPU usage of one client.
 pub(crate) struct Account {
     pacer: Arc<Pacer>,
+    /// Whether the work is the server's own, which may also use the last worker.
+    is_internal: bool,
     /// The monotonic time at which the budget will have paid for all usage so far.
     paid_at_nanos: AtomicU64,
     used_nanos: AtomicU64,
@@ -65,21 +68,35 @@ pub(crate) enum Paced {
 impl Pacer {
     /// Creates a pacer, which delays nothing until it is started.
     pub(crate) fn new(clock: SharedClock) -> Arc<Self> {
-        Arc::new(Self { clock, backlog: Mutex::default(), has_waiters: Notify::new() })
+        let (has_waiters, has_internal_waiters) = (Notify::new(), Notify::new());
+        Arc::new(Self { clock, backlog: Mutex::default(), has_waiters, has_internal_waiters })
     }
 
-    /// Starts a dispatcher for each worker thread but one, which is left to Raft and to other clients.
+    /// Starts a dispatcher for each worker thread. One serves only internal accounts, so that a flood
+    /// leaves a core to Raft and to other clients.
     pub(crate) fn start(self: &Arc<Self>, tasks: &Tasks) {
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
-        for _ in 1..workers.max(2) {
+        for worker in 0..workers.max(2) {
             let pacer = self.clone();
-            tasks.spawn_loop("pacer", RESTART, move || Dispatcher::new(pacer.clone()).run());
+            tasks.spawn_loop("pacer", RESTART, move || {
+                Dispatcher::new(pacer.clone()).run(worker == 0)
+            });
         }
     }
 
+    /// Creates the account of a client on the network.
     pub(crate) fn new_account(self: &Arc<Self>) -> Arc<Account> {
+        self.account(false)
+    }
+
+    /// Creates an account for the server's own work, such as that of a controller.
+    pub(crate) fn new_internal_account(self: &Arc<Self>) -> Arc<Account> {
+        self.account(true)
+    }
+
+    fn account(self: &Arc<Self>, is_internal: bool) -> Arc<Account> {
         let (paid_at_nanos, used_nanos) = Default::default();
-        Arc::new(Account { pacer: self.clone(), paid_at_nanos, used_nanos })
+        Arc::new(Account { pacer: self.clone(), is_internal, paid_at_nanos, used_nanos })
     }
 
     fn now_nanos(&self) -> u64 {
@@ -87,12 +104,18 @@ impl Pacer {
     }
 
     /// Wakes the next waiter, and returns whether there was one.
-    fn grant_turn(&self) -> bool {
+    fn grant_turn(&self, only_internal: bool) -> bool {
         let mut backlog = self.backlog.lock();
         loop {
-            let usage = backlog.accounts.iter().map(|it| it.0.used_nanos.load(Ordering::Relaxed));
-            let Some((used, position)) = usage.zip(0_usize..).min() else { return false };
-            backlog.usage_floor = used;
+            let accounts = backlog.accounts.iter().map(|(account, _)| account).enumerate();
+            let least_used = accounts
+                .filter(|(_, account)| account.is_internal || !only_internal)
+                .map(|(position, account)| (account.used_nanos.load(Ordering::Relaxed), position))
+                .min();
+            let Some((used, position)) = least_used else { return false };
+            if !only_internal {
+                backlog.usage_floor = used;
+            }
             let waiter = backlog.accounts[position].1.pop_front();
             if backlog.accounts[position].1.is_empty() {
                 backlog.accounts.swap_remove(position);
@@ -112,10 +135,11 @@ impl Dispatcher {
         Self(pacer)
     }
 
-    async fn run(self) -> anyhow::Result<()> {
+    async fn run(self, only_internal: bool) -> anyhow::Result<()> {
+        let wake = if only_internal { &self.0.has_internal_waiters } else { &self.0.has_waiters };
         loop {
-            if !self.0.grant_turn() {
-                self.0.has_waiters.notified().await;
+            if !self.0.grant_turn(only_internal) {
+                wake.notified().await;
             }
             tokio::task::yield_now().await;
         }
@@ -176,6 +200,9 @@ impl Account {
         }
         drop(backlog);
         self.pacer.has_waiters.notify_one();
+        if self.is_internal {
+            self.pacer.has_internal_waiters.notify_one();
+        }
         Some(turn)
     }
 
@@ -276,6 +303,17 @@ mod tests {
         fixture.spawn(&fixture.heavy_account(), 'b', 200, 100);
         let order = fixture.next_finished(110).await;
         assert!((9..=12).contains(&order.matches('a').count()), "{order}");
+    }
+
+    #[tokio::test]
+    async fn the_last_worker_serves_only_internal_accounts() {
+        let fixture = Fixture::start().await;
+        let controller = fixture.pacer.new_internal_account();
+        controller.charge(Duration::from_secs(2));
+        let mut flood = fixture.heavy_account().turn().unwrap();
+        let mut internal = controller.turn().unwrap();
+        assert!(fixture.pacer.grant_turn(true) && !fixture.pacer.grant_turn(true));
+        assert!(internal.try_recv().is_ok() && flood.try_recv().is_err());
     }
 
     #[tokio::test]
