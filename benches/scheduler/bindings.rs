@@ -28,13 +28,11 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::shapes::{self, Churn, LABEL, NAMESPACE, Shape};
+use crate::shapes::{self, LABEL, NAMESPACE, Shape};
 
 /// The number of concurrent requests that create objects.
 const CREATORS: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The aim is ten times upstream's rate, so churn is that much faster too.
-const CHURN_SPEEDUP: u32 = 10;
 const CSI_DRIVER: &str = "csi.example.com";
 
 /// Authenticates and authorizes every request, since auth is not being measured.
@@ -145,10 +143,11 @@ async fn populate(client: &SharedClient, shape: &Shape, existing: Vec<Value>) ->
 }
 
 /// Runs until a write fails.
-async fn run_churn(client: &SharedClient, churn: Option<&Churn>) -> Result<()> {
-    let Some(churn) = churn else { return std::future::pending().await };
-    let mut interval = tokio::time::interval(churn.interval / CHURN_SPEEDUP);
-    for round in 0_u64.. {
+async fn run_churn(client: &SharedClient, shape: &Shape, counter: &BindingCounter) -> Result<()> {
+    let Some((churn, period)) = shape.churn_with_period() else {
+        return std::future::pending().await;
+    };
+    for round in 1..usize::MAX {
         let name = format!("churn-{round}");
         let mut objects = vec![("pods", shapes::named(&churn.pod, NAMESPACE, &name))];
         if churn.with_node_and_service {
@@ -157,7 +156,9 @@ async fn run_churn(client: &SharedClient, churn: Option<&Churn>) -> Result<()> {
         for (resource, object) in &objects {
             create(client, resource, object.clone()).await?;
         }
-        interval.tick().await;
+        while counter.bound.lock().len() < round * period {
+            counter.progressed.notified().await;
+        }
         for (resource, object) in objects.iter().filter(|_| churn.deletes) {
             let (target, options) = (target_of(resource, object), DeleteOptions::default());
             client.delete(&target, &options).await.map_err(failure)?;
@@ -173,6 +174,7 @@ struct BindingCounter {
     /// The numbers in the names of the bound pods.
     bound: Mutex<HashSet<String>>,
     listed: Notify,
+    progressed: Notify,
     done: Notify,
 }
 
@@ -189,6 +191,7 @@ impl Sink for BindingCounter {
         bound.extend(
             rest.split('"').next().filter(|_| json.contains(r#""nodeName":"#)).map(String::from),
         );
+        self.progressed.notify_one();
         if bound.len() == self.expected {
             self.done.notify_one();
         }
@@ -222,7 +225,7 @@ pub async fn measure(shape: &Shape, existing: Vec<Value>) -> Result<f64> {
     run::start(context, &tasks);
     tokio::select! {
         () = counter.done.notified() => {}
-        failed = run_churn(&client, shape.churn.as_ref()) => failed?,
+        failed = run_churn(&client, shape, &counter) => failed?,
         () = tokio::time::sleep(TIMEOUT) => {
             let bound = counter.bound.lock().len();
             bail!("{}: only {bound} pods were bound in {TIMEOUT:?}", shape.name);

@@ -75,12 +75,11 @@ impl Scheduler {
         Ok(pods)
     }
 
-    /// Returns the measured pods per second. Churn adds as many pods as upstream gets at its threshold.
+    /// Returns the measured pods per second.
     pub fn measure(mut self, shape: &Shape) -> Result<f64> {
-        let churn = shape.churn.as_ref().zip(shape.threshold);
         for (at, pod) in shape.measured_pods().enumerate() {
-            if let Some((churn, threshold)) = churn
-                && at.is_multiple_of((threshold * churn.interval.as_secs_f64()).ceil() as usize)
+            if let Some((churn, period)) = shape.churn_with_period()
+                && at.is_multiple_of(period)
             {
                 let name = format!("churn-{at}");
                 self.place(&shapes::named(&churn.pod, NAMESPACE, &name))?;

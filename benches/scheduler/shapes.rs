@@ -84,6 +84,12 @@ impl Shape {
         (0..self.measured.0).map(|at| named(&self.measured.1, NAMESPACE, &format!("measured-{at}")))
     }
 
+    /// The churn, and the number of measured pods per interval of it at upstream's threshold.
+    pub fn churn_with_period(&self) -> Option<(&Churn, usize)> {
+        let churn = self.churn.as_ref()?;
+        Some((churn, (self.threshold? * churn.interval.as_secs_f64()).ceil() as usize))
+    }
+
     /// Formats a rate as multiples of the thresholds.
     pub fn compare(&self, rate: f64) -> String {
         let thresholds = [("1.36's threshold", self.threshold), ("a later", self.later_threshold)];
