@@ -4,7 +4,7 @@
 //!
 //! Upstream Kubernetes holds each object in etcd, in the API server's watch cache and in each component's
 //! informers, and re-encodes it between them. In clusterd the applied Raft state is the watch cache, and
-//! its bytes are the response. Components in one process share their informers, which hold a decoded copy.
+//! its bytes are the response. Components in one process share their informers, which decode a revision once.
 //! One schema table replaces upstream's generated code. Components compute their changes in pure `plan`
 //! functions, and one executor applies them.
 //!
@@ -40,7 +40,7 @@
 //! # One request: `kubectl apply -f deployment.yaml`
 //!
 //! 1. [`api::server`] accepts the TLS connection, and [`api::router`] parses the verb and resource.
-//!    [`api::chain`] runs authentication, impersonation, the max-in-flight limit and authorization.
+//!    [`api::chain`] runs authentication, impersonation, flow control and authorization.
 //! 2. [`api::handlers`] decodes the body with [`object::schema`], applies the patch and defaults, and runs
 //!    [`api::admission`]. The kind's [`api::kind::Strategy`] prepares and validates the object.
 //!    Allocations, such as a Service's cluster IP, join the same transaction.
@@ -110,6 +110,15 @@
 //! - **Autoscaling**: `controllers::autoscaler` reads only the metrics APIs. `monitoring::metrics_api` serves
 //!   the custom and external ones from scraped series, unless an adapter's APIService exists.
 //! - **Export**: `monitoring::remote_write` and `logging::export` send from each node.
+//!
+//! # Large clusters
+//!
+//! - **Watches**: `api::objects::index` wakes only the watches of an event's node or label.
+//! - **Agents** use one HTTP/2 connection. They get Nodes, Services and EndpointSlices as compressed
+//!   differences, which a master encodes once for all (`client::node_feed`).
+//! - **Controllers and the scheduler** cache `reconcile::CachedPod`, in which replicas share their spec. They
+//!   find pods through indexes, and batch their writes under load (`reconcile::batching`).
+//! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `stdx::pacer` shares the CPU.
 //!
 //! # Where to add things
 //!
