@@ -9,6 +9,7 @@ use crate::roles::cli::HostOptions;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::images::embedded;
 use crate::runtime::images::gc::list_pulled_images;
 use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
@@ -92,6 +93,14 @@ impl HostInventory {
         found
     }
 
+    /// Leaves out the embedded images, which all nodes on the host share. Another node can load them or
+    /// stop using them at any time.
+    pub(super) fn ignore_embedded_images(&mut self) {
+        let images = embedded::names().into_iter().map(str::to_owned).collect();
+        let lines = CreatedContainersAndImages { containers: Vec::new(), images }.lines();
+        self.lines.retain(|line| !lines.contains(line));
+    }
+
     pub(super) fn to_text(&self) -> String {
         let known = self.lines.iter().map(|line| format!("  {line}\n"));
         let unknown = self.unknown.iter().map(|line| format!("  cannot inspect {line}\n"));
@@ -142,5 +151,18 @@ pub(super) fn describe_data_dir(dir: &Path) -> Option<String> {
         (true, false) => Some(format!("directory {}", dir.display())),
         (true, true) => (!is_empty())
             .then(|| format!("everything in {}{}", dir.display(), except.unwrap_or_default())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_embedded_images_are_ignored() {
+        let lines = [format!("image {}", embedded::PAUSE_IMAGE), "image nginx:1".to_owned()];
+        let mut inventory = HostInventory { lines: lines.into(), ..HostInventory::default() };
+        inventory.ignore_embedded_images();
+        assert_eq!(inventory.lines, ["image nginx:1"]);
     }
 }

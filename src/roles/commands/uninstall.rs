@@ -50,8 +50,16 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     }
     install::stop_service(&host.data_dir)?;
     ensure_stopped(&host.data_dir)?;
-    remove(host, &preserved).await?;
-    let after = HostInventory::inspect_host(host, &preserved).await;
+    report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
+    let has_images_left = remove_containers_and_images(host).await.unwrap_or_else(|error| {
+        eprintln!("containers and images: {error:#}");
+        true
+    });
+    remove_host_resources(host, &preserved).await?;
+    let mut after = HostInventory::inspect_host(host, &preserved).await;
+    if !has_images_left {
+        after.ignore_embedded_images();
+    }
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
         return Ok(0);
@@ -69,21 +77,21 @@ fn ensure_stopped(data: &Path) -> anyhow::Result<()> {
     }
 }
 
-async fn remove_containers_and_images(host: &HostOptions) -> anyhow::Result<()> {
+/// Returns whether an embedded image that no other node needs could not be removed.
+async fn remove_containers_and_images(host: &HostOptions) -> anyhow::Result<bool> {
     let engine = DockerEngine::new(&host.docker_host)?;
-    CreatedContainersAndImages::find(&engine, &host.node_name).await?.remove(&engine).await?;
+    let find = || CreatedContainersAndImages::find(&engine, &host.node_name);
+    CreatedContainersAndImages { images: Vec::new(), ..find().await? }.remove(&engine).await?;
+    // Stopping containers takes seconds, in which other nodes may have come or gone.
+    let has_images_left = find().await?.remove_unless_in_use(&engine).await?;
     remove_pulled_images(&engine, &node_dir(host)).await?;
-    Ok(())
+    Ok(has_images_left)
 }
 
-/// Removes what clusterd has created on the host, printing each error and continuing. The caller lists
+/// Removes what clusterd has created outside Docker, printing each error and continuing. The caller lists
 /// what remains. Fails only if pods are still running, because the data directory identifies their
 /// cgroups for another attempt.
-async fn remove(host: &HostOptions, preserved: &[PathBuf]) -> anyhow::Result<()> {
-    report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
-    if let Err(error) = remove_containers_and_images(host).await {
-        eprintln!("containers and images: {error:#}");
-    }
+async fn remove_host_resources(host: &HostOptions, preserved: &[PathBuf]) -> anyhow::Result<()> {
     cgroups::remove_hierarchy(&node_dir(host)).await.context(
         "cannot remove the pods' cgroups, so the data is kept; check that Docker is running, and \
          repeat the command",

@@ -53,6 +53,12 @@ impl CreatedContainersAndImages {
 
     /// Removes the containers, then the images that they used.
     pub async fn remove(&self, engine: &dyn Engine) -> Result<()> {
+        self.remove_unless_in_use(engine).await.map(drop)
+    }
+
+    /// Like [`Self::remove`]. Returns whether an image remains because it is in use.
+    pub(crate) async fn remove_unless_in_use(&self, engine: &dyn Engine) -> Result<bool> {
+        let mut is_in_use = false;
         for container in &self.containers {
             engine.stop(&container.id, GRACE).await?;
             engine.remove(&container.id).await?;
@@ -62,11 +68,12 @@ impl CreatedContainersAndImages {
                 // The image is used by a container that does not belong to this node.
                 Err(crate::runtime::engine::EngineError::Conflict(error)) => {
                     tracing::warn!(image, %error, "image is in use and was not removed");
+                    is_in_use = true;
                 }
                 removed => removed?,
             }
         }
-        Ok(())
+        Ok(is_in_use)
     }
 }
 
