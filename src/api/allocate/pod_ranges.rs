@@ -37,17 +37,32 @@ fn node_holding_cidr(range: &str, view: &dyn Lookup) -> Option<(String, u64)> {
     Some((serde_json::from_slice(&value).ok()?, revision))
 }
 
+/// Returns key prefixes that include every CIDR that may overlap `range`: those with the same first two
+/// octets, and the wider ones around them.
+fn prefixes_to_search(range: &str) -> Vec<Bytes> {
+    let Some(cidr) = range.parse::<Cidr>().ok().filter(|cidr| cidr.length() >= 16) else {
+        return vec![PREFIX.into()];
+    };
+    let [first, second, ..] = cidr.base().octets();
+    let wider = (0..16).map(|length| cidr_store_key(&Cidr::new(cidr.base(), length).to_string()));
+    wider.chain([cidr_store_key(&format!("{first}.{second}."))]).collect()
+}
+
 /// Returns a node other than `node` whose CIDR overlaps `range`.
 fn node_with_overlapping_cidr(range: &str, node: &str, view: &dyn Lookup) -> Option<String> {
     let mut found = None;
-    view.scan(PREFIX.as_bytes(), &mut |key, value| {
-        let held = std::str::from_utf8(&key[PREFIX.len()..]).unwrap_or("").replace('_', "/");
-        let holder = serde_json::from_slice::<String>(value).unwrap_or_default();
-        if holder != node && cidrs_overlap(range, &held) {
-            found = Some(holder);
-        }
-        found.is_none()
-    });
+    for prefix in prefixes_to_search(range) {
+        view.scan(&prefix, &mut |key, value| {
+            let held = std::str::from_utf8(&key[PREFIX.len()..]).unwrap_or("").replace('_', "/");
+            if cidrs_overlap(range, &held) {
+                let holder = serde_json::from_slice::<String>(value).unwrap_or_default();
+                if holder != node {
+                    found = Some(holder);
+                }
+            }
+            found.is_none()
+        });
+    }
     found
 }
 
@@ -85,4 +100,23 @@ pub fn companions(
         }
     }
     Ok(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_includes_each_overlapping_cidr_and_no_distant_one() {
+        let is_searched = |range: &str, held: &str| {
+            prefixes_to_search(range).iter().any(|prefix| cidr_store_key(held).starts_with(prefix))
+        };
+        let nested =
+            ["10.65.3.128/25", "10.65.3.0/24", "10.65.0.0/16", "10.64.0.0/15", "0.0.0.0/0"];
+        for range in nested {
+            assert!(nested.iter().all(|held| is_searched(range, held)), "{range}");
+        }
+        assert!(is_searched("fd00::/64", "fd00::/64"));
+        assert!(!is_searched("10.6.3.0/24", "10.65.3.0/24"));
+    }
 }
