@@ -76,6 +76,17 @@ impl Reply {
         (200..300).contains(&self.code)
     }
 
+    /// Waits as long as a 429 asks, plus jitter, as an agent does. Returns false for other replies.
+    pub async fn wait_if_throttled(&self) -> bool {
+        if self.code != 429 {
+            return false;
+        }
+        let status: Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        let seconds = status["details"]["retryAfterSeconds"].as_f64().unwrap_or(1.0).min(10.0);
+        tokio::time::sleep(Duration::from_secs_f64(seconds * rand::random_range(1.0..1.5))).await;
+        true
+    }
+
     /// Returns the start of the body, for an error message.
     pub fn excerpt(&self) -> String {
         String::from_utf8_lossy(&self.body[..self.body.len().min(400)]).into_owned()

@@ -145,7 +145,7 @@ impl Node {
         })
     }
 
-    /// Sends a request once. Returns the reply if it is a success, a 404 or a 409.
+    /// Sends a request, and again after a 429. Returns the reply if it is a success, a 404 or a 409.
     async fn attempt(
         &self,
         what: &'static str,
@@ -154,15 +154,19 @@ impl Node {
         body: &str,
     ) -> Option<Reply> {
         let (tally, began) = (&self.fleet.tally, Instant::now());
-        match Box::pin(self.client.call(verb, path, body)).await {
-            Ok(reply) if reply.is_success() || matches!(reply.code, 404 | 409) => {
+        loop {
+            let result = Box::pin(self.client.call(verb, path, body)).await;
+            let reply =
+                result.map_err(|error| tally.fail(what, 0, || format!("{error:#}"))).ok()?;
+            if reply.is_success() || matches!(reply.code, 404 | 409) {
                 tally.latencies.borrow_mut().push(began.elapsed());
                 return Some(reply);
             }
-            Ok(reply) => tally.fail(what, reply.code, || reply.excerpt()),
-            Err(error) => tally.fail(what, 0, || format!("{error:#}")),
+            tally.fail(what, reply.code, || reply.excerpt());
+            if !reply.wait_if_throttled().await {
+                return None;
+            }
         }
-        None
     }
 
     /// Repeats a request until the reply is a success, a 404 or a 409.

@@ -98,12 +98,12 @@ impl Cluster<'_> {
         let not_ready = self.tally().not_ready.get();
         let flood = User::flood(self.user("flood")?, load, Some(capacity * FLOOD_FACTOR));
         let calls = self.quiet_calls().await?;
-        let Outcome { latencies, served, rejected, failed, seconds } = flood.finish().await?;
+        let Outcome { latencies, served, rejected, failed, .. } = flood.finish().await?;
         let figures = format!(
             "{calls}, {:.1}x its p99 alone; capacity {capacity:.0}/s, sent {:.1}x that: {served} \
              served, {rejected} rejected, {failed} failed; {} nodes marked NotReady",
             calls.percentile(0.99) / alone.percentile(0.99),
-            latencies.len() as f64 / seconds / capacity,
+            latencies.len() as f64 / self.duration().as_secs_f64() / capacity,
             self.tally().not_ready.get() - not_ready,
         );
         self.report(&format!("quiet client in a flood of {load:?}"), format_args!("{figures}"));

@@ -117,7 +117,12 @@ impl Reflector {
                     self.revision = 0;
                     continue;
                 }
-                Ok(Some(reply)) => self.tally.fail("watch", reply.code, || reply.excerpt()),
+                Ok(Some(reply)) => {
+                    self.tally.fail("watch", reply.code, || reply.excerpt());
+                    if reply.wait_if_throttled().await {
+                        continue;
+                    }
+                }
                 Ok(None) => {}
                 Err(error) => self.tally.fail("watch", 0, || format!("{error:#}")),
             }
