@@ -170,8 +170,25 @@ def measure_collection(cluster: Cluster, raw: Path, logs: Path, size: int, rate:
     print_result("peak RSS of the server, MB", [cluster.server.megabytes("VmHWM")], 1)
 
 
-def measure_search(cluster: Cluster, raw: Path) -> None:
-    """Searches for each rare word with both programs in turn. The first round is a warm-up."""
+def measure_uncached_search(cluster: Cluster, logs: Path) -> None:
+    """Searches for each rare word after dropping the store's files from the page cache."""
+    times = []
+    for number in range(RARE_WORDS):
+        for path in logs.iterdir():
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        start = time.monotonic()
+        cluster.get("search", query=f"zebra{number}q")
+        times.append(1000 * (time.monotonic() - start))
+    print_result("rare word, clusterd reading from disk, ms", times, 1)
+
+
+def measure_search(cluster: Cluster, raw: Path, logs: Path) -> None:
+    """Searches for each rare word with both programs in turn, with their files in the page cache."""
+    for path in [raw, *logs.iterdir()]:
+        with path.open("rb") as file:
+            while file.read(1 << 20):
+                pass
     ours, theirs = [], []
     for number in range(RARE_WORDS):
         word = f"zebra{number}q"
@@ -183,10 +200,9 @@ def measure_search(cluster: Cluster, raw: Path) -> None:
         ours.append(1000 * (time.monotonic() - start))
         if [entry["message"] for entry in entries] != found.stdout.decode().splitlines():
             raise OSError(f"clusterd and ripgrep disagree on {word}")
-    print_result("rare word, clusterd's first search, ms", ours[:1], 1)
-    print_result("rare word, clusterd, ms", ours[1:], 1)
-    print_result("rare word, ripgrep, ms", theirs[1:], 0)
-    ratios = [slow / fast for slow, fast in zip(theirs[1:], ours[1:], strict=True)]
+    print_result("rare word, clusterd, ms", ours, 1)
+    print_result("rare word, ripgrep, ms", theirs, 0)
+    ratios = [slow / fast for slow, fast in zip(theirs, ours, strict=True)]
     print_result("rare word, ripgrep / clusterd", ratios, 0)
     for label, query in (("a common word", "gateway"), ("a JSON field", "status:500 user:u77")):
         start = time.monotonic()
@@ -207,8 +223,10 @@ def main() -> None:
         cluster = start_cluster(stack, work, options.executable)
         os.sched_setaffinity(0, os.sched_getaffinity(0) - {0} or {0})
         size, rate = options.megabytes * 10**6, options.rate * 10**6
-        measure_collection(cluster, work / "raw", work / "data/logs", size, rate)
-        measure_search(cluster, work / "raw")
+        raw, logs = work / "raw", work / "data/logs"
+        measure_collection(cluster, raw, logs, size, rate)
+        measure_uncached_search(cluster, logs)
+        measure_search(cluster, raw, logs)
     print(f"load average: {os.getloadavg()[0]:.2f}")
 
 
