@@ -12,6 +12,8 @@ pub(crate) const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 pub(crate) const EXEMPT: &str = "exempt";
 /// The name of the mandatory objects for requests that match no other FlowSchema.
 pub(crate) const CATCH_ALL: &str = "catch-all";
+/// The name of the level for the heartbeats of nodes.
+pub(super) const NODE_HIGH: &str = "node-high";
 
 pub(crate) fn is_mandatory(name: &str) -> bool {
     name == EXEMPT || name == CATCH_ALL
@@ -39,7 +41,7 @@ pub(crate) fn levels() -> Vec<Value> {
     // The name, shares, lendable percentage, queues and hand size.
     const SUGGESTED: [(&str, u32, u32, u32, u32); 6] = [
         ("system", 30, 33, 64, 6),
-        ("node-high", 40, 25, 64, 6),
+        (NODE_HIGH, 40, 25, 64, 6),
         ("leader-election", 10, 0, 16, 4),
         ("workload-high", 40, 50, 128, 6),
         ("workload-low", 100, 90, 128, 6),
@@ -80,7 +82,7 @@ pub(crate) fn schemas() -> Vec<Value> {
     all.extend([
         schema("probes", EXEMPT, 2, "", probes),
         schema("system-leader-election", "leader-election", 100, "ByUser", elections),
-        schema("system-node-high", "node-high", 400, "ByUser", heartbeats),
+        schema("system-node-high", NODE_HIGH, 400, "ByUser", heartbeats),
         schema("system-nodes", "system", 500, "ByUser", all_requests(&nodes)),
         control_plane("kube-controller-manager", 800, manager),
         control_plane("kube-scheduler", 800, scheduler),

@@ -70,6 +70,13 @@ pub(crate) struct RequestInfo {
 }
 
 impl RequestInfo {
+    /// Returns whether a node reads or writes its Lease or its Node. Watches of Nodes are in the same level,
+    /// and fill its queues when all nodes reconnect.
+    fn is_heartbeat(&self) -> bool {
+        self.schema.level.name == defaults::NODE_HIGH
+            && matches!(self.route.verb.as_str(), "get" | "create" | "update" | "patch")
+    }
+
     /// Returns the user, verb and resource.
     fn action(&self) -> (&str, &str, &str) {
         let resource = self.route.gvr.as_ref().map_or("", |gvr| gvr.resource.as_str());
@@ -233,11 +240,13 @@ impl FlowControl {
         let (added, account) = {
             let mut state = schema.level.state.lock();
             let seats = seats.min(state.request_seats_max);
-            let added = state.queue_set.add(now, flow, seats, info);
+            let account =
+                state.accounts.entry(user).or_insert_with(|| self.pacer.new_account()).clone();
+            let is_heartbeat = info.is_heartbeat() && !account.is_over_budget();
+            let added = state.queue_set.add(now, flow, seats, is_heartbeat, info);
             let has_started =
                 |id| state.queue_set.requests.get(&id).is_some_and(|it| it.started.is_some());
-            let added = added.map(|id| (id, has_started(id)));
-            (added, state.accounts.entry(user).or_insert_with(|| self.pacer.new_account()).clone())
+            (added.map(|id| (id, has_started(id))), account)
         };
         if !self.is_maintained.load(Ordering::SeqCst) {
             self.needs_maintenance.notify_one();

@@ -4,7 +4,7 @@
 //! seat-seconds, that each queue would have received from it. The next request is the one that would
 //! finish first there. This module has no clock, lock or task.
 //!
-//! Two kinds of request run in extra seats, which upstream does not have: see [`QueueSet::add`] and
+//! Some requests run in extra seats, which upstream does not have: see [`QueueSet::add`] and
 //! [`QueueSet::bypass_stalled`].
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -20,6 +20,8 @@ use crate::stdx::limits::REQUEST_TIMEOUT;
 pub(super) const ESTIMATED_SECONDS: f64 = 0.003;
 /// Validation allows 60 bits of entropy, which are enough for 15 of 16 queues.
 const HAND_SIZE_MAX: usize = 15;
+/// The extra seats of heartbeats: enough for all nodes of the largest cluster at once.
+const HEARTBEAT_SEATS_MAX: u32 = 20_000;
 /// A request has stalled when it has run or waited for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
@@ -124,11 +126,13 @@ impl QueueSet {
     ///
     /// If the request finds an idle queue, its flow is quiet and others have taken the seats. It then gets
     /// extra seats, up to an eighth of the limit, so that it need not wait for a flood's writes to finish.
+    /// A heartbeat gets an extra seat whatever its queue holds.
     pub(super) fn add(
         &mut self,
         now: Duration,
         flow: u64,
         seats: u32,
+        is_heartbeat: bool,
         info: RequestInfo,
     ) -> Result<u64, Rejection> {
         self.advance(now);
@@ -140,6 +144,12 @@ impl QueueSet {
             LimitResponse::Exempt => true,
             LimitResponse::Reject if has_room => true,
             LimitResponse::Reject => return Err(Rejection::ConcurrencyLimit),
+            LimitResponse::Queue { .. }
+                if is_heartbeat && !has_room && self.extra_seats < HEARTBEAT_SEATS_MAX =>
+            {
+                has_extra_seats = true;
+                true
+            }
             LimitResponse::Queue { queues, hand_size, length_limit } => {
                 let index = self.shortest_queue(flow, queues, hand_size);
                 let length = self.queues.get(&index).map(|queue| queue.waiting.len());

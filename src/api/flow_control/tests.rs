@@ -192,6 +192,24 @@ async fn a_flood_fills_only_its_own_queues_and_does_not_delay_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn heartbeats_run_at_once_while_watches_of_nodes_fill_their_level() {
+    let server = Server::with_defaults();
+    let send = |number: usize, method: &str, path: &str| {
+        let node = user(&format!("system:node:{number}"), &["system:nodes"]);
+        server.send_as(node, method, path, 1)
+    };
+    let mut watches: Vec<_> = (0..1000).map(|it| send(it, "GET", "/api/v1/watch/nodes")).collect();
+    let _running: Vec<_> = watches.iter_mut().map(started).collect();
+    assert!(server.metric("current_inqueue_requests", "node-high") > 500.0);
+    let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n";
+    let renewals: Vec<_> =
+        (0..1000).map(|it| started(&mut send(it, "PATCH", lease)).unwrap()).collect();
+    // A node that floods has to queue.
+    renewals[0].account.as_ref().unwrap().charge(Duration::from_secs(1));
+    drop(queued(send(0, "PATCH", lease)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn flows_get_equal_time_whatever_their_requests_cost() {
     let server = Server::with_level(1, queuing(1024, 1, 1000));
     let first = server.run("first", 1);
