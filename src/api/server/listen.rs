@@ -9,10 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -24,8 +26,8 @@ use super::handshake::{Acceptor, connections_max};
 use crate::api::audit::AuditRecord;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
-use crate::client::User;
 use crate::client::node::Connection;
+use crate::client::{REVISION, User};
 use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, serve_until_shutdown};
 
 /// How long a client may take to send the head of an HTTP/1 request.
@@ -143,8 +145,12 @@ pub async fn connection(
             let mut request =
                 request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
             let drain = RequestBodyDrainer::track(&mut request);
+            let is_http2 = request.version() == http::Version::HTTP_2;
             // Boxed, because a stream's task keeps the memory of this future for as long as a watch lasts.
             let mut reply = Box::pin(chain::handle(api, peer, request)).await;
+            if is_http2 {
+                exclude_from_header_table(reply.headers_mut());
+            }
             if let Some(record) = reply.extensions_mut().remove::<Arc<AuditRecord>>() {
                 upgraded.get_or_init(|| record);
             }
@@ -158,6 +164,20 @@ pub async fn connection(
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     if let Err(error) = serve_until_shutdown(running, &stop).await {
         tracing::debug!(?address, %error, "client connection failed");
+    }
+}
+
+/// Keeps the headers that differ between responses out of HPACK's table, which they would fill on both ends
+/// of every connection.
+fn exclude_from_header_table(headers: &mut HeaderMap) {
+    let now = DateTimePrinter::new().timestamp_to_rfc9110_string(&jiff::Timestamp::now());
+    if let Some(now) = now.ok().and_then(|now| HeaderValue::try_from(now).ok()) {
+        headers.entry(header::DATE).or_insert(now);
+    }
+    for name in ["date", "audit-id", REVISION] {
+        if let Some(value) = headers.get_mut(name) {
+            value.set_sensitive(true);
+        }
     }
 }
 
