@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How often the seats are divided anew.
+/// How often the seats are redistributed.
 pub(super) const ADJUSTMENT_PERIOD: Duration = Duration::from_secs(10);
 /// The weight of the past in the smoothed demand, per period. The half-life is five minutes.
 const SMOOTHING: f64 = 0.977;
