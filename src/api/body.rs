@@ -39,11 +39,10 @@ pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) ->
 /// it is sent, so a long list needs only one chunk of extra memory.
 pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
-    let parts = items.into_iter().enumerate();
     if size + head.len() + tail.len() <= CHUNK_BYTES {
         let mut all = head;
         all.reserve(size + tail.len());
-        for (at, item) in parts {
+        for (at, item) in items.into_iter().enumerate() {
             if at > 0 {
                 all.push(b',');
             }
@@ -52,7 +51,16 @@ pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
         all.extend_from_slice(tail);
         return full(all);
     }
-    let state = (Some(head), parts.peekable());
+    joined_lazily(head, Box::new(items.into_iter()), tail)
+}
+
+/// Like [`joined`], but takes each item only when it is sent.
+pub(crate) fn joined_lazily(
+    head: Vec<u8>,
+    items: Box<dyn Iterator<Item = Bytes> + Send>,
+    tail: &'static [u8],
+) -> Body {
+    let state = (Some(head), items.enumerate().peekable());
     stream(futures::stream::unfold(state, move |(mut head, mut parts)| async move {
         let first = head.take();
         if first.is_none() && parts.peek().is_none() {

@@ -6,6 +6,7 @@ pub mod aead;
 pub mod backoff;
 pub mod cidr;
 pub mod clock;
+pub(crate) mod delta;
 pub(crate) mod duration;
 pub mod files;
 pub(crate) mod format;

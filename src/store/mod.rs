@@ -91,6 +91,7 @@ pub use recovery::quorum_loss::{
 pub use shared::{Alarm, Leadership, Stats};
 pub use state::condition::{Field, Nested, Relation};
 pub use state::lease::{Lease, LeaseOp};
+pub(crate) use state::stored::StoredEntry;
 pub use txn::{
     Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
     TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,

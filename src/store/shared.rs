@@ -336,7 +336,7 @@ impl ExpiryIndex {
         let mut due = self.due.lock();
         due.clear();
         for keyspace in Keyspace::ALL {
-            let entries = state.keyspace_state(keyspace).map.values();
+            let entries = state.keyspace_state(keyspace).map.values().map(|it| it.header());
             due.extend(entries.filter_map(|entry| {
                 entry.expires_at_ms.map(|at| (at, keyspace, entry.key.clone()))
             }));

@@ -33,8 +33,8 @@ fn member_version_key(member: u64) -> String {
 
 /// Returns the cluster version of a state.
 pub(super) fn stored_cluster_version(state: &State) -> u32 {
-    let entry = state.keyspace_state(SPACE).map.get(CLUSTER_KEY.as_bytes());
-    entry.map_or(INITIAL, |entry| parse_version_entry(entry).unwrap_or(u32::MAX))
+    let entry = state.keyspace_state(SPACE).get(CLUSTER_KEY.as_bytes());
+    entry.map_or(INITIAL, |entry| parse_version_entry(&entry).unwrap_or(u32::MAX))
 }
 
 /// Rejects a state whose cluster version is above `supported`.

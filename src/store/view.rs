@@ -6,16 +6,14 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use imbl::OrdMap;
-
+use super::state::stored::{Entries, StoredEntry};
 use super::txn::{Entry, KeyRange};
 
 /// An immutable snapshot of a keyspace at one revision. Clones are cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct View {
     pub(super) revision: u64,
-    pub(super) map: OrdMap<Bytes, Arc<Entry>>,
+    pub(super) map: Entries,
 }
 
 impl std::fmt::Debug for View {
@@ -33,6 +31,11 @@ impl View {
 
     /// Returns the entry for `key`, if it exists.
     pub fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
+        self.map.get(key).map(StoredEntry::entry)
+    }
+
+    /// Like [`Self::get`], but the result takes no memory of its own.
+    pub(crate) fn get_stored(&self, key: &[u8]) -> Option<StoredEntry> {
         self.map.get(key).cloned()
     }
 
@@ -42,7 +45,7 @@ impl View {
         range: &'a KeyRange,
         start_after: Option<&'a [u8]>,
     ) -> impl Iterator<Item = Arc<Entry>> + 'a {
-        self.entries(range, start_after).cloned()
+        self.entries(range, start_after).map(StoredEntry::entry)
     }
 
     /// Counts the keys in `range` that come after `start_after`.
@@ -55,7 +58,7 @@ impl View {
         &'a self,
         range: &'a KeyRange,
         start_after: Option<&'a [u8]>,
-    ) -> impl Iterator<Item = &'a Arc<Entry>> + 'a {
+    ) -> impl Iterator<Item = &'a StoredEntry> + 'a {
         let (mut lower, upper) = range.bounds();
         if let Some(after) = start_after.filter(|after| *after >= &range.start[..]) {
             lower = Bound::Excluded(after);

@@ -104,7 +104,8 @@ fn changes_newest_first(
 ) -> Vec<u64> {
     let mut changes = Vec::new();
     // The versions of a single key link to each other, back to its creation.
-    let mut version = space.map.get(&range.start).filter(|_| range.is_single_key());
+    let current = space.map.get(&range.start).filter(|_| range.is_single_key());
+    let mut version = current.map(|current| current.header());
     while let Some(entry) = version {
         if entry.mod_revision <= after {
             return changes;
@@ -115,7 +116,7 @@ fn changes_newest_first(
         }
         let written =
             events_at(space, entry.mod_revision).find(|(_, event)| event.entry.key == entry.key);
-        version = written.and_then(|(_, event)| event.prev.as_ref());
+        version = written.and_then(|(_, event)| event.prev.as_deref());
     }
     let linked = changes.len();
     let events = space.history.range((after + 1, 0)..).take_while(|(id, _)| id.0 <= until);

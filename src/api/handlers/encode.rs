@@ -26,6 +26,7 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 use crate::stdx::clock::SharedClock;
+use crate::store::StoredEntry;
 
 /// The ready events of a watch are joined into one write until it has this size.
 const WATCH_CHUNK_BYTES: usize = 32 * 1024;
@@ -195,6 +196,19 @@ pub fn page(
     negotiated: &NegotiatedFormat,
     page: Page,
 ) -> Result<Reply> {
+    long_page(call, query, negotiated, page, Vec::new())
+}
+
+/// Encodes a page whose items are followed by the `further` ones.
+pub(super) fn long_page(
+    call: &Call,
+    query: &Query,
+    negotiated: &NegotiatedFormat,
+    page: Page,
+    further: Vec<StoredEntry>,
+) -> Result<Reply> {
+    let is_long = !further.is_empty();
+    let mut items = page.items.into_iter().chain(further.into_iter().map(|entry| entry.value()));
     let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
     if !page.continue_token.is_empty() {
         metadata["continue"] = page.continue_token.into();
@@ -206,7 +220,7 @@ pub fn page(
         return protobuf_list_response(
             &response_gvk(&call.kind.gvk, &negotiated.shape),
             &metadata,
-            &page.items,
+            &mut items,
         );
     }
     let gvk = &call.kind.gvk;
@@ -218,11 +232,14 @@ pub fn page(
             head.pop();
             head.extend_from_slice(b",\"items\":[");
             let mut reply = body::reply(StatusCode::OK, Format::Json.content_type(), Bytes::new());
-            *reply.body_mut() = body::joined(head, page.items, b"]}\n");
+            *reply.body_mut() = match is_long {
+                true => body::joined_lazily(head, Box::new(items), b"]}\n"),
+                false => body::joined(head, items.collect(), b"]}\n"),
+            };
             Ok(reply)
         }
         Shape::Whole => {
-            let items = page.items.iter().map(|bytes| object_store::decode(bytes));
+            let items = items.map(|bytes| object_store::decode(&bytes));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
@@ -230,10 +247,8 @@ pub fn page(
             encode_response(negotiated, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
-            let items = page
-                .items
-                .iter()
-                .map(|bytes| Ok(table::metadata(object_store::decode(bytes)?, version)));
+            let items =
+                items.map(|bytes| Ok(table::metadata(object_store::decode(&bytes)?, version)));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
                 "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
@@ -242,18 +257,22 @@ pub fn page(
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let now = call.api.clock.now();
-            let mut table = table::table(&call.kind, &page.items, include, version, now, true)?;
+            let items: Vec<Bytes> = items.collect();
+            let mut table = table::table(&call.kind, &items, include, version, now, true)?;
             table["metadata"] = metadata;
             encode_response(negotiated, StatusCode::OK, &table_gvk(version), table)
         }
     }
 }
 
-fn protobuf_list_response(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
+fn protobuf_list_response(
+    item: &Gvk,
+    metadata: &Value,
+    items: &mut dyn Iterator<Item = Bytes>,
+) -> Result<Reply> {
     let mut decoded = Ok(());
-    let mut items = items
-        .iter()
-        .map_while(|bytes| object_store::decode(bytes).map_err(|e| decoded = Err(e)).ok());
+    let mut items =
+        items.map_while(|bytes| object_store::decode(&bytes).map_err(|e| decoded = Err(e)).ok());
     let bytes = encode::encode_builtin_list(item, metadata, &mut items)
         .ok_or_else(protobuf_unsupported_error)?;
     decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))

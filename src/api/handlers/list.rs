@@ -12,7 +12,7 @@ use super::filter::{Candidates, Filter};
 use crate::api::state::Call;
 use crate::client::ListOptions;
 use crate::object::status::{Result, Status};
-use crate::store::View;
+use crate::store::{StoredEntry, View};
 
 /// A page of a collection.
 pub struct Page {
@@ -34,6 +34,8 @@ struct ContinueToken {
     start: String,
 }
 
+/// A page holds copies of at most this many stored objects. Further ones are copied as they are sent.
+const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
     result. You can start a new list without the continue parameter, or use the continue token in \
@@ -43,6 +45,16 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
 
 /// Reads one page of a list request.
 pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
+    let (mut page, further) = list_lazily(call, options).await?;
+    page.items.extend(further.iter().map(StoredEntry::value));
+    Ok(page)
+}
+
+/// Like [`list`], but a long page has only its first objects, and the further ones are returned as stored.
+pub(super) async fn list_lazily(
+    call: &Call,
+    options: &ListOptions,
+) -> Result<(Page, Vec<StoredEntry>)> {
     let filter = Filter::new(call, options)?;
     let (view, after) = match options.continue_token.as_str() {
         "" => (view_for_first_page(call, options).await?, None),
@@ -55,28 +67,33 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         remaining: None,
         items: Vec::new(),
     };
+    let is_served_as_stored = call.kind.is_stored() && call.kind.crd_version().is_none();
+    let mut further = Vec::new();
     let mut last: Option<Bytes> = None;
     let Candidates { mut entries, all_match } =
         filter.candidates(&call.api, &view, after.as_deref()).await;
     loop {
         // Read one extra object to find out whether another page follows.
-        let wanted = (limit - page.items.len()).saturating_add(1);
+        let wanted = (limit - page.items.len() - further.len()).saturating_add(1);
         let batch: Vec<_> = entries.by_ref().take(filter.batch(wanted)).collect();
         if batch.is_empty() {
-            return Ok(page);
+            return Ok((page, further));
         }
         let matching = filter.filter_entries(&call.api, &batch, all_match).await?;
         for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
-            if page.items.len() == limit {
+            if page.items.len() + further.len() == limit {
                 let last = last.unwrap_or_default();
                 if filter.is_everything() {
                     page.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
                 }
                 page.continue_token = encode_continue_token(page.revision as i64, &filter, &last);
-                return Ok(page);
+                return Ok((page, further));
             }
-            page.items.push(bytes);
+            match is_served_as_stored && page.items.len() == COPIED_OBJECTS_MAX {
+                true => further.extend(view.get_stored(&entry.key)),
+                false => page.items.push(bytes),
+            }
             last = Some(entry.key.clone());
         }
     }

@@ -82,8 +82,8 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
         }
         "list" => {
             let options = request.query.list()?;
-            let page = list::list(call, &options).await?;
-            encode::page(call, &request.query, &negotiated, page)
+            let (page, further) = list::list_lazily(call, &options).await?;
+            encode::long_page(call, &request.query, &negotiated, page, further)
         }
         "watch" => match node_feed::serve(call, &request.parts.headers, &request.query).await? {
             Some(reply) => Ok(reply),

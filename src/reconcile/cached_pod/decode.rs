@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Result, from_slice};
 
+use super::json::Json;
 use super::shared::{Member, SharedPart, write_key};
 use super::{CachedPod, CachedStatus, ClaimVolume, Condition};
 use crate::object::raw_json::{items, member, members};
@@ -29,7 +30,7 @@ fn time(value: Option<&[u8]>) -> Result<Option<Timestamp>> {
 }
 
 impl CachedPod {
-    /// Reads a pod as the API serves it, and keeps a reference to `json`.
+    /// Reads a pod as the API serves it.
     pub(crate) fn from_stored(json: Bytes) -> Result<Self> {
         let top = split(Some(&json[..]));
         if top.is_empty() {
@@ -42,15 +43,22 @@ impl CachedPod {
         let affinity = find(&spec, "affinity").filter(|_| node_name.is_empty());
         let node_affinity = affinity.and_then(|affinity| member(affinity, "nodeAffinity"));
         let (summary, resize_pending) = read_status(&spec, &status)?;
+        let shared = SharedPart::of(&spec, &status, resize_pending)?;
+        let is_ready = summary.ready.as_ref().is_some_and(|ready| ready.status == "True");
+        let is_settled = is_ready || matches!(summary.phase.as_str(), "Succeeded" | "Failed");
+        let json = match is_settled && metadata.deletion_timestamp.is_none() {
+            true => shared.bases.pack(&json),
+            false => Json::Whole(json.clone()),
+        };
         Ok(Self {
             node_name,
             hostname: text(find(&spec, "hostname"))?,
             node_affinity: node_affinity.map(from_slice).transpose()?.map(Box::new),
             claims: read_claims(&spec, metadata.name.as_deref().unwrap_or(""))?,
             status: summary,
-            shared: SharedPart::of(&spec, &status, resize_pending)?,
+            shared,
             metadata,
-            json: json.clone(),
+            json,
         })
     }
 }

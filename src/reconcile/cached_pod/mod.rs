@@ -1,9 +1,11 @@
 //! The form in which the control plane caches pods.
 //!
 //! A decoded `Pod` takes more than 10 KB. A [`CachedPod`] has the metadata, the few fields that differ
-//! between replicas, a part that replicas share, and a reference to the JSON that the store holds anyway.
+//! between replicas, a part that replicas share, and the JSON: a reference to the store's while the pod
+//! changes, and then only its differences from another replica's.
 
 mod decode;
+mod json;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -11,12 +13,12 @@ mod tests;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{NodeAffinity, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::json::Json;
 use self::shared::SharedPart;
 use super::counters::{Counter, count};
 use super::{Object, ObjectKey, reflector};
@@ -37,7 +39,7 @@ pub(crate) struct CachedPod {
     pub(crate) claims: Vec<ClaimVolume>,
     pub(crate) status: CachedStatus,
     shared: Arc<SharedPart>,
-    json: Bytes,
+    json: Json,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -88,7 +90,7 @@ impl CachedPod {
     pub(crate) fn decode(&self) -> Option<Pod> {
         count(Counter::WholePodsDecoded, 1);
         let log = |error| reflector::Error::Decode(error).log(&Pod::gvr(), 1);
-        let mut pod = Pod::from_json(&self.json).map_err(log).ok()?;
+        let mut pod = Pod::from_json(&self.json.text()).map_err(log).ok()?;
         pod.metadata.managed_fields = None;
         Some(pod)
     }
@@ -128,7 +130,7 @@ impl k8s_openapi::Metadata for CachedPod {
 /// Writes the whole pod, so that an update loses no field. Of changes, only those to the metadata count.
 impl Serialize for CachedPod {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let pod = Pod::from_json(&self.json).map_err(serde::ser::Error::custom)?;
+        let pod = Pod::from_json(&self.json.text()).map_err(serde::ser::Error::custom)?;
         Pod { metadata: self.metadata.clone(), ..pod }.serialize(serializer)
     }
 }

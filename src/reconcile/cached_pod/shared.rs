@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
+use super::json::Bases;
 use crate::object::raw_json;
 use crate::reconcile::Object;
 use crate::reconcile::counters::{Counter, count};
@@ -48,10 +49,17 @@ const STATUS: &[Field] = &[
 /// The parts that are in use, by their JSON text.
 static PARTS: Mutex<BTreeMap<Arc<[u8]>, Weak<SharedPart>>> = Mutex::new(BTreeMap::new());
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub(super) struct SharedPart {
     json: Arc<[u8]>,
     pub(super) pod: Arc<Pod>,
+    pub(super) bases: Bases,
+}
+
+impl PartialEq for SharedPart {
+    fn eq(&self, other: &Self) -> bool {
+        self.json == other.json
+    }
 }
 
 impl SharedPart {
@@ -78,7 +86,7 @@ impl SharedPart {
         count(Counter::SharedPartsDecoded, 1);
         // A clone has no spare capacity.
         let pod = Arc::new(Pod::clone(&Pod::from_json(&json)?));
-        let part = Arc::new(Self { json: json.into(), pod });
+        let part = Arc::new(Self { json: json.into(), pod, bases: Bases::default() });
         PARTS.lock().insert(part.json.clone(), Arc::downgrade(&part));
         Ok(part)
     }

@@ -77,6 +77,17 @@ fn replicas_share_one_part_until_the_last_is_dropped() {
 }
 
 #[test]
+fn ready_replicas_keep_only_their_differences() {
+    let values: Vec<Value> = (0..20).map(|number| replica("differs", number)).collect();
+    let pods: Vec<CachedPod> = values.iter().map(cached).collect();
+    assert!(pods[1..].iter().all(|pod| matches!(pod.json, Json::Packed { .. })));
+    for (pod, value) in pods.iter().zip(&values) {
+        assert_eq!(pod.json.text(), value.to_string());
+    }
+    assert_eq!(pods[0], cached(&values[0]));
+}
+
+#[test]
 fn text_that_is_not_a_pod_is_an_error() {
     for text in ["", "[]", r#"{"metadata":{"name":1}}"#, r#"{"spec":{"containers":3}}"#] {
         assert!(CachedPod::from_stored(text.into()).is_err(), "{text}");

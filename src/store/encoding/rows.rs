@@ -18,6 +18,7 @@ use crate::store::state::lease::Lease;
 use crate::store::state::machine::{
     AppliedEffects, AppliedTxnBatches, EventId, RequestOutcome, State,
 };
+use crate::store::state::stored;
 use crate::store::txn::{Entry, Event, EventKind, Keyspace, Slot};
 use crate::store::version;
 
@@ -284,7 +285,7 @@ pub(crate) fn emit_row_page(
             let from = key.take().map_or(Bound::Unbounded, Bound::Excluded);
             let map = &state.keyspace_state(keyspace).map;
             for (_, entry) in map.range::<_, [u8]>((from, Bound::Unbounded)) {
-                if let Some(cursor) = push(entry_row(keyspace, entry)) {
+                if let Some(cursor) = push(entry_row(keyspace, &entry.entry())) {
                     return Ok(Some(cursor));
                 }
             }
@@ -381,7 +382,7 @@ impl StateLoader {
                 let entry = read_entry(Bytes::copy_from_slice(row.0), reader)?;
                 self.state.leases.attach_key(entry.lease, &entry.key);
                 let map = &mut self.state.keyspace_state_mut(keyspace).map;
-                map.insert(entry.key.clone(), Arc::new(entry));
+                stored::insert_loaded(map, entry);
                 if keyspace == Keyspace::Internal {
                     version::check_version_supported(&self.state, format::SUPPORTED)?;
                 }
@@ -455,9 +456,7 @@ impl StateLoader {
         for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
             let space = self.state.keyspace_state_mut(keyspace);
             let slot = (keyspace, raw.key.clone());
-            let after = newer
-                .insert(slot, raw.prev.clone())
-                .unwrap_or_else(|| space.map.get(&raw.key).cloned());
+            let after = newer.insert(slot, raw.prev.clone()).unwrap_or_else(|| space.get(&raw.key));
             let entry = match raw.kind {
                 EventKind::Put => after.filter(|entry| entry.mod_revision == event_id.0),
                 EventKind::Delete => raw.prev.clone(),

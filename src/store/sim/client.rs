@@ -333,7 +333,7 @@ fn unacknowledged_write_is_kept_if_an_unacknowledged_swap_depends_on_it() {
         expires_at_ms: None,
         lease: 0,
     };
-    let map = [(key_at_index(0), std::sync::Arc::new(entry))].into_iter().collect();
+    let map = imbl::OrdMap::unit(key_at_index(0), std::sync::Arc::new(entry).into());
     let seen = Some(Response::View(View { revision: 3, map }));
     let mut records = vec![
         record(1, 2, Request::Put(0, 5), lost()),

@@ -104,7 +104,7 @@ pub(crate) fn first_key_failing_compare(
     if found.peek().is_none() {
         return (!matches(None)).then(|| range.start.clone());
     }
-    found.find(|(_, entry)| !matches(Some(entry.as_ref()))).map(|(key, _)| key.clone())
+    found.find(|(_, entry)| !matches(Some(&*entry.entry()))).map(|(key, _)| key.clone())
 }
 
 /// Checks the preconditions of `ops`, and records the branch that each nested transaction takes, in

@@ -12,6 +12,7 @@ use imbl::OrdMap;
 
 use super::condition::{first_key_failing_compare, validate_ops};
 use super::lease::{Lease, LeaseOp, Leases};
+use super::stored::{self, Entries, StoredEntry};
 use crate::store::encoding::command::{Command, TxnBatchId};
 use crate::store::error::Error;
 use crate::store::txn::{
@@ -41,7 +42,7 @@ pub(crate) struct KeyspaceState {
     /// replay at startup, when later compactions have already removed history.
     pub(crate) logical_compacted: u64,
     /// The current key-value pairs.
-    pub(crate) map: OrdMap<Bytes, Arc<Entry>>,
+    pub(crate) map: Entries,
     /// The watch events with revisions above `compacted`.
     pub(crate) history: OrdMap<EventId, Event>,
     /// The estimated memory used by `history`.
@@ -180,6 +181,7 @@ impl KeyspaceState {
                 break;
             }
             self.history_bytes -= event.estimated_size();
+            stored::pack_if_current(&mut self.map, &event.entry);
             let event_id = *event_id;
             self.history.remove(&event_id);
         }
@@ -211,22 +213,27 @@ impl KeyspaceState {
         }
     }
 
+    /// Returns the current entry of a key.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
+        self.map.get(key).map(StoredEntry::entry)
+    }
+
     /// Iterates over the current entries in a range.
     pub(crate) fn entries_in_range<'a>(
         &'a self,
         range: &'a KeyRange,
-    ) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Entry>)> {
+    ) -> impl Iterator<Item = (&'a Bytes, &'a StoredEntry)> {
         // `OrdMap::range` panics if start > end.
         let found = (!range.is_empty()).then(|| self.map.range::<_, [u8]>(range.bounds()));
         found.into_iter().flatten()
     }
 
     /// Returns the entries as of `revision`, which must not be compacted, by undoing all later events.
-    pub(crate) fn entries_at_revision(&self, revision: u64) -> OrdMap<Bytes, Arc<Entry>> {
+    pub(crate) fn entries_at_revision(&self, revision: u64) -> Entries {
         let mut map = self.map.clone();
         for (_, event) in self.history.range((revision + 1, 0)..).rev() {
             match &event.prev {
-                Some(prev) => map.insert(prev.key.clone(), prev.clone()),
+                Some(prev) => map.insert(prev.key.clone(), prev.clone().into()),
                 None => map.remove(&event.entry.key),
             };
         }
@@ -386,7 +393,8 @@ pub(crate) fn evaluate_compare(
     compare: &Compare,
     conflicts: &mut Vec<(Bytes, Option<Arc<Entry>>)>,
 ) -> bool {
-    let number = |key: &Bytes, of: fn(&Entry) -> u64| space.map.get(key).map_or(0, |e| of(e));
+    let number =
+        |key: &Bytes, of: fn(&Entry) -> u64| space.map.get(key).map_or(0, |e| of(e.header()));
     let (key, matches) = match compare {
         Compare::ModRevision { key, equals } => (key, number(key, |e| e.mod_revision) == *equals),
         Compare::CreateRevision { key, equals } => {
@@ -394,24 +402,24 @@ pub(crate) fn evaluate_compare(
         }
         Compare::Version { key, equals } => (key, number(key, |e| e.version) == *equals),
         Compare::Value { key, equals } => {
-            (key, space.map.get(key).is_some_and(|entry| entry.value == *equals))
+            (key, space.map.get(key).is_some_and(|entry| entry.value() == *equals))
         }
         Compare::RangeEmpty { range } => {
             let Some((key, entry)) = space.entries_in_range(range).next() else { return true };
-            conflicts.push((key.clone(), Some(entry.clone())));
+            conflicts.push((key.clone(), Some(entry.entry())));
             return false;
         }
         Compare::Each { range, field, relation } => {
             let Some(key) = first_key_failing_compare(space, range, field, *relation) else {
                 return true;
             };
-            let entry = space.map.get(&key).cloned();
+            let entry = space.get(&key);
             conflicts.push((key, entry));
             return false;
         }
     };
     if !matches {
-        conflicts.push((key.clone(), space.map.get(key).cloned()));
+        conflicts.push((key.clone(), space.get(key)));
     }
     matches
 }
@@ -442,7 +450,7 @@ impl TxnExecutor<'_> {
             }
             Op::PutLeased { key, value, lease } => {
                 // If this transaction has already deleted the key, there is no value or lease to reuse.
-                let current = self.space.map.get(&key).cloned();
+                let current = self.space.get(&key);
                 let value = value.or_else(|| current.as_ref().map(|current| current.value.clone()));
                 let lease = lease.or_else(|| current.as_ref().map(|current| current.lease));
                 let (value, lease) = (value.unwrap_or_default(), lease.unwrap_or_default());
@@ -474,7 +482,7 @@ impl TxnExecutor<'_> {
                     prev: keys.iter().filter_map(|key| self.delete(key)).collect(),
                 }
             }
-            Op::Get { key } => OpResult::Get { entry: self.space.map.get(&key).cloned() },
+            Op::Get { key } => OpResult::Get { entry: self.space.get(&key) },
         }
     }
 
@@ -507,7 +515,7 @@ impl TxnExecutor<'_> {
                 (value, Some(Slot { offset, digits }))
             }
         };
-        let prev = self.space.map.get(&key).cloned();
+        let prev = self.space.get(&key);
         // All versions of a key share one key buffer.
         let key = prev.as_ref().map_or(key, |prev| prev.key.clone());
         let entry = Arc::new(Entry {
@@ -520,13 +528,13 @@ impl TxnExecutor<'_> {
             expires_at_ms,
             lease,
         });
-        self.space.map.insert(key, entry.clone());
+        self.space.map.insert(key, entry.clone().into());
         self.record_event(event_id, EventKind::Put, entry.clone(), prev.clone());
         (entry, prev)
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<Arc<Entry>> {
-        let prev = self.space.map.remove(key)?;
+        let prev = self.space.map.remove(key)?.entry();
         let event_id = self.next_event_id();
         self.record_event(event_id, EventKind::Delete, prev.clone(), Some(prev.clone()));
         Some(prev)

@@ -7,3 +7,4 @@ pub(super) mod expiry;
 pub(super) mod lease;
 pub(super) mod machine;
 pub(super) mod retention;
+pub(super) mod stored;

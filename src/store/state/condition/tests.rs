@@ -91,7 +91,7 @@ fn nested_comparisons_see_the_state_before_the_transaction() {
         "deep",
         "the view is from that point of the transaction"
     );
-    assert_eq!(state.keyspace_state(SPACE).map.get(&b"b"[..]).unwrap().value, "flat");
+    assert_eq!(state.keyspace_state(SPACE).get(b"b").unwrap().value, "flat");
     let reply = run(&mut state, txn).unwrap();
     assert!(matches!(reply.results[2], OpResult::Nested { succeeded: false, .. }));
 }
@@ -114,7 +114,7 @@ fn failed_transaction_makes_no_changes() {
             let txn = Txn::new(SPACE).then(Op::put("a", "lost")).then(op.clone());
             assert!(run(&mut state, txn).is_err(), "{op:?}");
             assert_eq!(state.keyspace_state(SPACE).revision, 2);
-            assert_eq!(state.keyspace_state(SPACE).map.get(&b"a"[..]).unwrap().value, "1");
+            assert_eq!(state.keyspace_state(SPACE).get(b"a").unwrap().value, "1");
         }
     }
 }
@@ -138,11 +138,7 @@ fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     run(&mut state, Txn::new(SPACE).then(put_with_lease_op("b", None, Some(0)))).unwrap();
     run(&mut state, Txn::new(SPACE).then(put_with_lease_op("c", Some("1"), Some(7)))).unwrap();
     assert_eq!(state.leases.attached_keys(7), ["a", "c"]);
-    assert_eq!(
-        state.keyspace_state(SPACE).map.get(&b"b"[..]).unwrap().value,
-        "1",
-        "the value is reused"
-    );
+    assert_eq!(state.keyspace_state(SPACE).get(b"b").unwrap().value, "1", "the value is reused");
     // A lease revocation that was decided before the lease's last renewal has no effect.
     let renewed = apply_lease_op(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
     assert!(renewed.renewed > granted.renewed);

@@ -208,11 +208,11 @@ fn versions_count_writes_since_creation() {
     let mut state = State::default();
     put(&mut state, "a", "1");
     put(&mut state, "a", "2");
-    let entry = state.keyspace_state(SPACE).map.get(&b"a"[..]).unwrap().clone();
+    let entry = state.keyspace_state(SPACE).get(b"a").unwrap();
     assert_eq!((entry.create_revision, entry.mod_revision, entry.version), (2, 3, 2));
     run(&mut state, Txn::new(SPACE).then(Op::delete("a"))).unwrap();
     put(&mut state, "a", "3");
-    let entry = state.keyspace_state(SPACE).map.get(&b"a"[..]).unwrap().clone();
+    let entry = state.keyspace_state(SPACE).get(b"a").unwrap();
     assert_eq!((entry.create_revision, entry.mod_revision, entry.version), (5, 5, 1));
 }
 
@@ -229,7 +229,7 @@ fn failed_comparison_takes_the_failure_branch_and_reports_conflicts() {
     let reply = run(&mut state, txn).unwrap();
     assert!(!reply.succeeded);
     assert_eq!(reply.revision, 2);
-    let current = state.keyspace_state(SPACE).map.get(&b"a"[..]).cloned();
+    let current = state.keyspace_state(SPACE).get(b"a");
     assert_eq!(
         reply.conflicts,
         [(key_bytes("a"), current.clone()), (key_bytes("a"), current.clone())]
@@ -288,7 +288,7 @@ fn slot_holds_revisions_of_any_length() {
         assert_eq!(entry.value, format!(r#"{{"rv":"{revision}"}}"#));
         assert_eq!(prev.is_some(), revision > 2);
     }
-    let entry = state.keyspace_state(SPACE).map.get(&b"a"[..]).unwrap();
+    let entry = state.keyspace_state(SPACE).get(b"a").unwrap();
     assert_eq!(entry.value_at_revision(9), r#"{"rv":"9"}"#);
     assert_eq!(entry.value_at_revision(1_000), r#"{"rv":"1000"}"#);
     assert!(matches!(run(&mut state, with_slot(10)), Err(Error::Invalid(_))));

@@ -24,9 +24,9 @@ fn modify_state_rows(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<RowCha
 fn overwrite_value_on_disk(dir: &Path, id: u64, value: &'static str) {
     modify_state_rows(dir, id, |mut state| {
         let map = &mut state.keyspace_state_mut(SPACE).map;
-        let mut entry = Entry::clone(&map[&b"a"[..]]);
+        let mut entry = Entry::clone(&map[&b"a"[..]].entry());
         entry.value = value.into();
-        map.insert(entry.key.clone(), Arc::new(entry));
+        map.insert(entry.key.clone(), Arc::new(entry).into());
         let mut all = Vec::new();
         rows::emit_all_rows(&state, |row| all.push(row));
         all
