@@ -9,18 +9,26 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+use foldhash::HashMap;
+
 use crate::store::state::machine::{AppliedEffects, State};
 use crate::store::txn::Keyspace;
 
 /// The size up to which the changes of consecutive Raft entries are merged into one batch. It is small in
 /// tests, which write little.
 const CHUNK_BYTES: usize = if cfg!(test) { 4 * 1024 } else { 512 * 1024 };
-/// The maximum size of one RocksDB write. Readers of the Raft log are blocked while it runs.
+/// The size at which no more changes are added to a RocksDB write. Later Raft entries wait while it runs.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum size of the buffered changes. Above it, the oldest changes are written to RocksDB even if
 /// their history is not compacted. A critically full disk pauses these writes, but then only deletions
 /// are applied.
 const BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// While the buffer holds more than this, the store is busy, and compacted changes wait to be overwritten.
+const BUSY_BYTES: usize = 8 * CHUNK_BYTES;
+/// The maximum size of the compacted changes that wait. They must be written at once, because together they
+/// lead to the state at one log index.
+const COMPACTED_BYTES_MAX: usize = 32 * CHUNK_BYTES;
 
 /// The changes made by applying consecutive Raft log entries.
 struct ChangeBatch {
@@ -32,16 +40,23 @@ struct ChangeBatch {
 
 /// Applied changes that have not been written to RocksDB yet, oldest first.
 #[derive(Default)]
-pub(crate) struct DeferredWrites(VecDeque<ChangeBatch>);
+pub(crate) struct DeferredWrites {
+    /// The oldest changes, whose history is compacted, with only the last one of each key. Most values are
+    /// shared with the state or its history.
+    compacted: Option<ChangeBatch>,
+    /// The position of each key's last event in `compacted`.
+    positions: HashMap<(Keyspace, Bytes), usize>,
+    later: VecDeque<ChangeBatch>,
+}
 
 impl DeferredWrites {
     /// Buffers the changes made by newly applied Raft entries, with the resulting state.
     pub(crate) fn buffer_changes(&mut self, state: &State, applied: AppliedEffects) {
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let next = ChangeBatch { after: state.without_data(), applied, bytes };
-        match self.0.back_mut().filter(|last| last.bytes < CHUNK_BYTES) {
+        match self.later.back_mut().filter(|last| last.bytes < CHUNK_BYTES) {
             Some(last) => last.merge(next),
-            None => self.0.push_back(next),
+            None => self.later.push_back(next),
         }
     }
 
@@ -53,13 +68,18 @@ impl DeferredWrites {
         now: &State,
         all: bool,
     ) -> Option<(State, AppliedEffects)> {
-        let mut buffered = self.0.iter().map(|chunk| chunk.bytes).sum::<usize>();
-        let mut taken: Option<ChangeBatch> = None;
-        while let Some(next) = self.0.pop_front() {
+        let is_full = self.merge_compacted_changes(now);
+        let mut buffered = self.later.iter().map(|chunk| chunk.bytes).sum::<usize>();
+        if !all && !is_full && (BUSY_BYTES..=BUFFER_BYTES_MAX).contains(&buffered) {
+            return None;
+        }
+        let mut taken = self.compacted.take();
+        self.positions = HashMap::default();
+        while let Some(next) = self.later.pop_front() {
             let fits = taken.as_ref().is_none_or(|taken| taken.bytes < WRITE_BYTES_MAX);
-            let is_due = all || buffered > BUFFER_BYTES_MAX || next.is_compacted(now);
+            let is_due = all || buffered > BUFFER_BYTES_MAX;
             if !fits || !is_due {
-                self.0.push_front(next);
+                self.later.push_front(next);
                 break;
             }
             buffered -= next.bytes;
@@ -71,9 +91,45 @@ impl DeferredWrites {
         taken.map(|taken| taken.without_compacted(now))
     }
 
+    /// Moves the changes whose history is compacted to `compacted`. Returns whether that is full.
+    fn merge_compacted_changes(&mut self, now: &State) -> bool {
+        while self.compacted.as_ref().is_none_or(|batch| batch.bytes < COMPACTED_BYTES_MAX) {
+            let is_due = self.later.front().is_some_and(|next| next.is_compacted(now));
+            let Some(mut next) = is_due.then(|| self.later.pop_front()).flatten() else {
+                return false;
+            };
+            let events = std::mem::take(&mut next.applied.events);
+            next.bytes = 0;
+            if let Some(mut earlier) = self.compacted.take() {
+                earlier.merge(next);
+                next = earlier;
+            }
+            let ChangeBatch { applied, bytes, .. } = self.compacted.insert(next);
+            for (keyspace, event_id, mut event) in events {
+                let compacted = now.keyspace_state(keyspace).compacted;
+                // Only a history row needs the previous value.
+                event.prev = event.prev.take().filter(|_| event_id.0 > compacted);
+                *bytes += event.entry.estimated_size();
+                let (key, end) = ((keyspace, event.entry.key.clone()), applied.events.len());
+                let position = self.positions.entry(key).or_insert(end);
+                match applied.events.get_mut(*position).filter(|(_, id, _)| id.0 <= compacted) {
+                    Some(overwritten) => {
+                        *bytes -= overwritten.2.entry.estimated_size();
+                        *overwritten = (keyspace, event_id, event);
+                    }
+                    None => {
+                        *position = end;
+                        applied.events.push((keyspace, event_id, event));
+                    }
+                }
+            }
+        }
+        true
+    }
+
     /// Discards all buffered changes, after the entire state has been written to RocksDB.
     pub(crate) fn clear(&mut self) {
-        self.0.clear();
+        *self = Self::default();
     }
 }
 
@@ -114,8 +170,6 @@ impl ChangeBatch {
 mod tests {
     use std::collections::BTreeMap;
 
-    use bytes::Bytes;
-
     use super::*;
     use crate::store::encoding::command::Command;
     use crate::store::encoding::rows::{self, RowChange, StateLoader, Table};
@@ -140,6 +194,44 @@ mod tests {
             loader.load_row(*table, key, value).unwrap();
         }
         loader.finish().unwrap().unwrap()
+    }
+
+    /// Applies 400 writes to `keys` keys in turn, with 20 revisions of history. Checks that each written
+    /// state is the one at its log index, and returns the number of writes to RocksDB.
+    fn count_writes_of_a_busy_store(keys: u64) -> usize {
+        let space = Keyspace::Kubernetes;
+        let (mut state, mut deferred_writes) = (State::default(), DeferredWrites::default());
+        let (mut states, mut disk, mut writes) = (Vec::new(), Rows::new(), 0);
+        for index in 1..=400_u64 {
+            let key = format!("k{}", index % keys);
+            let op = match index.is_multiple_of(11) {
+                true => Op::delete(key),
+                false => Op::put(key, "x".repeat(CHUNK_BYTES)),
+            };
+            let compact = vec![(space, state.keyspace_state(space).revision.saturating_sub(20))];
+            let command = Command { compact, txns: vec![Txn::new(space).then(op)] };
+            let mut applied = AppliedEffects::default();
+            apply(&mut state, (index, 1), Some(command), &mut applied);
+            deferred_writes.buffer_changes(&state, applied);
+            states.push(state.keyspace_state(space).map.clone());
+            while let Some((after, applied)) =
+                deferred_writes.take_oldest_changes(&state, index == 400)
+            {
+                write_to_disk(&mut disk, &after, &applied);
+                writes += 1;
+                let loaded = load_state(&disk);
+                assert!(loaded.keyspace_state(space).map == states[after.index as usize - 1]);
+            }
+        }
+        assert!(load_state(&disk) == state);
+        writes
+    }
+
+    #[test]
+    fn busy_store_writes_only_the_last_value_of_a_hot_key() {
+        assert_eq!(count_writes_of_a_busy_store(5), 2, "the first change and the end");
+        let cold = count_writes_of_a_busy_store(400);
+        assert!((11..=14).contains(&cold), "{cold} writes of about 32 values each");
     }
 
     #[test]

@@ -37,8 +37,9 @@ const REWRITE_RECORD_BYTES: usize = 1024 * 1024;
 /// The log is rewritten on open if it has more than this many segments beyond those that its data would
 /// fill. Each process start adds a segment, and each segment needs a file descriptor.
 const SPARSE_SEGMENTS_MAX: u64 = 16;
-/// The number of obsolete segment files that are retained for reuse.
-const SPARE_FILES_MAX: usize = 2;
+/// The number of obsolete segment files that are retained for reuse: about what one truncation of a busy
+/// log frees. It is small in tests, which write little.
+const SPARE_FILES_MAX: usize = if cfg!(test) { 2 } else { 24 };
 /// The alignment of WAL records in bytes, which lets recovery find the records after a corrupt one.
 const ALIGNMENT: usize = 64;
 const EXTENSION: &str = "rows";
