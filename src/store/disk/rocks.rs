@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
-    CompactOptions, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Direction, ErrorKind,
-    FlushOptions, IteratorMode, LogLevel, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    CompactOptions, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind, FlushOptions,
+    IteratorMode, LogLevel, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
 use super::journal::{self, Journal};
@@ -25,6 +25,11 @@ const MEMTABLES_BYTES_MAX: usize = 12 * 1024 * 1024;
 const ARENA_BLOCK_BYTES: usize = 128 * 1024;
 /// The block cache only serves startup and compaction, because reads use the in-memory state.
 const BLOCK_CACHE_BYTES: usize = 1024 * 1024;
+/// The block size of keys and history. They are only scanned, and each block costs a system call.
+const SCANNED_BLOCK_BYTES: usize = 32 * 1024;
+/// The number of flushed files of keys or history that are compacted together. Each overlaps the whole next
+/// level, which is up to 256 MiB and is rewritten. More files do not slow reads, which use memory.
+const FILES_PER_COMPACTION: i32 = 10;
 const OPEN_FILES_MAX: i32 = 32;
 /// The number of threads for flushes and compactions.
 const BACKGROUND_JOBS: i32 = 2;
@@ -112,7 +117,7 @@ fn db_options() -> Options {
     options
 }
 
-fn column_family_options(cache: &Cache) -> Options {
+fn column_family_options(of: Table, cache: &Cache) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
@@ -121,6 +126,12 @@ fn column_family_options(cache: &Cache) -> Options {
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(3);
     options.set_target_file_size_base(MEMTABLE_BYTES as u64);
+    if of != Table::Meta {
+        table.set_block_size(SCANNED_BLOCK_BYTES);
+        options.set_level_zero_file_num_compaction_trigger(FILES_PER_COMPACTION);
+        options.set_level_zero_slowdown_writes_trigger(4 * FILES_PER_COMPACTION);
+        options.set_level_zero_stop_writes_trigger(6 * FILES_PER_COMPACTION);
+    }
     options.set_block_based_table_factory(&table);
     options
 }
@@ -194,7 +205,7 @@ impl RocksDbEngine {
         state.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
         state.set_paranoid_checks(intact);
         let families = TABLES.map(|table| {
-            let mut options = column_family_options(&cache);
+            let mut options = column_family_options(table, &cache);
             options.set_disable_auto_compactions(!intact);
             ColumnFamilyDescriptor::new(table_name(table), options)
         });
@@ -300,15 +311,15 @@ impl Engine for RocksDbEngine {
 
     fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let RowLocation::State(table) = location else { return self.log()?.scan(from, row) };
-        let from = IteratorMode::From(from, Direction::Forward);
-        for found in self.state.iterator_cf_opt(self.column_family(table), scan_options(), from) {
-            let (key, value) =
-                found.map_err(|error| read_error("read", self.state.path(), &error))?;
-            if !row(&key, &value)? {
-                break;
+        let mut rows = self.state.raw_iterator_cf_opt(self.column_family(table), scan_options());
+        rows.seek(from);
+        while let Some((key, value)) = rows.item() {
+            if !row(key, value)? {
+                return Ok(());
             }
+            rows.next();
         }
-        Ok(())
+        rows.status().map_err(|error| read_error("read", self.state.path(), &error))
     }
 
     fn compact(&self, location: RowLocation) -> Result<(), Error> {
