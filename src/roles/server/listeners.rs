@@ -31,9 +31,14 @@ pub(super) fn api_tls_config(pki: &pki::Pki) -> anyhow::Result<rustls::ServerCon
 
 pub(super) async fn listen(options: &Server, port: u16, flag: &str) -> anyhow::Result<TcpListener> {
     let address = SocketAddr::new(options.bind_address, port);
-    TcpListener::bind(address).await.with_context(|| {
+    let socket = TcpListener::bind(address).await.with_context(|| {
         format!("cannot listen on {address}: stop the process that uses the port, or change {flag}")
-    })
+    })?;
+    // Nodes connect while the store loads. With the default backlog of 128, the kernel would drop most
+    // attempts, and later ones would overtake them. The kernel caps the value.
+    rustix::net::listen(&socket, i32::MAX)
+        .with_context(|| format!("cannot listen on {address}"))?;
+    Ok(socket)
 }
 
 /// Builds the kubelet's listener, which accepts client certificates signed by the cluster CA.
