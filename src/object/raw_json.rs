@@ -5,8 +5,22 @@
 
 /// Returns the length of the string that starts `text`, with its quotes.
 fn string_length(text: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    // The lowest set bit is in the first byte of `word` that equals `byte`.
+    let find = |word: u64, byte: u8| {
+        let difference = word ^ (ONES * u64::from(byte));
+        difference.wrapping_sub(ONES) & !difference & (ONES << 7)
+    };
     let mut at = 1;
     loop {
+        while let Some(chunk) = text.get(at..)?.first_chunk() {
+            let word = u64::from_le_bytes(*chunk);
+            let found = find(word, b'"') | find(word, b'\\');
+            at += found.trailing_zeros() as usize / 8;
+            if found != 0 {
+                break;
+            }
+        }
         match *text.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at += 2,
@@ -109,6 +123,19 @@ mod tests {
 
     fn parse(text: &[u8]) -> Value {
         serde_json::from_slice(text).unwrap()
+    }
+
+    #[test]
+    fn strings_end_at_the_first_unescaped_quote() {
+        for (before, after) in (0..20).flat_map(|before| (0..20).map(move |after| (before, after)))
+        {
+            for special in ["", "\"", "\\", "\\\"", "é#]"] {
+                let string =
+                    json!(["!".repeat(before), special.into(), "#".repeat(after)].concat());
+                let text = format!("{string},\"and more\"");
+                assert_eq!(string_length(text.as_bytes()), Some(string.to_string().len()));
+            }
+        }
     }
 
     #[test]
