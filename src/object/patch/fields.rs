@@ -35,6 +35,18 @@ pub fn key(fields: Map) -> String {
     format!("k:{}", Value::Object(fields))
 }
 
+/// Like [`key`] for one key field.
+pub(super) fn single_key(name: &str, value: &Value) -> String {
+    let mut text = Vec::with_capacity(64);
+    text.extend_from_slice(b"k:{");
+    // Writing to memory cannot fail, and JSON is UTF-8.
+    let _ = serde_json::to_writer(&mut text, name);
+    text.push(b':');
+    let _ = serde_json::to_writer(&mut text, value);
+    text.push(b'}');
+    String::from_utf8(text).unwrap_or_default()
+}
+
 /// Formats a path for messages: `.spec.ports[port=80,protocol="TCP"].name`.
 pub fn show(path: &[String]) -> String {
     path.iter().map(|step| show_step(step)).collect()
@@ -311,6 +323,13 @@ mod tests {
         assert_eq!(show(&paths[0]), ".finalizers");
         assert_eq!(show(&paths[1]), ".finalizers[=\"x\"]");
         assert_eq!(show(&paths[2]), ".spec.containers[name=\"a\"]");
+    }
+
+    #[test]
+    fn a_single_key_is_written_like_several() {
+        for value in [json!("a\"é"), json!(80), json!(null)] {
+            assert_eq!(single_key("n\"", &value), key(Map::from_iter([("n\"".into(), value)])));
+        }
     }
 
     #[test]

@@ -211,25 +211,31 @@ impl<'s> StrategicMerger<'s> {
             OptionalSchemaType::Typed(Type::List(list)) => OptionalSchemaType::Typed(&list.item),
             _ => OptionalSchemaType::Unknown,
         };
-        let (before, change) = apply_item_directives(before, change, key)?;
-        let mut merged = before.clone();
-        let mut positions = MergeKeyIndex::new(&before, key);
-        for patch_item in &change {
-            let value = merge_key_value(patch_item, key)?;
-            match positions.position(patch_item) {
-                None => {
-                    positions.positions.insert(value, merged.len());
-                    merged.push(patch_item.clone());
-                }
-                Some(at) => {
+        let (mut merged, change) = apply_item_directives(before, change, key)?;
+        // Only the keys are copied, so that the items can move.
+        let keys_of = |list: &[Value]| list.iter().map(|item| item.get(key).cloned()).collect();
+        let (live, order): (Vec<_>, Vec<_>) = (keys_of(&merged), keys_of(&change));
+        let mut positions = MergeKeyIndex::of_keys(&live, key);
+        for (patch_item, value) in change.into_iter().zip(&order) {
+            let Some(value) = value else { return Err(missing_key_error(&patch_item, key)) };
+            match (positions.position(&patch_item), patch_item) {
+                (Some(at), Value::Object(patch_item)) => {
                     let existing = merged[at].as_object_mut().map(std::mem::take);
                     let existing = existing.unwrap_or_default();
-                    let patch_item = patch_item.as_object().cloned().unwrap_or_default();
                     merged[at] = Value::Object(self.merge_map(existing, patch_item, item)?);
+                }
+                (_, patch_item) => {
+                    positions.positions.insert(value, merged.len());
+                    merged.push(patch_item);
                 }
             }
         }
-        sort_merged(merged, &change, &before, key)
+        for item in &merged {
+            merge_key_value(item, key)?;
+        }
+        let (order, live) =
+            (MergeKeyIndex::of_keys(&order, key), MergeKeyIndex::of_keys(&live, key));
+        Ok(interleave(merged, &order, &live))
     }
 }
 
@@ -285,12 +291,12 @@ fn items_are_maps(before: &[Value], change: &[Value]) -> Result<bool, Status> {
 }
 
 fn merge_key_value<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Status> {
-    item.get(key).ok_or_else(|| {
-        Status::bad_request(format!(
-            "map: {} does not contain declared merge key: {key}",
-            go_print(item)
-        ))
-    })
+    item.get(key).ok_or_else(|| missing_key_error(item, key))
+}
+
+fn missing_key_error(item: &Value, key: &str) -> Status {
+    let item = go_print(item);
+    Status::bad_request(format!("map: {item} does not contain declared merge key: {key}"))
 }
 
 /// Handles `$patch` in list items: `delete` removes the item with that merge key, and `replace` replaces
@@ -377,6 +383,14 @@ impl<'k> MergeKeyIndex<'k> {
         all
     }
 
+    /// Indexes a list by the merge keys of its items.
+    fn of_keys(keys: &'k [Option<Value>], key: &'k str) -> Self {
+        // Of equal keys, the first is inserted last and stays.
+        let numbered = keys.iter().enumerate().rev();
+        let positions = numbered.filter_map(|(index, value)| Some((value.as_ref()?, index)));
+        Self { key, positions: positions.collect() }
+    }
+
     fn key_of<'v>(&self, item: &'v Value) -> Option<&'v Value> {
         if self.key.is_empty() { Some(item) } else { item.get(self.key) }
     }
@@ -399,7 +413,10 @@ fn sort_merged(
             merge_key_value(item, key)?;
         }
     }
-    let (order, live) = (MergeKeyIndex::new(order, key), MergeKeyIndex::new(live, key));
+    Ok(interleave(merged, &MergeKeyIndex::new(order, key), &MergeKeyIndex::new(live, key)))
+}
+
+fn interleave(merged: Vec<Value>, order: &MergeKeyIndex, live: &MergeKeyIndex) -> Vec<Value> {
     let (mut named, mut rest): (Vec<Value>, Vec<Value>) =
         merged.into_iter().partition(|item| order.position(item).is_some());
     named.sort_by_cached_key(|item| order.position(item));
@@ -408,7 +425,7 @@ fn sort_merged(
     let (mut named, mut rest) = (named.into_iter().peekable(), rest.into_iter().peekable());
     loop {
         let rest_first = match (rest.peek(), named.peek()) {
-            (None, None) => return Ok(out),
+            (None, None) => return out,
             (Some(_), None) => true,
             (None, Some(_)) => false,
             (Some(left), Some(right)) => {
@@ -447,149 +464,4 @@ fn discard_nulls(value: &mut Value) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::object::schema::builtin;
-    use serde_json::json;
-
-    fn apply_test_patch(kind: &str, current: Value, patch: Value) -> Result<Value, Status> {
-        apply(builtin().root_by_name(kind).unwrap(), &current, &patch)
-    }
-
-    fn patch_containers(current: Value, patch: Value) -> Value {
-        let result =
-            apply_test_patch("core.v1.PodSpec", json!({"containers": current}), patch).unwrap();
-        result["containers"].clone()
-    }
-
-    #[test]
-    fn lists_merge_by_their_keys_and_new_items_come_first() {
-        assert_eq!(
-            patch_containers(
-                json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]},
-                    {"name": "b"}]),
-                json!({"containers": [{"name": "c"}, {"name": "a", "image": "2",
-                    "env": [{"name": "Y", "value": "2"}]}]})
-            ),
-            json!([
-                {"name": "c"},
-                {"name": "a", "image": "2",
-                 "env": [{"name": "Y", "value": "2"}, {"name": "X", "value": "1"}]},
-                {"name": "b"}
-            ])
-        );
-    }
-
-    #[test]
-    fn items_are_deleted_and_lists_replaced_by_directive() {
-        let two = json!([{"name": "a", "image": "1"}, {"name": "b"}]);
-        let delete = json!({"containers": [{"name": "a", "$patch": "delete"}]});
-        assert_eq!(patch_containers(two.clone(), delete), json!([{"name": "b"}]));
-        let replace = json!({"containers": [{"name": "z"}, {"$patch": "replace"}]});
-        assert_eq!(patch_containers(two.clone(), replace), json!([{"name": "z"}]));
-        let whole = json!({"$patch": "replace", "containers": [{"name": "q"}]});
-        assert_eq!(patch_containers(two.clone(), whole), json!([{"name": "q"}]));
-        let null = apply_test_patch(
-            "core.v1.PodSpec",
-            json!({"containers": two}),
-            json!({"containers": null}),
-        );
-        assert_eq!(null.unwrap(), json!({}));
-    }
-
-    #[test]
-    fn an_order_directive_sorts_the_merged_list() {
-        assert_eq!(
-            patch_containers(
-                json!([{"name": "a"}, {"name": "b"}, {"name": "live"}]),
-                json!({"$setElementOrder/containers":
-                        [{"name": "new"}, {"name": "b"}, {"name": "a"}],
-                    "containers": [{"name": "new", "image": "n"}]})
-            ),
-            json!([{"name": "new", "image": "n"}, {"name": "b"}, {"name": "a"}, {"name": "live"}])
-        );
-        let wrong = json!({"$setElementOrder/containers": [{"name": "a"}],
-            "containers": [{"name": "b"}]});
-        let status = apply_test_patch("core.v1.PodSpec", json!({}), wrong).unwrap_err();
-        assert!(
-            status.message.starts_with("The order in patch list:\n[map[name:b]]\n doesn't match")
-        );
-    }
-
-    #[test]
-    fn primitive_lists_merge_as_sets_and_support_deletion() {
-        let current = json!({"finalizers": ["a", "b", "c"]});
-        let patch = json!({"$deleteFromPrimitiveList/finalizers": ["b"],
-            "$setElementOrder/finalizers": ["a", "c", "d"], "finalizers": ["d"]});
-        assert_eq!(
-            apply_test_patch("meta.v1.ObjectMeta", current.clone(), patch).unwrap(),
-            json!({"finalizers": ["a", "c", "d"]})
-        );
-        let add =
-            apply_test_patch("meta.v1.ObjectMeta", current, json!({"finalizers": ["a", "x"]}))
-                .unwrap();
-        assert_eq!(add, json!({"finalizers": ["a", "x", "b", "c"]}));
-        // Without a patch strategy, the list is replaced.
-        let args = apply_test_patch(
-            "core.v1.Container",
-            json!({"args": ["a", "b"]}),
-            json!({"args": ["c"]}),
-        );
-        assert_eq!(args.unwrap(), json!({"args": ["c"]}));
-    }
-
-    #[test]
-    fn retain_keys_clears_the_other_fields_of_a_union() {
-        let current =
-            json!({"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}});
-        let patch = json!({"strategy": {"$retainKeys": ["type"], "type": "Recreate"}});
-        assert_eq!(
-            apply_test_patch("apps.v1.DeploymentSpec", current.clone(), patch).unwrap(),
-            json!({"strategy": {"type": "Recreate"}})
-        );
-        let wrong = json!({"strategy": {"$retainKeys": ["type"], "rollingUpdate": {}}});
-        let status = apply_test_patch("apps.v1.DeploymentSpec", current, wrong).unwrap_err();
-        assert_eq!((status.code, status.message.as_str()), (400, BAD_RETAIN));
-        let volumes = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
-        let patch = json!({"volumes": [{"name": "v", "$retainKeys": ["name", "hostPath"],
-            "hostPath": {"path": "/"}}]});
-        assert_eq!(
-            apply_test_patch("core.v1.PodSpec", volumes, patch).unwrap(),
-            json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]})
-        );
-    }
-
-    #[test]
-    fn ports_merge_by_port_and_a_missing_merge_key_is_rejected() {
-        let current = json!({"ports": [{"port": 80, "name": "http"}]});
-        let patch = json!({"ports": [{"port": 443, "name": "https"}]});
-        assert_eq!(
-            apply_test_patch("core.v1.ServiceSpec", current.clone(), patch).unwrap(),
-            json!({"ports": [{"port": 443, "name": "https"}, {"port": 80, "name": "http"}]})
-        );
-        let status =
-            apply_test_patch("core.v1.ServiceSpec", current, json!({"ports": [{"name": "x"}]}))
-                .unwrap_err();
-        assert_eq!(status.message, "map: map[name:x] does not contain declared merge key: port");
-    }
-
-    #[test]
-    fn kubectl_apply_patch_updates_image_and_annotation() {
-        let live = json!({"metadata": {"name": "d", "annotations":
-                {"kubectl.kubernetes.io/last-applied-configuration": "old", "x": "y"}},
-            "spec": {"replicas": 3, "template": {"spec": {"containers":
-                [{"name": "web", "image": "a:1", "imagePullPolicy": "Always"}]}}}});
-        let patch = json!({"metadata": {"annotations":
-                {"kubectl.kubernetes.io/last-applied-configuration": "new"}},
-            "spec": {"replicas": null, "template": {"spec": {
-                "$setElementOrder/containers": [{"name": "web"}],
-                "containers": [{"name": "web", "image": "a:2"}]}}}});
-        assert_eq!(
-            apply_test_patch("apps.v1.Deployment", live, patch).unwrap(),
-            json!({"metadata": {"name": "d", "annotations":
-                    {"kubectl.kubernetes.io/last-applied-configuration": "new", "x": "y"}},
-                "spec": {"template": {"spec": {"containers":
-                    [{"name": "web", "image": "a:2", "imagePullPolicy": "Always"}]}}}})
-        );
-    }
-}
+mod tests;

@@ -8,7 +8,7 @@ mod validate;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::LazyLock;
 
-use super::fields::{Set, field, item, key, show_step};
+use super::fields::{Set, field, item, key, show_step, single_key};
 use crate::object::schema::zeros::serialized_zero_value;
 use crate::object::schema::{Field, List, ListKind, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
@@ -133,6 +133,11 @@ impl<'s> SchemaWalker<'s> {
             let what = if value.is_null() { "a null element" } else { "non-map elements" };
             return Err(format!("associative list with keys may not have {what}"));
         };
+        if let [name] = keys.as_slice()
+            && let Some(value) = map.get(name.as_ref())
+        {
+            return Ok(single_key(name, value));
+        }
         let mut fields = Map::new();
         for name in keys {
             let default = || match &list.item {
