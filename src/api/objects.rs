@@ -43,6 +43,18 @@ pub trait Objects: Send + Sync + 'static {
     /// Returns one object by name. `namespace` is "" for cluster-scoped kinds.
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
 
+    /// Like [`Self::get`] in the core group, for a caller that reads only the fields at the dotted `paths`.
+    #[doc(hidden)]
+    fn get_fields(
+        &self,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+        _paths: &[&str],
+    ) -> Option<Arc<Value>> {
+        self.get(resource, "", namespace, name)
+    }
+
     /// The objects of a resource in one namespace, or in all ("").
     fn list(&self, resource: &str, group: &str, namespace: &str) -> Vec<Arc<Value>>;
 
@@ -69,7 +81,7 @@ struct DecodedObjects {
 
 /// Implements [`Objects`] on this master's local copy of the store.
 ///
-/// Single objects are cached in decoded form by revision, because a token's service account and pod are
+/// Single objects are cached in decoded form by revision, because namespaces and service accounts are
 /// read on every request and rarely change.
 pub struct StoreObjects {
     store: Store,
@@ -126,6 +138,18 @@ impl Objects for StoreObjects {
         let key = storage::key(resource, group, namespace, name);
         let entry = self.store.view(Keyspace::Kubernetes).get(&key)?;
         self.decode_cached(&entry)
+    }
+
+    fn get_fields(
+        &self,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+        paths: &[&str],
+    ) -> Option<Arc<Value>> {
+        let key = storage::key(resource, "", namespace, name);
+        let entry = self.store.view(Keyspace::Kubernetes).get(&key)?;
+        Some(Arc::new(partial::decode_paths(&entry.value, paths).0))
     }
 
     fn list(&self, resource: &str, group: &str, namespace: &str) -> Vec<Arc<Value>> {

@@ -102,12 +102,20 @@ impl NodeRestriction {
         }
     }
 
+    /// Returns a pod's identity, node and volumes.
     fn stored_pod(
         &self,
         request: &Request,
         name: &str,
     ) -> std::result::Result<Arc<Value>, Rejection> {
-        let pod = self.objects.get("pods", "", &request.attributes.namespace, name);
+        let paths = [
+            "metadata.name",
+            "metadata.namespace",
+            "metadata.uid",
+            "spec.nodeName",
+            "spec.volumes",
+        ];
+        let pod = self.objects.get_fields("pods", &request.attributes.namespace, name, &paths);
         let missing = || Rejection::Status(Status::not_found(&Gvr::new("", "v1", "pods"), name));
         pod.ok_or_else(missing)
     }

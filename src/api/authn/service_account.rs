@@ -189,9 +189,10 @@ impl ServiceAccounts {
                 )));
             }
         };
+        let paths = ["metadata.uid", "spec.nodeName", "spec.serviceAccountName"];
         let object = self
             .objects
-            .get(resource, "", namespace, name)
+            .get_fields(resource, namespace, name, &paths)
             .ok_or_else(|| Status::not_found(&Gvr::new("", "v1", resource), name))?;
         let account = &bindings.serviceaccount.name;
         if resource == "pods" && meta::text(&object, &["spec", "serviceAccountName"]) != account {
@@ -224,7 +225,7 @@ impl ServiceAccounts {
     fn pod_node_reference(&self, pod: &Value) -> Option<Reference> {
         let name = meta::text(pod, &["spec", "nodeName"]);
         (!name.is_empty()).then(|| {
-            let node = self.objects.get("nodes", "", "", name);
+            let node = self.objects.get_fields("nodes", "", name, &["metadata.uid"]);
             let uid = node.map(|node| meta::uid(&node).to_owned()).unwrap_or_default();
             Reference { name: name.to_owned(), uid }
         })
@@ -276,9 +277,10 @@ impl ServiceAccounts {
         ] {
             let Some(reference) = reference else { continue };
             let invalidated = || "service account token has been invalidated".to_owned();
+            let paths = ["metadata.uid", "metadata.deletionTimestamp"];
             let object = self
                 .objects
-                .get(resource, "", namespace, &reference.name)
+                .get_fields(resource, namespace, &reference.name, &paths)
                 .ok_or_else(invalidated)?;
             if meta::uid(&object) != reference.uid {
                 let uid = meta::uid(&object);

@@ -73,18 +73,21 @@ impl Graph {
         let text = if kind == ReferenceKind::Claim { "" } else { name };
         let refers = |pod: &Value| granted_references(pod).contains(&key);
         let mounts = |pod: &Value| self.volumes_use_secret(node, pod, namespace, name);
+        let paths = ["metadata.annotations", "spec.nodeName", "spec.serviceAccountName"];
+        let paths = (kind == ReferenceKind::ServiceAccount).then_some(paths.as_slice());
         !namespace.is_empty()
-            && (self.any_pod(node, namespace, text, &refers)
-                || (kind == ReferenceKind::Secret && self.any_pod(node, "", "", &mounts)))
+            && (self.any_pod(node, namespace, text, paths, &refers)
+                || (kind == ReferenceKind::Secret && self.any_pod(node, "", "", None, &mounts)))
     }
 
     /// Returns whether `predicate` holds for a pod on `node` in `namespace`, or in any (""). Pods whose JSON
-    /// does not contain `text` may be skipped.
+    /// does not contain `text` may be skipped, and so may the fields outside `paths`.
     fn any_pod(
         &self,
         node: &str,
         namespace: &str,
         text: &str,
+        paths: Option<&[&str]>,
         predicate: &dyn Fn(&Value) -> bool,
     ) -> bool {
         let holds =
@@ -102,7 +105,10 @@ impl Graph {
         pods.iter()
             .filter(|pod| memmem::find(&pod.value, text.as_bytes()).is_some())
             .filter_map(|pod| storage::names(&pod.key))
-            .filter_map(|(namespace, name)| self.objects.get("pods", "", namespace, name))
+            .filter_map(|(namespace, name)| match paths {
+                Some(paths) => self.objects.get_fields("pods", namespace, name, paths),
+                None => self.objects.get("pods", "", namespace, name),
+            })
             .any(holds)
     }
 
