@@ -132,14 +132,23 @@ impl ObjectStore {
 
     /// Commits `change` in one transaction.
     pub async fn commit(&self, change: Change<'_>) -> Result<Outcome> {
+        let encoded = change.value.map(encode);
+        self.commit_encoded(change, encoded).await
+    }
+
+    /// Like [`Self::commit`], with a result of [`encode`] in place of the change's value.
+    pub(crate) async fn commit_encoded(
+        &self,
+        change: Change<'_>,
+        encoded: Option<(Bytes, Option<u32>)>,
+    ) -> Result<Outcome> {
         let mut txn = Txn::new(KEYSPACE)
             .when(Compare::ModRevision { key: change.key.clone(), equals: change.expected });
         txn.term = change.term;
         txn.patient = change.patient;
-        txn = match change.value {
+        txn = match encoded {
             None => txn.then(Op::delete(change.key.clone())),
-            Some(value) => {
-                let (value, slot) = encode(value);
+            Some((value, slot)) => {
                 if value.len() > OBJECT_BYTES_MAX {
                     return Err(Status::too_large(format!(
                         "Request entity too large: limit is {OBJECT_BYTES_MAX}"

@@ -73,6 +73,31 @@ fn is_internal(request: &Request) -> bool {
     request.attributes.path.is_empty() && request.attributes.user.name == apiserver_user().name
 }
 
+/// Returns false if no policy or webhook can match the request, whatever its objects contain.
+pub(crate) fn may_reach_extensions(cx: &AdmissionContext<'_>, request: &Request) -> bool {
+    policy::may_match(cx, request) || webhook::may_match(cx, request)
+}
+
+pub(crate) async fn mutate_built_in(
+    plugins: &[Arc<dyn Plugin>],
+    request: &mut Request,
+) -> Result<()> {
+    for plugin in plugins {
+        plugin.admit(request).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn validate_built_in(
+    plugins: &[Arc<dyn Plugin>],
+    request: &Request,
+) -> Result<()> {
+    for plugin in plugins {
+        plugin.validate(request).await?;
+    }
+    Ok(())
+}
+
 /// Runs the mutating phase. Returns whether a policy or webhook changed the object.
 pub(crate) async fn run_mutating_phase(
     cx: &AdmissionContext<'_>,
@@ -82,9 +107,7 @@ pub(crate) async fn run_mutating_phase(
     let mut state = Reinvocation::default();
     loop {
         let before = state.second_pass.then(|| request.object.clone());
-        for plugin in plugins {
-            plugin.admit(request).await?;
-        }
+        mutate_built_in(plugins, request).await?;
         if is_internal(request) {
             return Ok(false);
         }
@@ -106,9 +129,7 @@ pub(crate) async fn validate(
     plugins: &[Arc<dyn Plugin>],
     request: &mut Request,
 ) -> Result<()> {
-    for plugin in plugins {
-        plugin.validate(request).await?;
-    }
+    validate_built_in(plugins, request).await?;
     if is_internal(request) {
         return Ok(());
     }

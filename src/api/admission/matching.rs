@@ -113,6 +113,12 @@ impl Matcher {
         }
     }
 
+    /// Returns false if the request cannot match, whatever its objects contain.
+    pub(crate) fn may_match(&self, request: &Request) -> bool {
+        let (Some(rules), Some(gvr)) = (&self.rules, &request.attributes.gvr) else { return true };
+        rules.iter().any(|rule| rule.matches_resource(request, gvr))
+    }
+
     /// Returns the resource and kind that the request matches, or `None` if it does not match.
     pub(crate) async fn matches(
         &self,

@@ -17,6 +17,8 @@ pub struct Admission<'a> {
     call: &'a Call,
     context: AdmissionContext<'a>,
     request: Request,
+    /// Whether only the built-in plugins run.
+    skips_extensions: bool,
 }
 
 impl<'a> Admission<'a> {
@@ -46,6 +48,7 @@ impl<'a> Admission<'a> {
             call,
             context: AdmissionContext { api: &call.api, options: RequestOptions::Default },
             request,
+            skips_extensions: false,
         }
     }
 
@@ -66,6 +69,13 @@ impl<'a> Admission<'a> {
     pub(crate) fn with_delete_options(mut self, options: &'a DeleteOptions) -> Self {
         self.context.options = RequestOptions::Delete(options);
         self
+    }
+
+    /// Returns true if no policy or webhook can match the request. None will then see its objects, not even
+    /// one that is created meanwhile, so the objects may be incomplete.
+    pub(crate) fn skip_extensions(&mut self) -> bool {
+        self.skips_extensions = !chain::may_reach_extensions(&self.context, &self.request);
+        self.skips_extensions
     }
 
     /// Runs mutating admission and returns the mutated object.
@@ -126,14 +136,20 @@ impl<'a> Admission<'a> {
 
     async fn run_mutating(&mut self) -> Result<bool> {
         let plugins = &self.call.api.admission;
-        let result = chain::run_mutating_phase(&self.context, plugins, &mut self.request).await;
+        let result = match self.skips_extensions {
+            true => chain::mutate_built_in(plugins, &mut self.request).await.map(|()| false),
+            false => chain::run_mutating_phase(&self.context, plugins, &mut self.request).await,
+        };
         self.forward_warnings();
         result
     }
 
     async fn run_validating(&mut self) -> Result<()> {
         let plugins = &self.call.api.admission;
-        let result = chain::validate(&self.context, plugins, &mut self.request).await;
+        let result = match self.skips_extensions {
+            true => chain::validate_built_in(plugins, &self.request).await,
+            false => chain::validate(&self.context, plugins, &mut self.request).await,
+        };
         self.forward_warnings();
         result
     }

@@ -15,7 +15,7 @@ use crate::object::{Value, meta};
 /// `prefixFromUserAgent`).
 const AGENT_BYTES_MAX: usize = 128;
 
-fn request_field_manager(call: &Call, options: &WriteOptions) -> Manager {
+pub(super) fn request_field_manager(call: &Call, options: &WriteOptions) -> Manager {
     let name = if options.field_manager.is_empty() {
         let agent = call.request.user_agent.split('/').next().unwrap_or("");
         agent.chars().filter(|c| !c.is_control()).take(AGENT_BYTES_MAX).collect()

@@ -106,8 +106,9 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let kind = patch_kind(request)?;
             let bytes = request.bytes().await?;
             let body = patch::read(call, kind, &bytes, &options)?;
-            let written = patch::patch(call, kind, &body, &options).await?;
-            encode::written(call, &request.query, &negotiated, written)
+            let (bytes, created) = patch::patch_to_json(call, kind, &body, &options).await?;
+            let code = if created { StatusCode::CREATED } else { StatusCode::OK };
+            encode::object(call, &request.query, &negotiated, code, bytes)
         }
         "delete" => {
             let body = request.delete_options().await?;

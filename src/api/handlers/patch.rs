@@ -3,6 +3,9 @@
 //! A patch is passed to the write path as a function of the current object, so that it can be reapplied
 //! after a conflict.
 
+use bytes::Bytes;
+
+use super::write::partial::{self, StatusBody};
 use super::write::{self, Rules, Written};
 use super::{apply_body, check_and_prune, fields, validation_of};
 use crate::api::audit;
@@ -49,6 +52,32 @@ fn decode_patch(
 
 /// Patches the object named in the request.
 pub async fn patch(
+    call: &Call,
+    kind: PatchKind,
+    body: &Value,
+    options: &WriteOptions,
+) -> Result<Written> {
+    match partial::write_status(call, StatusBody::Patch(kind, body), options).await? {
+        Some(bytes) => partial::written(bytes),
+        None => patch_whole(call, kind, body, options).await,
+    }
+}
+
+/// Like [`patch`], but returns only the object's JSON and whether it was created.
+pub(super) async fn patch_to_json(
+    call: &Call,
+    kind: PatchKind,
+    body: &Value,
+    options: &WriteOptions,
+) -> Result<(Bytes, bool)> {
+    match partial::write_status(call, StatusBody::Patch(kind, body), options).await? {
+        Some(bytes) => Ok((bytes, false)),
+        None => patch_whole(call, kind, body, options).await.map(|it| (it.bytes, it.created)),
+    }
+}
+
+/// Patches the decoded object, without trying a shortcut.
+pub(super) async fn patch_whole(
     call: &Call,
     kind: PatchKind,
     body: &Value,

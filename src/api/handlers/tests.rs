@@ -26,7 +26,7 @@ use crate::client::{
 };
 use crate::object::status::Result;
 use crate::object::{Gvr, Value};
-use crate::stdx::clock::SystemClock;
+use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::tasks::Tasks;
 use crate::store::{Config, Keyspace, Op, Store, Transport, Txn};
 
@@ -54,6 +54,14 @@ pub(super) fn new_local_client(store: &Store, tasks: &Tasks) -> LocalClient {
 }
 
 pub(super) fn new_api_server(store: &Store, tasks: &Tasks) -> Arc<Api> {
+    new_api_server_with_clock(store, tasks, SystemClock::shared())
+}
+
+pub(super) fn new_api_server_with_clock(
+    store: &Store,
+    tasks: &Tasks,
+    clock: SharedClock,
+) -> Arc<Api> {
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let authorizer: Arc<dyn Authorizer> = Arc::new(AllowAllAuth);
     let rbac = Arc::new(Rbac::load(&objects));
@@ -73,7 +81,7 @@ pub(super) fn new_api_server(store: &Store, tasks: &Tasks) -> Arc<Api> {
         nodes: None,
         checks: Vec::new(),
         metrics: Vec::new(),
-        clock: SystemClock::shared(),
+        clock,
         tasks: tasks.clone(),
     })
 }

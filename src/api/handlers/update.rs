@@ -1,6 +1,7 @@
 //! PUT of an object or of a subresource such as `status`.
 
 use super::fields;
+use super::write::partial::{self, StatusBody};
 use super::write::{self, Rules, Written};
 use crate::api::state::Call;
 use crate::client::WriteOptions;
@@ -9,6 +10,18 @@ use crate::object::status::Result;
 
 /// Replaces the object named in the request.
 pub async fn update(call: &Call, body: Value, options: &WriteOptions) -> Result<Written> {
+    match partial::write_status(call, StatusBody::Object(&body), options).await? {
+        Some(bytes) => partial::written(bytes),
+        None => update_whole(call, body, options).await,
+    }
+}
+
+/// Replaces the decoded object, without trying a shortcut.
+pub(super) async fn update_whole(
+    call: &Call,
+    body: Value,
+    options: &WriteOptions,
+) -> Result<Written> {
     let track = fields::update(call, options);
     let create =
         call.attributes.subresource.is_empty() && call.kind.strategy.allows_create_on_update();

@@ -4,6 +4,9 @@
 //! Create, update, all patch types and every subresource that writes an object use it, so the same rules
 //! apply to all of them (upstream's `registry.Store` with `rest.BeforeCreate` and `BeforeUpdate`).
 
+mod excerpt;
+pub(crate) mod partial;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

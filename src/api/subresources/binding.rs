@@ -11,10 +11,16 @@ use serde_json::json;
 use crate::api::admission::Operation;
 use crate::api::context::{Attributes, RequestContext};
 use crate::api::handlers::admit::Admission;
-use crate::api::handlers::write;
+use crate::api::handlers::write::{self, partial};
 use crate::api::state::{Api, Call};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
+
+/// The fields on which the success of [`assign_pod_to_node`] depends, and those that it changes.
+const ASSIGNED_FIELDS: partial::Selection = partial::Selection {
+    metadata: &["annotations", "deletionTimestamp", "labels", "resourceVersion", "uid"],
+    spec: &["nodeName", "schedulingGates"],
+};
 
 /// Handles a POST to the legacy `bindings` collection, which names the pod only in its body.
 pub async fn bind_by_name(
@@ -48,6 +54,11 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     validate_binding(&body)?;
     let body = admission.validate(body).await?;
     let now = call.api.clock.now();
+    let bound = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
+    let assign = |pod: &mut Value| assign_pod_to_node(pod, &body, now).is_ok();
+    if !dry_run && partial::rewrite_fields(call, &ASSIGNED_FIELDS, &assign).await? {
+        return Ok(bound());
+    }
     write::rewrite_if_changed(call, name, dry_run, &|pod| {
         assign_pod_to_node(pod, &body, now).map(|()| true).map_err(|reason| {
             let gvr = Gvr::new("", "v1", "pods/binding");
@@ -55,7 +66,7 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
         })
     })
     .await?;
-    Ok(Status { status: "Success".to_owned(), code: 201, ..Status::default() })
+    Ok(bound())
 }
 
 fn validate_binding(binding: &Value) -> Result<()> {

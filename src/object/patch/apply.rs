@@ -139,9 +139,30 @@ pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager
         return;
     }
     let empty = Value::Object(Map::new());
-    let mut changes = writer.changed_fields(SchemaWalker::new(root), live.unwrap_or(&empty), new);
+    record_changes(root, live.unwrap_or(&empty), new, entries.unwrap_or_default(), writer);
+}
+
+/// Like [`track`] for a subresource, with `managedFields` kept outside both objects. Returns its new value.
+pub(crate) fn track_detached(
+    root: Root,
+    live: &Value,
+    new: &mut Value,
+    entries: Value,
+    writer: &Manager,
+) -> Option<Value> {
+    record_changes(root, live, new, EncodedEntries::new(entries)?, writer);
+    meta::remove(new, &managed::PATH)
+}
+
+fn record_changes(
+    root: Root,
+    live: &Value,
+    new: &mut Value,
+    mut entries: EncodedEntries,
+    writer: &Manager,
+) {
+    let mut changes = writer.changed_fields(SchemaWalker::new(root), live, new);
     changes.removed.remove_member(&managed::PATH);
-    let mut entries = entries.unwrap_or_default();
     entries.remove_fields(&changes.set);
     entries.remove_fields(&changes.removed);
     let set = strip_unownable_fields(changes.set);

@@ -225,6 +225,15 @@ fn is_exempt(request: &Request) -> bool {
     })
 }
 
+/// Returns false if no policy can match the request.
+pub(super) fn may_match(cx: &AdmissionContext<'_>, request: &Request) -> bool {
+    let (view, all) = (cx.api.data.cached(), &cx.api.policies);
+    [(&all.mutating, MUTATING), (&all.validating, VALIDATING)].into_iter().any(|(phase, names)| {
+        let policies = phase.policies.get(&view, names.policies, GROUP, &Policy::new);
+        policies.iter().any(|policy| policy.matcher.may_match(request))
+    })
+}
+
 impl PhasePolicies {
     /// Returns the policy evaluations that a request needs, sorted by policy, binding and parameter name.
     /// Also returns the first policy or binding that failed before it could run.

@@ -92,6 +92,15 @@ fn webhook_configurations(
     })
 }
 
+/// Returns false if no webhook can match the request.
+pub(super) fn may_match(cx: &AdmissionContext<'_>, request: &Request) -> bool {
+    [true, false].into_iter().any(|mutating| {
+        let configurations = webhook_configurations(cx, request, mutating);
+        let mut webhooks = configurations.iter().flat_map(|webhooks| webhooks.iter());
+        webhooks.any(|webhook| webhook.matcher.may_match(request))
+    })
+}
+
 /// Runs one pass over the mutating webhooks.
 pub(super) async fn mutate(
     cx: &AdmissionContext<'_>,
