@@ -25,6 +25,9 @@ pub(crate) const NODE_SERVICE_PREFIX: &str = "/clusterd/v1/node/";
 const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The number of nodes that one fan-out calls at a time.
 const CONCURRENT_CALLS_MAX: usize = 32;
+/// The time between two calls of a paced fan-out, and the number of calls that start together.
+const PACED_CALL_INTERVAL: Duration = Duration::from_micros(500);
+const PACED_CALLS_AT_ONCE: u32 = 16;
 /// The number of failed nodes that are named in warnings.
 const NAMED_FAILURES_MAX: usize = 10;
 /// The start of every warning about missing data.
@@ -144,11 +147,17 @@ pub(crate) fn is_partial(warnings: &[String]) -> bool {
 #[derive(Clone)]
 pub(crate) struct FanOut {
     directory: Arc<dyn NodeDirectory>,
+    call_interval: Duration,
 }
 
 impl FanOut {
     pub(crate) fn new(directory: Arc<dyn NodeDirectory>) -> Self {
-        Self { directory }
+        Self { directory, call_interval: Duration::ZERO }
+    }
+
+    /// Returns a fan-out for periodic work, which spreads its calls out so that they delay no other requests.
+    pub(crate) fn paced(&self) -> Self {
+        Self { call_interval: PACED_CALL_INTERVAL, ..self.clone() }
     }
 
     pub(crate) fn nodes(&self) -> Vec<String> {
@@ -171,10 +180,16 @@ impl FanOut {
         nodes: Vec<String>,
         call: &NodeCall,
     ) -> Result<Gathered> {
-        let (deadline, received) = (Instant::now() + call.timeout, &AtomicUsize::new(0));
+        let (started, received) = (Instant::now(), &AtomicUsize::new(0));
+        let deadline = started + call.timeout;
+        let interval = self.call_interval.min(call.timeout / 2 / (nodes.len() as u32).max(1));
         let mut calls = Vec::with_capacity(nodes.len());
-        for node in nodes {
+        for (index, node) in (0..).zip(nodes) {
+            let delay = interval * (index / PACED_CALLS_AT_ONCE * PACED_CALLS_AT_ONCE);
             let exchange = async move {
+                if !delay.is_zero() {
+                    tokio::time::sleep_until(started + delay).await;
+                }
                 let result = timeout_at(deadline, self.read(&node, call, received)).await;
                 (node, result.unwrap_or_else(|_| Err(timeout_error(call))))
             };
@@ -318,6 +333,17 @@ mod tests {
         assert!(is_partial(&warnings));
         let many = partial_warnings(&vec![gathered.failures[0].clone(); 25]);
         assert_eq!(many[10..], ["partial result: 15 more nodes did not respond"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paced_fan_out_spreads_the_calls_of_many_nodes() {
+        let names: Vec<String> = (0..2001).map(|number| number.to_string()).collect();
+        for (count, millis) in [(16, 0), (2001, 1000)] {
+            let nodes = names[..count].iter().map(|name| (name.as_str(), node(200))).collect();
+            let (fan_out, started) = (local_fan_out("echo", nodes).paced(), Instant::now());
+            assert_eq!(fan_out.gather(&call(1 << 20)).await.unwrap().responses.len(), count);
+            assert!(started.elapsed().as_millis().abs_diff(millis) <= 1);
+        }
     }
 
     #[tokio::test]

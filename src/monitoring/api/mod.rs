@@ -5,6 +5,7 @@
 //! | `service` | the routes, and the caller's namespaces |
 //! | `parameters`, `response` | Prometheus' formats of requests and responses |
 //! | `querier` | selects from all nodes, merges their series and runs the engine |
+//! | `prefetch` | selects for several rules with one request per node |
 //! | `protocol` | the messages between a master and a node |
 //! | `node` | a node's answers, from its storage and scraper |
 //!
@@ -13,6 +14,7 @@
 mod error;
 mod node;
 mod parameters;
+mod prefetch;
 mod protocol;
 mod querier;
 mod response;

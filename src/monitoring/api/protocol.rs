@@ -2,6 +2,8 @@
 //!
 //! Both may run different releases, so a new field must be optional, and another encoding needs a new path.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::storage::{Selection, Series, Visibility, decode_series, encode_series};
@@ -78,15 +80,18 @@ fn append_part(out: &mut Vec<u8>, part: &[u8]) {
     out.extend_from_slice(part);
 }
 
-/// Decodes the response to a request with this number of selections.
+/// Decodes the warnings of a response, and the series of the selections at these positions of its request.
 pub(super) fn decode_samples(
     mut bytes: &[u8],
-    selections: usize,
+    selections: Range<usize>,
     mut samples_max: usize,
 ) -> Result<Samples, String> {
     let warnings = serde_json::from_slice(take_part(&mut bytes)?).map_err(|it| it.to_string())?;
-    let mut by_selection = Vec::with_capacity(selections);
-    for _ in 0..selections {
+    for _ in 0..selections.start {
+        take_part(&mut bytes)?;
+    }
+    let mut by_selection = Vec::with_capacity(selections.len());
+    for _ in selections {
         let series = decode_series(take_part(&mut bytes)?, samples_max)?;
         samples_max = samples_max.saturating_sub(count_samples(&series));
         by_selection.push(series);
@@ -132,10 +137,14 @@ mod tests {
         let by_selection = vec![vec![series.clone()], Vec::new(), vec![series]];
         let samples = Samples { by_selection, warnings: vec!["damaged".to_owned()] };
         let bytes = encode_samples(&samples);
-        assert_eq!(decode_samples(&bytes, 3, 4).unwrap(), samples);
-        assert!(decode_samples(&bytes, 3, 3).is_err());
+        assert_eq!(decode_samples(&bytes, 0..3, 4).unwrap(), samples);
+        assert_eq!(
+            decode_samples(&bytes, 1..3, 2).unwrap().by_selection,
+            samples.by_selection[1..]
+        );
+        assert!(decode_samples(&bytes, 0..3, 3).is_err());
         for length in 0..bytes.len() {
-            assert!(decode_samples(&bytes[..length], 3, 4).is_err(), "{length}");
+            assert!(decode_samples(&bytes[..length], 0..3, 4).is_err(), "{length}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! memory and the threads of all queries together. Controllers have permits of their own.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::QueryError;
+use super::prefetch::Prefetched;
 use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, StatusRequest};
 use crate::client::fan_out::{
     FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
@@ -28,7 +30,7 @@ type Result<T> = std::result::Result<T, QueryError>;
 /// The time for a whole query, including its wait for a permit.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// A node that takes longer is left out of the result.
-const NODE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const USER_QUERIES_MAX: usize = 4;
 const CONTROLLER_QUERIES_MAX: usize = 4;
 const SERIES_MAX: usize = 250_000;
@@ -40,7 +42,7 @@ const NODE_WARNINGS_MAX: usize = 10;
 /// Runs queries on a master.
 #[derive(Clone)]
 pub(crate) struct ClusterQuerier {
-    fan_out: FanOut,
+    pub(super) fan_out: FanOut,
     samples_max: usize,
     timeout: Duration,
     is_for_controller: bool,
@@ -70,7 +72,7 @@ impl RunningQuery {
     }
 
     /// Returns the time for the nodes. Some is left to evaluate what the others sent if one hangs.
-    fn node_timeout(&self) -> Duration {
+    pub(super) fn node_timeout(&self) -> Duration {
         NODE_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()) * 3 / 4)
     }
 }
@@ -132,9 +134,20 @@ impl ClusterQuerier {
             0 => Gathered::default(),
             _ => self.select(running, protocol::SAMPLES, selections, "").await?,
         };
+        self.evaluate_responses(running, query, steps, vec![(Arc::new(gathered), 0..count)]).await
+    }
+
+    /// Evaluates a query on responses, each with the positions of the query's selections in its request.
+    pub(super) async fn evaluate_responses(
+        &self,
+        running: &RunningQuery,
+        query: Arc<Query>,
+        steps: Steps,
+        responses: Vec<(Arc<Gathered>, Range<usize>)>,
+    ) -> Result<Output> {
         let limits = Limits { samples_max: self.samples_max, deadline: running.deadline };
         let evaluate = move || {
-            let (data, mut warnings) = merge_samples(gathered, count, limits.samples_max)?;
+            let (data, mut warnings) = merge_samples(responses, limits.samples_max)?;
             let mut output = query.evaluate(steps, data, &limits)?;
             warnings.append(&mut output.warnings);
             output.warnings = warnings;
@@ -201,7 +214,17 @@ impl ClusterQuerier {
         selections: Vec<Selection>,
         label: &str,
     ) -> Result<Gathered> {
-        let timeout = running.node_timeout();
+        let call = self.select_call(path, selections, label, running.node_timeout())?;
+        Ok(self.fan_out.gather(&call).await?)
+    }
+
+    pub(super) fn select_call(
+        &self,
+        path: &'static str,
+        selections: Vec<Selection>,
+        label: &str,
+        timeout: Duration,
+    ) -> Result<NodeCall> {
         let request = SelectRequest {
             selections,
             label: label.to_owned(),
@@ -211,7 +234,7 @@ impl ClusterQuerier {
             timeout_millis: (timeout * 9 / 10).as_millis() as u64,
             is_for_controller: self.is_for_controller,
         };
-        Ok(self.fan_out.gather(&self.call(path, &request, timeout)?).await?)
+        self.call(path, &request, timeout)
     }
 
     fn call(
@@ -234,9 +257,23 @@ impl rules::Querier for ClusterQuerier {
         time: i64,
         visibility: &Visibility,
     ) -> std::result::Result<(promql::Value, bool), String> {
-        let output = self.query(query, Steps::instant(time), visibility).await;
-        output.map(|it| (it.value, is_partial(&it.warnings))).map_err(|error| error.to_string())
+        rule_result(self.query(query, Steps::instant(time), visibility).await)
     }
+
+    async fn prefetch(
+        &self,
+        queries: Vec<Arc<Query>>,
+        time: i64,
+        visibility: &Visibility,
+    ) -> Option<Arc<dyn rules::Querier>> {
+        Some(Arc::new(Prefetched::fetch(self, queries, time, visibility).await?))
+    }
+}
+
+pub(super) fn rule_result(
+    output: Result<Output>,
+) -> std::result::Result<(promql::Value, bool), String> {
+    output.map(|it| (it.value, is_partial(&it.warnings))).map_err(|error| error.to_string())
 }
 
 /// What is missing from a result.
@@ -269,15 +306,22 @@ impl Gaps {
 
 /// Decodes the nodes' responses, and returns the merged series of each selection and the warnings.
 fn merge_samples(
-    gathered: Gathered,
-    selections: usize,
+    responses: Vec<(Arc<Gathered>, Range<usize>)>,
     samples_max: usize,
 ) -> Result<(Vec<Vec<Series>>, Vec<String>)> {
-    let mut gaps = Gaps::new(gathered.failures);
+    let (mut gaps, mut by_node, mut selections) = (Gaps::new(Vec::new()), Vec::new(), 0);
+    for (gathered, positions) in responses {
+        selections = positions.len();
+        let Gathered { responses, failures } = Arc::try_unwrap(gathered).unwrap_or_else(|shared| {
+            Gathered { responses: shared.responses.clone(), failures: shared.failures.clone() }
+        });
+        gaps.failures.extend(failures);
+        by_node.extend(responses.into_iter().map(|(node, bytes)| (node, bytes, positions.clone())));
+    }
     let mut by_selection: Vec<Vec<Series>> = vec![Vec::new(); selections];
     let (mut sample_count, mut series_count) = (0, 0);
-    for (node, bytes) in gathered.responses {
-        let samples = match protocol::decode_samples(&bytes, selections, samples_max) {
+    for (node, bytes, positions) in by_node {
+        let samples = match protocol::decode_samples(&bytes, positions, samples_max) {
             Ok(samples) => samples,
             Err(error) => {
                 gaps.add_invalid_response(node, error);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Shared;
 use super::alerts::{self, ALERT_NAME, Alert};
 use super::definition::{CompiledRule, GroupDefinition, Rule};
 use super::status::{Evaluation, GroupReport, RuleReport};
 use super::template::{Expander, Template};
+use super::{Querier, Shared};
 use crate::monitoring::promql::Value;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, Storage, Writer};
 
@@ -23,6 +23,8 @@ const START_SPREAD: i64 = 5000;
 const RESTORE_INTERVALS: i64 = 4;
 /// For this long after a node stops answering, no alert is resolved. By then its series would be stale.
 const PARTIAL_GRACE: i64 = 5 * 60_000;
+/// The number of rules whose samples are fetched with one request per node.
+const PREFETCH_RULES_MAX: usize = 32;
 /// Maximum size of the labels and annotations of one rule's results, and in a trusted namespace.
 const RESULT_BYTES_MAX: usize = 512 << 10;
 const TRUSTED_RESULT_BYTES_MAX: usize = 32 << 20;
@@ -193,15 +195,22 @@ impl Group {
     async fn evaluate(&mut self) {
         let (shared, definition) = (self.shared.clone(), self.definition.clone());
         let (now, started) = (shared.now(), Instant::now());
-        let turn = match definition.origin.is_trusted {
-            true => &shared.trusted_turn,
-            false => &shared.untrusted_turn,
+        let (turn, prefetches) = match definition.origin.is_trusted {
+            true => (&shared.trusted_turn, &shared.trusted_prefetches),
+            false => (&shared.untrusted_turn, &shared.untrusted_prefetches),
         };
-        let mut is_any_partial = false;
+        let (mut is_any_partial, mut prefetched) = (false, None);
         for (index, rule) in definition.rules.iter().enumerate() {
+            if index % PREFETCH_RULES_MAX == 0 {
+                drop(prefetched.take());
+                let permit = prefetches.acquire().await;
+                let querier = prefetch(&shared, &definition, index, now).await;
+                prefetched = querier.map(|querier| (querier, permit));
+            }
+            let querier = prefetched.as_ref().map_or(&shared.context.querier, |it| &it.0).clone();
             let _turn = turn.acquire().await;
             let rule_started = Instant::now();
-            let result = self.evaluate_rule(index, rule, now).await;
+            let result = self.evaluate_rule(&*querier, index, rule, now).await;
             is_any_partial |= result == Ok(true);
             self.counts[0] += 1.0;
             self.counts[1] += f64::from(result.is_err());
@@ -213,6 +222,7 @@ impl Group {
             report.last_evaluation =
                 Evaluation { time: Some(now), duration: rule_started.elapsed() };
         }
+        drop(prefetched);
         self.partial_since = is_any_partial.then(|| self.partial_since.unwrap_or(now));
         self.last_evaluation = Evaluation { time: Some(now), duration: started.elapsed() };
         self.counts[2] += (started.elapsed().as_millis() as i64 / definition.interval) as f64;
@@ -229,6 +239,7 @@ impl Group {
     /// Evaluates one rule and stores its samples. Returns whether the query's result was partial.
     async fn evaluate_rule(
         &mut self,
+        querier: &dyn Querier,
         index: usize,
         rule: &Arc<Rule>,
         now: i64,
@@ -236,8 +247,7 @@ impl Group {
         let query = rule.compiled.as_ref().map_err(String::clone)?.query.clone();
         let (time, visibility) =
             (now - self.definition.query_offset, self.definition.origin.visibility());
-        let (value, is_partial) =
-            self.shared.context.querier.instant(query, time, &visibility).await?;
+        let (value, is_partial) = querier.instant(query, time, &visibility).await?;
         if is_partial && self.definition.refuses_partial_results {
             return Err(
                 "some nodes did not answer, and partial_response_strategy is abort".to_owned()
@@ -268,6 +278,20 @@ impl Group {
         (result, *state) = applied.await.map_err(|error| error.to_string())?;
         result.map(|()| is_partial)
     }
+}
+
+/// Fetches the samples of a group's rules, from the one at `first`.
+async fn prefetch(
+    shared: &Shared,
+    group: &GroupDefinition,
+    first: usize,
+    now: i64,
+) -> Option<Arc<dyn Querier>> {
+    let rules = group.rules[first..].iter().take(PREFETCH_RULES_MAX);
+    let queries =
+        rules.filter_map(|rule| Some(rule.compiled.as_ref().ok()?.query.clone())).collect();
+    let (time, visibility) = (now - group.query_offset, group.origin.visibility());
+    shared.context.querier.prefetch(queries, time, &visibility).await
 }
 
 /// The blocking part of one evaluation of a rule.

@@ -44,6 +44,9 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The user that reads rules, reports their errors and saves alerts.
 pub(crate) const USER: &str = "system:clusterd:rule-evaluator";
 
+/// The number of trusted groups, and of untrusted ones, that may hold prefetched samples at a time.
+const PREFETCHES_MAX: usize = 4;
+
 /// Runs queries over all nodes.
 #[async_trait]
 pub(crate) trait Querier: Send + Sync + 'static {
@@ -54,6 +57,17 @@ pub(crate) trait Querier: Send + Sync + 'static {
         time: i64,
         visibility: &Visibility,
     ) -> Result<(Value, bool), String>;
+
+    /// Fetches the samples of several queries together, and returns a querier that evaluates them at this
+    /// time and visibility. With `None`, each query fetches its own.
+    async fn prefetch(
+        &self,
+        _queries: Vec<Arc<Query>>,
+        _time: i64,
+        _visibility: &Visibility,
+    ) -> Option<Arc<dyn Querier>> {
+        None
+    }
 }
 
 #[derive(Clone)]
@@ -80,6 +94,9 @@ struct Shared {
     /// neither the cluster's alerts nor users' queries.
     trusted_turn: Semaphore,
     untrusted_turn: Semaphore,
+    /// Limit the groups that hold prefetched samples.
+    trusted_prefetches: Semaphore,
+    untrusted_prefetches: Semaphore,
 }
 
 impl Shared {
@@ -99,6 +116,8 @@ pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
             stop: stop.clone(),
             trusted_turn: Semaphore::new(1),
             untrusted_turn: Semaphore::new(1),
+            trusted_prefetches: Semaphore::new(PREFETCHES_MAX),
+            untrusted_prefetches: Semaphore::new(PREFETCHES_MAX),
         };
         run(Arc::new(shared), sources.clone())
     });
