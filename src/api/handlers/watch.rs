@@ -3,6 +3,7 @@
 //! A watch is a cursor into the store's history and has no buffer of its own. A slow client therefore
 //! costs no memory: it gets a 410 when it falls behind, and never misses an event.
 
+pub(super) mod bookmarks;
 pub(super) mod fan_out;
 mod pacing;
 mod source;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use rand::Rng;
+use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{Instrument, Span};
@@ -49,6 +51,8 @@ struct WatchState {
     last_revision: u64,
     /// Fires for the next bookmark, or at `end`.
     timer: Pin<Box<Sleep>>,
+    /// Asks for a bookmark before the timer fires.
+    early_bookmark: Option<Arc<Notify>>,
     end: Instant,
     stopped: Pin<Box<WaitForCancellationFutureOwned>>,
     /// For a custom resource, a token that is cancelled when its CRD changes.
@@ -92,6 +96,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         error: None,
         last_revision: after,
         timer: Box::pin(tokio::time::sleep_until(now + if bookmarks { first } else { timeout })),
+        early_bookmark: bookmarks.then(|| bookmarks::signal(call)),
         end: now + timeout,
         stopped: Box::pin(call.api.tasks.stop_token().cancelled_owned()),
         replaced: call.kind.crd_version().map(custom::Version::definition_changed_token),
@@ -137,6 +142,12 @@ impl WatchState {
                     None => std::future::pending().await,
                 }
             };
+            let early_bookmark = async {
+                match &self.early_bookmark {
+                    Some(signal) => signal.notified().await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = &mut self.stopped => self.ended = true,
@@ -147,6 +158,7 @@ impl WatchState {
                     None => self.ended = true,
                 },
                 () = &mut self.timer => self.enqueue_bookmark(),
+                () = early_bookmark => self.enqueue_bookmark(),
             }
         }
     }
