@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Feed;
+use crate::api::handlers::watch::bookmarks::{CHECK_INTERVAL, is_leaving_history};
 use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
 use crate::client::node_feed::records;
 use crate::stdx::limits::WATCH_BOOKMARK_INTERVAL;
@@ -16,6 +17,8 @@ use crate::store::{Event, EventKind, Keyspace};
 /// The limits of the frames from which a node can resume.
 const LOG_BYTES_MAX: usize = 8 * 1024 * 1024;
 const LOG_FRAMES_MAX: usize = 4096;
+/// More batches would reach the nodes a little sooner, but compress worse.
+const BATCHES_PER_INTERVAL: u32 = 4;
 
 /// The frames of all changes after `start`, each with its revision.
 #[derive(Default)]
@@ -30,8 +33,21 @@ impl FrameLog {
         revision < self.start
     }
 
-    pub(super) fn frame_after(&self, revision: u64) -> Option<&(u64, Bytes)> {
-        self.frames.get(self.frames.partition_point(|(end, _)| *end <= revision))
+    /// Returns the first frame after `revision`, joined with the next ones that fit into `bytes_max`, and the
+    /// revision of the last.
+    pub(super) fn frames_after(&self, revision: u64, bytes_max: usize) -> Option<(u64, Bytes)> {
+        let first = self.frames.partition_point(|(end, _)| *end <= revision);
+        let (mut end, frame) = self.frames.get(first).map(|(end, frame)| (*end, frame))?;
+        let (mut joined, mut bytes) = (vec![&frame[..]], frame.len());
+        for (next_end, next) in self.frames.range(first + 1..) {
+            bytes += next.len();
+            if bytes > bytes_max {
+                break;
+            }
+            joined.push(&next[..]);
+            end = *next_end;
+        }
+        Some((end, if joined.len() == 1 { frame.clone() } else { joined.concat().into() }))
     }
 
     fn end(&self) -> u64 {
@@ -59,7 +75,7 @@ impl Feed {
         self.log.send_replace(FrameLog { start, ..FrameLog::default() });
         let mut bookmark_at = Instant::now() + WATCH_BOOKMARK_INTERVAL;
         loop {
-            let mut batch = match tokio::time::timeout_at(bookmark_at, watcher.next()).await {
+            let mut batch = match tokio::time::timeout(CHECK_INTERVAL, watcher.next()).await {
                 Ok(Some(events)) => events?,
                 // The store has stopped.
                 Ok(None) => std::future::pending().await,
@@ -71,9 +87,15 @@ impl Feed {
                 batch = watcher.take()?;
             }
             let (feed, revision) = (self.clone(), watcher.progress());
-            let encode = move || feed.encode_changes(&events, revision);
-            let mut frames = tokio::task::spawn_blocking(encode).await??;
-            if frames.is_empty() && Instant::now() < bookmark_at {
+            let mut frames = Vec::new();
+            if !events.is_empty() {
+                let encode = move || feed.encode_changes(&events, revision);
+                frames = tokio::task::spawn_blocking(encode).await??;
+            }
+            let oldest = self.data.store().oldest_revision(Keyspace::Kubernetes);
+            let is_due = Instant::now() >= bookmark_at
+                || is_leaving_history(self.log.borrow().end(), oldest, revision);
+            if frames.is_empty() && !is_due {
                 continue;
             }
             bookmark_at = Instant::now() + WATCH_BOOKMARK_INTERVAL;
@@ -84,7 +106,7 @@ impl Feed {
                 frames.push((revision, frame::encode(Kind::Changes, revision, &[])?));
             }
             self.log.send_modify(|log| frames.into_iter().for_each(|(end, it)| log.push(end, it)));
-            tokio::time::sleep(self.interval()).await;
+            tokio::time::sleep(self.interval() / BATCHES_PER_INTERVAL).await;
         }
     }
 
@@ -133,7 +155,17 @@ mod tests {
             log.push(revision, vec![0_u8; LOG_BYTES_MAX / 2].into());
         }
         assert!(log.has_dropped_changes_after(9) && !log.has_dropped_changes_after(10));
-        let next = |revision| log.frame_after(revision).map(|(end, _)| *end);
+        let next = |revision| log.frames_after(revision, 0).map(|(end, _)| end);
         assert_eq!([10, 19, 20, 30].map(next), [Some(20), Some(20), Some(30), None]);
+    }
+
+    #[test]
+    fn small_frames_are_joined() {
+        let mut log = FrameLog::default();
+        for (revision, frame) in [(10, "a"), (20, "bb"), (30, "cc"), (40, "d")] {
+            log.push(revision, frame.into());
+        }
+        assert_eq!(log.frames_after(10, 4), Some((30, "bbcc".into())));
+        assert_eq!(log.frames_after(0, 9), Some((40, "abbccd".into())));
     }
 }

@@ -11,6 +11,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::Mutex;
 use rand::Rng;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use self::changes::FrameLog;
 use self::snapshot::Snapshot;
@@ -38,12 +39,14 @@ use crate::stdx::limits::WATCH_TIMEOUT_MIN;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Entry, KeyRange};
 
-/// The time between batches grows with the number of nodes, so that a feed makes at most 2,500 writes per
-/// second up to 5,000 nodes. A change that follows a quiet interval is not held back.
-const INTERVAL_PER_NODE: Duration = Duration::from_micros(400);
-const INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Tokio's timers cannot wait for less.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+/// Nodes are served in turn, each once per interval. The interval grows with their number, so that a feed
+/// makes about 1,600 writes per second up to 5,000 nodes.
+const INTERVAL_PER_NODE: Duration = Duration::from_micros(600);
+const INTERVAL_MAX: Duration = Duration::from_secs(3);
+/// The number of nodes that are served together.
+const NODES_PER_TURN: u32 = 16;
+/// A node's pending frames are joined into one write up to this size.
+const JOINED_BYTES_MAX: usize = 64 * 1024;
 
 /// The feeds that nodes have asked for.
 #[derive(Default)]
@@ -53,8 +56,10 @@ struct Feed {
     data: ObjectStore,
     range: KeyRange,
     projection: Projection,
-    /// Has one receiver for each node's watch.
+    /// Has one receiver for each node's watch, and one for [`Self::give_turns`].
     log: watch::Sender<FrameLog>,
+    /// The queue of the watches that have sent all frames.
+    turn: Notify,
     snapshot: Arc<tokio::sync::Mutex<Snapshot>>,
 }
 
@@ -116,16 +121,35 @@ impl Feed {
         tasks: &Tasks,
     ) -> Arc<Self> {
         let (log, snapshot) = (watch::Sender::new(FrameLog::default()), Arc::default());
-        let feed = Arc::new(Self { data, range, projection, log, snapshot });
-        let publisher = feed.clone();
+        let feed = Arc::new(Self { data, range, projection, log, turn: Notify::new(), snapshot });
+        let (publisher, waker) = (feed.clone(), feed.clone());
         tasks.spawn_loop("node feed", RESTART, move || publisher.clone().publish_changes());
+        tasks.spawn_loop("node feed turns", RESTART, move || waker.clone().give_turns());
         feed
     }
 
-    /// Returns the minimum time between two batches.
+    fn nodes(&self) -> u32 {
+        u32::try_from(self.log.receiver_count().saturating_sub(1)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the time in which all nodes get a turn.
     fn interval(&self) -> Duration {
-        let nodes = u32::try_from(self.log.receiver_count()).unwrap_or(u32::MAX);
-        INTERVAL_PER_NODE.saturating_mul(nodes).min(INTERVAL_MAX)
+        INTERVAL_PER_NODE.saturating_mul(self.nodes()).min(INTERVAL_MAX)
+    }
+
+    /// After each change of the log, wakes all waiting watches, a few at a time. Waking thousands at once
+    /// would delay every other request.
+    async fn give_turns(self: Arc<Self>) -> anyhow::Result<()> {
+        let mut log = self.log.subscribe();
+        loop {
+            let (nodes, interval) = (self.nodes(), self.interval());
+            for first in (0..nodes).step_by(NODES_PER_TURN as usize) {
+                let count = NODES_PER_TURN.min(nodes - first);
+                (0..count).for_each(|_| self.turn.notify_one());
+                tokio::time::sleep(interval * count / nodes).await;
+            }
+            log.changed().await?;
+        }
     }
 
     /// Returns the key of an object in the records.
@@ -140,7 +164,6 @@ impl Feed {
             feed: self,
             position: Some(start),
             initial: Vec::new().into_iter(),
-            phase: rand::rng().random_range(0.0..0.5),
         };
         let step = |mut subscriber: Subscriber| async move {
             let frame = subscriber.next().await?;
@@ -156,9 +179,6 @@ struct Subscriber {
     /// What to send after `initial`, or `None` if the watch has expired.
     position: Option<Start>,
     initial: std::vec::IntoIter<Bytes>,
-    /// The fraction of the interval by which this watch lags, so that a batch's writes are spread out and
-    /// do not delay other requests.
-    phase: f64,
 }
 
 impl Subscriber {
@@ -177,22 +197,21 @@ impl Subscriber {
                     continue;
                 }
             };
+            // The watch joins the queue first, so that it has a turn after any later change.
+            let mut turn = pin!(self.feed.turn.notified());
+            turn.as_mut().enable();
             {
-                let log = self.log.borrow_and_update();
+                let log = self.log.borrow();
                 if log.has_dropped_changes_after(cursor) {
                     self.position = None;
                     return frame::encode(Kind::Expired, cursor, &[]).map(Some);
                 }
-                if let Some((revision, frame)) = log.frame_after(cursor) {
-                    self.position = Some(Start::After(*revision));
-                    return Ok(Some(frame.clone()));
+                if let Some((revision, frames)) = log.frames_after(cursor, JOINED_BYTES_MAX) {
+                    self.position = Some(Start::After(revision));
+                    return Ok(Some(frames));
                 }
             }
-            self.log.changed().await.map_err(io::Error::other)?;
-            let lag = self.feed.interval().mul_f64(self.phase);
-            if lag >= TIMER_RESOLUTION {
-                tokio::time::sleep(lag).await;
-            }
+            turn.await;
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -13,6 +14,7 @@ use crate::client::node_feed::records;
 
 /// The pause after a build, as a multiple of its duration. It bounds the CPU that joining nodes take.
 const PAUSE_PER_BUILD_TIME: u32 = 8;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Snapshot {
@@ -75,7 +77,7 @@ impl Feed {
             }
         }
         let records = current.into_iter().collect();
-        let pause = (started.elapsed() * PAUSE_PER_BUILD_TIME).min(super::INTERVAL_MAX);
+        let pause = (started.elapsed() * PAUSE_PER_BUILD_TIME).min(PAUSE_MAX);
         let next_build = Some(Instant::now() + pause);
         *snapshot = Snapshot { revision: view.revision(), frames, records, next_build };
         Ok(())

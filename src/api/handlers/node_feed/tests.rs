@@ -1,6 +1,7 @@
 //! Tests a feed from the store to a node's watch events.
 
 use futures::TryStreamExt;
+use futures::future::join_all;
 use serde_json::json;
 
 use super::*;
@@ -108,12 +109,35 @@ async fn a_node_gets_the_objects_then_each_visible_change_and_resumes_on_another
 }
 
 #[tokio::test]
+async fn every_waiting_node_gets_its_turn() {
+    let fixture = Fixture::new().await;
+    fixture.put("other", 1, "x").await;
+    let (listed, feed) = (fixture.put("a", 1, "x").await, fixture.feed());
+    let node = |_| {
+        let body = feed.clone().subscribe(Start::Objects(listed)).map_err(Status::internal);
+        Replicas::default().read(Projection::EndpointSlice, None, body.boxed()).unwrap()
+    };
+    let mut nodes: Vec<Watch> = (0..3 * NODES_PER_TURN + 1).map(node).collect();
+    join_all(nodes.iter_mut().map(|watch| events_until(watch, listed))).await;
+    for endpoints in 2..5 {
+        // No other write comes between, and the nodes start to wait before this one.
+        let revision = listed + endpoints as u64 - 1;
+        let received = join_all(nodes.iter_mut().map(|watch| events_until(watch, revision)));
+        let (received, _) = tokio::join!(received, fixture.put("a", endpoints, "x"));
+        let expected = [format!("modified a with {endpoints} at {revision}")];
+        assert!(received.iter().all(|events| *events == expected), "{received:?}");
+        drop(nodes.remove(0));
+    }
+    fixture.tasks.shutdown().await;
+}
+
+#[tokio::test]
 async fn all_nodes_share_one_small_frame_for_a_change() {
     let fixture = Fixture::new().await;
     fixture.put("other", 1, "x").await;
     let (before, feed) = (fixture.put("a", 99, "x").await, fixture.feed());
     let mut log = feed.log.subscribe();
-    drop(log.wait_for(|log| log.frame_after(before - 1).is_some()).await.unwrap());
+    drop(log.wait_for(|log| log.frames_after(before - 1, 0).is_some()).await.unwrap());
     fixture.put("a", 100, "x").await;
     let first = async |start| feed.clone().subscribe(start).next().await.unwrap().unwrap();
     for start in [Start::After(before), Start::Objects(before)] {
