@@ -166,7 +166,7 @@ pub struct Host {
     pub services: Informer<core::Service>,
     /// The pods bound to this node, with static pods in place of their mirror pods.
     pub pods: Informer<core::Pod>,
-    /// The informer for this node's own Node.
+    /// An informer that has this node's Node. Other Nodes in it are ignored.
     pub nodes: Informer<core::Node>,
     /// Image pull locks and backoff.
     pub images: images::Images,
