@@ -171,6 +171,8 @@ async fn run_churn(client: &SharedClient, shape: &Shape, counter: &BindingCounte
 #[derive(Default)]
 struct BindingCounter {
     expected: usize,
+    /// `progressed` is notified after this many bindings.
+    churn_period: Option<usize>,
     /// The numbers in the names of the bound pods.
     bound: Mutex<HashSet<String>>,
     listed: Notify,
@@ -191,7 +193,9 @@ impl Sink for BindingCounter {
         bound.extend(
             rest.split('"').next().filter(|_| json.contains(r#""nodeName":"#)).map(String::from),
         );
-        self.progressed.notify_one();
+        if self.churn_period.is_some_and(|period| bound.len().is_multiple_of(period)) {
+            self.progressed.notify_one();
+        }
         if bound.len() == self.expected {
             self.done.notify_one();
         }
@@ -212,7 +216,11 @@ pub async fn measure(shape: &Shape, existing: Vec<Value>) -> Result<f64> {
     let tasks = Tasks::new();
     let client = api(directory.path(), &tasks).await?;
     populate(&client, shape, existing).await?;
-    let counter = Arc::new(BindingCounter { expected: shape.measured.0, ..Default::default() });
+    let counter = Arc::new(BindingCounter {
+        expected: shape.measured.0,
+        churn_period: shape.churn_with_period().map(|(_, period)| period),
+        ..Default::default()
+    });
     let scope = Scope {
         target: Target::all(&gvr("pods"), NAMESPACE),
         label_selector: String::new(),
