@@ -34,17 +34,10 @@ impl Plugin for BalancedAllocation {
 
 /// One minus the standard deviation of the utilizations, scaled to [`SCORE_MAX`].
 fn balance_score(used: [i64; 2], allocatable: [i64; 2]) -> i64 {
-    let shares: Vec<f64> = used
-        .iter()
-        .zip(allocatable)
-        .filter(|(_, allocatable)| *allocatable > 0)
-        .map(|(used, allocatable)| (*used as f64 / allocatable as f64).min(1.0))
-        .collect();
+    let share = |at: usize| (used[at] as f64 / allocatable[at] as f64).min(1.0);
     // The standard deviation of two values is half their difference.
-    let deviation = match shares.as_slice() {
-        [one, other] => (one - other).abs() / 2.0,
-        _ => 0.0,
-    };
+    let has_both = allocatable.iter().all(|amount| *amount > 0);
+    let deviation = if has_both { (share(0) - share(1)).abs() / 2.0 } else { 0.0 };
     ((1.0 - deviation) * SCORE_MAX as f64) as i64
 }
 

@@ -38,22 +38,26 @@ impl Plugin for Fit {
     }
 
     fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
-        let mut reasons = Vec::new();
-        let mut exceeds_allocatable = false;
-        if node.pod_count() + 1 > node.pods_max() {
-            reasons.push("Too many pods".to_owned());
-        }
-        for (resource, requested) in &pod.requests {
-            let allocatable = node.allocatable(resource);
-            if *requested > 0 && *requested > allocatable - node.requested(resource) {
-                reasons.push(format!("Insufficient {resource}"));
-                exceeds_allocatable |= *requested > allocatable;
+        let is_full = node.pod_count() + 1 > node.pods_max();
+        let is_insufficient = |&(resource, requested): &(&String, &i64)| {
+            *requested > 0 && *requested > node.allocatable(resource) - node.requested(resource)
+        };
+        let insufficient = || pod.requests.iter().filter(is_insufficient);
+        let mut names = insufficient().map(|(resource, _)| resource.as_str());
+        // Preemption fails this filter several times for each node, so the usual reasons do not allocate.
+        let reasons = match (is_full, names.next(), names.next()) {
+            (false, None, _) => return Ok(()),
+            (false, Some("cpu"), None) => Reasons::One("Insufficient cpu"),
+            (false, Some("memory"), None) => Reasons::One("Insufficient memory"),
+            _ => {
+                let resources = insufficient().map(|(name, _)| format!("Insufficient {name}"));
+                let pods = is_full.then(|| "Too many pods".to_owned());
+                Reasons::Many(pods.into_iter().chain(resources).collect())
             }
-        }
-        if reasons.is_empty() {
-            return Ok(());
-        }
-        Err(FilterFailure { reasons: Reasons::Many(reasons), unresolvable: exceeds_allocatable })
+        };
+        let unresolvable =
+            insufficient().any(|(name, requested)| *requested > node.allocatable(name));
+        Err(FilterFailure { reasons, unresolvable })
     }
 
     fn weight(&self) -> i64 {
