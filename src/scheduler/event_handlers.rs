@@ -243,6 +243,13 @@ fn owner_changed<T: Object>(
     selector: impl Fn(&Arc<T>) -> Selector,
 ) {
     let Some(newest) = event.newest() else { return };
+    // Most events are status updates, which keep the generation.
+    if let (Some(old), Some(new)) = (event.old, event.new)
+        && old.uid() == new.uid()
+        && old.metadata().generation.is_some_and(|it| new.metadata().generation == Some(it))
+    {
+        return;
+    }
     let (namespace, name) = (newest.namespace(), newest.name());
     cluster.workloads.set_owner(T::KIND, namespace, name, event.new.map(selector));
 }

@@ -11,7 +11,8 @@
 //! - Node resources are stored in columns ([`cluster::table`]).
 //! - Equivalent pods share plugin results, and only changed nodes are evaluated again ([`class`]).
 //! - Matching pods are counted incrementally ([`cluster::groups`]), and the affinity terms of assigned
-//!   pods are indexed by label ([`cluster::terms`]).
+//!   pods are indexed by label ([`cluster::terms`]). Their sums by topology domain are cached
+//!   (`cluster::domain_counts`).
 //!
 //! # Adding a plugin
 //! Add a file in `plugins/` that implements [`framework::Plugin`], and a line in `plugins::all`.

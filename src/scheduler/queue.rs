@@ -6,10 +6,13 @@
 //! backoff (upstream's scheduling queue, KEP-4247 and KEP-5142).
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::{HashMap, HashSet};
+
+use super::cluster::shrink_if_sparse;
 use super::framework::EventKind;
 use super::pod::PodInfo;
 use crate::stdx::backoff::Backoff;
@@ -115,7 +118,9 @@ impl Queue {
     /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, uid: &str) {
         self.set_pod_state(uid, QueuedPodState::Gated);
-        self.pods.remove(uid);
+        if self.pods.remove(uid).is_some() {
+            shrink_if_sparse(&mut self.pods);
+        }
     }
 
     /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`,
@@ -259,7 +264,12 @@ impl Queue {
             QueuedPodState::Unschedulable { until, wakes, .. } => {
                 self.timers.remove(&(until, uid.to_owned()));
                 for kind in wakes {
-                    self.by_event_kind.entry(kind).or_default().remove(uid);
+                    let waiting = self.by_event_kind.entry(kind).or_default();
+                    waiting.remove(uid);
+                    // Each event iterates over the whole capacity.
+                    if waiting.capacity() > 4 * waiting.len().max(16) {
+                        waiting.shrink_to(2 * waiting.len());
+                    }
                 }
             }
             QueuedPodState::InFlight | QueuedPodState::Gated => {}

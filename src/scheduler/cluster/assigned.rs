@@ -4,7 +4,9 @@
 //! with the same namespace, labels, claims, requests and affinity. A template has no uid or name, and its
 //! `pod` has only the namespace, the labels and the claims.
 
+use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -12,6 +14,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use super::shrink_if_sparse;
 use super::terms::Affinity;
 use crate::reconcile::{CachedPod, Object};
 use crate::scheduler::pod::PodInfo;
@@ -68,6 +71,30 @@ impl AssignedPod {
     }
 }
 
+/// A pod as a map key that is looked up by its uid, which saves a copy of the uid.
+#[derive(Debug)]
+pub(super) struct ByUid(pub(super) AssignedPod);
+
+impl Borrow<str> for ByUid {
+    fn borrow(&self) -> &str {
+        self.0.uid()
+    }
+}
+
+impl Hash for ByUid {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.uid().hash(state);
+    }
+}
+
+impl PartialEq for ByUid {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.uid() == other.0.uid()
+    }
+}
+
+impl Eq for ByUid {}
+
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct TemplateKey {
     /// The address of [`CachedPod::shared`]. The template's pods keep it allocated.
@@ -114,6 +141,7 @@ impl Templates {
             entry.get_mut().1 -= 1;
             if entry.get().1 == 0 {
                 entry.remove();
+                shrink_if_sparse(&mut self.0);
             }
         }
     }

@@ -5,18 +5,17 @@
 //! on first use; after that, adding or removing a pod adjusts only the groups that match it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use super::domain_counts::{DomainCounts, SumCache};
 use super::podset::{NamespaceLabels, PodSet, SetIndex};
+use super::shrink_if_sparse;
 use super::topology::Topology;
 use crate::scheduler::pod::PodInfo;
 
 /// Maximum number of label selector lists with cached pod counts. The least recently used is evicted and
 /// recounted when needed.
-pub const GROUPS_MAX: usize = 4_096;
-/// Totals by topology domain are cached for a group that is on more nodes than this.
-const UNCACHED_ROWS_MAX: usize = 64;
-/// The totals by topology domain are dropped if they fall behind by more changes than this.
-const PENDING_CHANGES_MAX: usize = 256;
+pub const GROUPS_MAX: usize = 512;
 
 /// The number of pods on one node that match a group's selectors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,20 +29,11 @@ pub struct PodCounts {
 #[derive(Debug)]
 struct PodSelectorGroup {
     /// The pod selectors that a pod must all match to be counted.
-    sets: Vec<PodSet>,
+    sets: Arc<[PodSet]>,
     rows: foldhash::HashMap<usize, PodCounts>,
-    totals: Option<Box<DomainTotals>>,
+    all_sums: SumCache,
+    staying_sums: SumCache,
     last_used: u64,
-}
-
-/// A group's pods that are not terminating, by the domains of one topology key.
-#[derive(Debug)]
-struct DomainTotals {
-    /// The index of the topology key, and the version of the topology.
-    valid_for: (usize, u64),
-    pods: Vec<i64>,
-    /// Changes that `pods` does not include yet: a node index and an amount.
-    pending: Vec<(usize, i64)>,
 }
 
 /// An LRU cache of the per-node counts of the pods that match each list of selectors.
@@ -51,7 +41,7 @@ struct DomainTotals {
 pub struct Groups {
     groups: Vec<Option<PodSelectorGroup>>,
     free: Vec<usize>,
-    ids: HashMap<Vec<PodSet>, usize>,
+    ids: HashMap<Arc<[PodSet]>, usize>,
     index: SetIndex,
     uses: u64,
 }
@@ -79,8 +69,13 @@ impl Groups {
             self.evict_oldest();
         }
         self.uses += 1;
-        let mut group =
-            PodSelectorGroup { sets, rows: Default::default(), totals: None, last_used: self.uses };
+        let mut group = PodSelectorGroup {
+            sets: sets.into(),
+            rows: Default::default(),
+            all_sums: SumCache::default(),
+            staying_sums: SumCache::default(),
+            last_used: self.uses,
+        };
         for (row, pod) in pods {
             if group.sets.iter().all(|set| set.matches(pod, namespaces)) {
                 group.adjust_pod_count(row, pod, 1);
@@ -118,22 +113,26 @@ impl Groups {
         key: usize,
         topology: &Topology,
     ) -> Vec<i64> {
-        let empty = || vec![0; topology.domains(key)];
-        let Some(group) = self.groups.get_mut(id).and_then(Option::as_mut) else { return empty() };
-        let valid_for = (key, topology.version());
-        let cached = group.totals.take().filter(|totals| totals.valid_for == valid_for);
-        let mut totals = cached.unwrap_or_else(|| {
-            let pending = group.rows.iter().map(|(row, counts)| (*row, counts.staying)).collect();
-            Box::new(DomainTotals { valid_for, pods: empty(), pending })
-        });
-        for (row, amount) in std::mem::take(&mut totals.pending) {
-            if let Some(domain) = topology.domain(key, row) {
-                totals.pods[domain] += amount;
-            }
+        let mut counts = DomainCounts::default();
+        if let Some(group) = self.groups.get_mut(id).and_then(Option::as_mut) {
+            let mut rows = group.rows.iter().map(|(row, counts)| (*row, counts.staying));
+            counts.add_all(topology, key, 1, &mut rows, &mut group.staying_sums);
         }
-        let pods = totals.pods.clone();
-        group.totals = (group.rows.len() > UNCACHED_ROWS_MAX).then_some(totals);
-        pods
+        counts.by_domain(topology, key)
+    }
+
+    /// Adds `weight` for each of a group's pods to its domain of a topology key.
+    pub(crate) fn add_to(
+        &mut self,
+        counts: &mut DomainCounts,
+        id: usize,
+        key: usize,
+        weight: i64,
+        topology: &Topology,
+    ) {
+        let Some(group) = self.groups.get_mut(id).and_then(Option::as_mut) else { return };
+        let mut rows = group.rows.iter().map(|(row, counts)| (*row, counts.all));
+        counts.add_all(topology, key, weight, &mut rows, &mut group.all_sums);
     }
 
     /// Updates the counts for a pod that was added to (`sign` 1) or removed from (-1) a node.
@@ -192,10 +191,11 @@ impl PodSelectorGroup {
         counts.staying += if pod.terminating { 0 } else { sign };
         if *counts == PodCounts::default() {
             self.rows.remove(&row);
+            shrink_if_sparse(&mut self.rows);
         }
-        self.totals.take_if(|totals| totals.pending.len() >= PENDING_CHANGES_MAX);
-        if let Some(totals) = self.totals.as_mut().filter(|_| !pod.terminating) {
-            totals.pending.push((row, sign));
+        self.all_sums.record(row, sign);
+        if !pod.terminating {
+            self.staying_sums.record(row, sign);
         }
     }
 }
@@ -223,6 +223,7 @@ mod tests {
     use super::*;
     use crate::object::selector::Selector;
     use crate::scheduler::cluster::Cluster;
+    use crate::scheduler::cluster::domain_counts::PENDING_CHANGES_MAX;
     use crate::scheduler::testing::{node, pod};
 
     #[test]

@@ -5,6 +5,7 @@
 //! index together. Tests build a cluster with the same calls as the event handlers.
 
 pub(crate) mod assigned;
+pub(crate) mod domain_counts;
 pub mod groups;
 pub mod nominated;
 mod pod_index;
@@ -15,6 +16,7 @@ pub mod topology;
 pub mod workloads;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -29,6 +31,13 @@ use podset::{NamespaceLabels, PodSet};
 use table::NodeTable;
 use terms::Terms;
 use workloads::{Budget, Workloads};
+
+/// Frees the spare capacity of a map that has lost most of its entries. Call it after each removal.
+pub(super) fn shrink_if_sparse<K: Eq + Hash, V, S: BuildHasher>(map: &mut HashMap<K, V, S>) {
+    if map.capacity() > 4 * map.len().max(16) {
+        map.shrink_to(2 * map.len());
+    }
+}
 
 /// The scheduler's view of the cluster.
 #[derive(Debug, Default)]

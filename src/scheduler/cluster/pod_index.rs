@@ -10,6 +10,7 @@ use std::sync::Arc;
 use foldhash::{HashMap, HashSet};
 
 use super::podset::{NamespaceLabels, PodSet, required_labels};
+use super::shrink_if_sparse;
 use crate::scheduler::pod::PodInfo;
 
 /// The address of a [`PodInfo`]. Its entry keeps it allocated.
@@ -19,7 +20,7 @@ type EntryId = usize;
 struct Entry {
     info: Arc<PodInfo>,
     /// The number of pods by node index.
-    rows: HashMap<usize, usize>,
+    rows: HashMap<u32, u32>,
 }
 
 #[derive(Debug, Default)]
@@ -27,6 +28,7 @@ pub(super) struct PodIndex {
     entries: HashMap<EntryId, Entry>,
     /// By the hash of a namespace, a label key and its value. A collision only adds candidates.
     by_label: HashMap<u64, HashSet<EntryId>>,
+    by_namespace: HashMap<String, HashSet<EntryId>>,
     hasher: foldhash::fast::RandomState,
     /// The number of entries by pod priority.
     priorities: BTreeMap<i32, usize>,
@@ -44,20 +46,26 @@ impl PodIndex {
                 let hash = self.label_hash(&info.key.0, key, value);
                 self.by_label.entry(hash).or_default().insert(id);
             }
+            match self.by_namespace.get_mut(&info.key.0) {
+                Some(ids) => _ = ids.insert(id),
+                None => _ = self.by_namespace.insert(info.key.0.clone(), HashSet::from_iter([id])),
+            }
             *self.priorities.entry(info.priority).or_default() += 1;
         }
         let new_entry = || Entry { info: info.clone(), rows: HashMap::default() };
-        *self.entries.entry(id).or_insert_with(new_entry).rows.entry(row).or_default() += 1;
+        *self.entries.entry(id).or_insert_with(new_entry).rows.entry(row as u32).or_default() += 1;
     }
 
     pub(super) fn remove(&mut self, row: usize, info: &Arc<PodInfo>) {
         let id = Arc::as_ptr(info).addr();
         let Some(entry) = self.entries.get_mut(&id) else { return };
+        let row = row as u32;
         match entry.rows.get_mut(&row) {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = entry.rows.remove(&row),
         }
         if !entry.rows.is_empty() {
+            shrink_if_sparse(&mut entry.rows);
             return;
         }
         self.entries.remove(&id);
@@ -69,6 +77,14 @@ impl PodIndex {
                 self.by_label.remove(&hash);
             }
         }
+        if let Some(ids) = self.by_namespace.get_mut(&info.key.0) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.by_namespace.remove(&info.key.0);
+            }
+        }
+        shrink_if_sparse(&mut self.entries);
+        shrink_if_sparse(&mut self.by_label);
         match self.priorities.get_mut(&info.priority) {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.priorities.remove(&info.priority),
@@ -85,35 +101,44 @@ impl PodIndex {
         sets: &[PodSet],
         namespaces: &NamespaceLabels,
     ) -> Vec<(usize, &PodInfo)> {
-        let candidates: Vec<&Entry> = match sets.iter().find_map(|set| self.candidates(set)) {
-            Some(ids) => ids.iter().filter_map(|id| self.entries.get(id)).collect(),
-            None => self.entries.values().collect(),
-        };
+        let narrowest = sets
+            .iter()
+            .map(|set| self.candidates(set, namespaces))
+            .min_by_key(|all| all.iter().map(|ids| ids.len()).sum::<usize>());
+        let narrowest = narrowest.unwrap_or_else(|| self.by_namespace.values().collect());
+        // A namespace may be selected both by name and by label.
+        let candidates: HashSet<EntryId> = narrowest.into_iter().flatten().copied().collect();
         let mut pods = Vec::new();
-        for entry in candidates {
+        for entry in candidates.iter().filter_map(|id| self.entries.get(id)) {
             if sets.iter().all(|set| set.matches(&entry.info, namespaces)) {
                 for (row, count) in &entry.rows {
-                    pods.extend(std::iter::repeat_n((*row, &*entry.info), *count));
+                    pods.extend(std::iter::repeat_n(
+                        (*row as usize, &*entry.info),
+                        *count as usize,
+                    ));
                 }
             }
         }
         pods
     }
 
-    /// Returns the entries with the rarest label that `set` requires, or `None` if the index cannot
-    /// narrow the search.
-    fn candidates(&self, set: &PodSet) -> Option<HashSet<EntryId>> {
+    /// For each namespace of `set`, returns the entries with the rarest label that it requires, or all
+    /// if it requires none.
+    fn candidates(&self, set: &PodSet, namespaces: &NamespaceLabels) -> Vec<&HashSet<EntryId>> {
+        let mut selected: Vec<&String> = set.namespaces.iter().collect();
         if !set.namespace_selector.nothing {
-            return None;
+            let names = self.by_namespace.keys();
+            selected.extend(
+                names.filter(|name| set.namespace_selector.matches_labels(namespaces.get(*name))),
+            );
         }
-        let mut ids = HashSet::default();
-        for namespace in &set.namespaces {
-            let rarest = required_labels(&set.labels)
+        let in_namespace = |namespace: &String| {
+            required_labels(&set.labels)
                 .map(|(key, value)| self.by_label.get(&self.label_hash(namespace, key, value)))
-                .min_by_key(|ids| ids.map_or(0, |ids| ids.len()))?;
-            ids.extend(rarest.into_iter().flatten().copied());
-        }
-        Some(ids)
+                .min_by_key(|ids| ids.map_or(0, |ids| ids.len()))
+                .unwrap_or_else(|| self.by_namespace.get(namespace))
+        };
+        selected.into_iter().filter_map(in_namespace).collect()
     }
 }
 
@@ -149,6 +174,7 @@ mod tests {
         assert_eq!(rows(&index, "default", "tier=a"), [0, 1, 2]);
         pods[1..].iter().for_each(|(row, pod)| index.remove(*row, pod));
         assert!(index.entries.is_empty() && index.by_label.is_empty());
+        assert!(index.by_namespace.is_empty());
         assert_eq!(index.lowest_priority(), None);
     }
 }

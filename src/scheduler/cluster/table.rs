@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::assigned::{AssignedPod, Templates};
+use super::assigned::{AssignedPod, ByUid, Templates};
 use super::pod_index::PodIndex;
 use super::podset::{NamespaceLabels, PodSet};
+use super::shrink_if_sparse;
 use super::topology::Topology;
 use crate::reconcile::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
@@ -29,7 +30,16 @@ struct NodeDetails {
     scalars: Amounts,
     scalars_used: Amounts,
     ports: Vec<HostPort>,
-    pods: foldhash::HashMap<Arc<str>, AssignedPod>,
+    /// The number of the pods' volumes that use a PersistentVolumeClaim.
+    claims: i64,
+    pods: Vec<AssignedPod>,
+}
+
+/// The index of a pod's node, and its index among the pods of that node.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    row: u32,
+    slot: u32,
 }
 
 /// A container image that is present on at least one node.
@@ -59,8 +69,7 @@ pub struct NodeTable {
     /// Per node index: the table's generation counter when the node or its pods last changed.
     generations: Vec<u64>,
     generation: u64,
-    /// The index of each pod's node, by pod uid.
-    row_by_pod: foldhash::HashMap<Arc<str>, usize>,
+    positions: foldhash::HashMap<ByUid, Position>,
     pub(super) templates: Templates,
     pod_index: PodIndex,
     images: HashMap<String, Image>,
@@ -124,7 +133,12 @@ impl<'a> NodeRow<'a> {
 
     /// Like [`Self::pods`], with what tells replicas apart.
     pub(crate) fn assigned_pods(self) -> impl Iterator<Item = &'a AssignedPod> {
-        self.table.details[self.index].pods.values()
+        self.table.details[self.index].pods.iter()
+    }
+
+    /// The number of the pods' volumes that use a PersistentVolumeClaim. A shared claim counts each time.
+    pub(crate) fn claim_count(&self) -> usize {
+        usize::try_from(self.table.details[self.index].claims).unwrap_or(0)
     }
 
     /// The host ports in use.
@@ -276,17 +290,29 @@ impl NodeTable {
         let row = self.node_row_index(node);
         self.adjust_requested(row, &pod.info, 1);
         self.pod_index.add(row, &pod.info);
-        let uid: Arc<str> = pod.uid().into();
-        self.row_by_pod.insert(uid.clone(), row);
-        self.details[row].pods.insert(uid, pod);
+        let pods = &mut self.details[row].pods;
+        let position = Position { row: row as u32, slot: pods.len() as u32 };
+        self.positions.insert(ByUid(pod.clone()), position);
+        pods.push(pod);
         self.bump_generation(row);
         row
     }
 
     /// Removes a pod. Returns the index of its node and the cached pod.
     pub fn remove_pod(&mut self, uid: &str) -> Option<(usize, Arc<PodInfo>)> {
-        let row = self.row_by_pod.remove(uid)?;
-        let pod = self.details[row].pods.remove(uid)?;
+        let Position { row, slot } = self.positions.remove(uid)?;
+        shrink_if_sparse(&mut self.positions);
+        let row = row as usize;
+        let pods = &mut self.details[row].pods;
+        let pod = pods.swap_remove(slot as usize);
+        if let Some(moved) = pods.get(slot as usize)
+            && let Some(position) = self.positions.get_mut(moved.uid())
+        {
+            position.slot = slot;
+        }
+        if pods.capacity() > 4 * pods.len().max(1) {
+            pods.shrink_to(2 * pods.len());
+        }
         self.templates.release(&pod);
         let info = pod.info;
         self.adjust_requested(row, &info, -1);
@@ -303,8 +329,11 @@ impl NodeTable {
     }
 
     pub(super) fn replace_pod(&mut self, pod: AssignedPod) {
-        let Some(row) = self.row_by_pod.get(pod.uid()).copied() else { return };
-        let Some(known) = self.details[row].pods.get_mut(pod.uid()) else { return };
+        // The key is replaced too, or it would keep the old version allocated.
+        let Some(position) = self.positions.remove(pod.uid()) else { return };
+        self.positions.insert(ByUid(pod.clone()), position);
+        let row = position.row as usize;
+        let known = &mut self.details[row].pods[position.slot as usize];
         if !Arc::ptr_eq(&known.info, &pod.info) {
             self.pod_index.add(row, &pod.info);
             self.pod_index.remove(row, &known.info);
@@ -314,7 +343,7 @@ impl NodeTable {
 
     /// The name of the node that a pod is bound to or assumed on.
     pub fn node_of(&self, uid: &str) -> Option<&str> {
-        self.row_by_pod.get(uid).map(|row| self.details[*row].name.as_str())
+        self.positions.get(uid).map(|position| self.details[position.row as usize].name.as_str())
     }
 
     /// Looks up a bound or assumed pod by uid.
@@ -328,14 +357,13 @@ impl NodeTable {
     }
 
     pub(crate) fn assigned_pod(&self, uid: &str) -> Option<&AssignedPod> {
-        let row = self.row_by_pod.get(uid)?;
-        self.details[*row].pods.get(uid)
+        self.positions.get_key_value(uid).map(|(ByUid(pod), _)| pod)
     }
 
     /// All bound and assumed pods, each with the index of its node.
     pub fn pods(&self) -> impl Iterator<Item = (usize, &PodInfo)> {
         let rows = self.details.iter().enumerate();
-        rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &*pod.info)))
+        rows.flat_map(|(row, details)| details.pods.iter().map(move |pod| (row, &*pod.info)))
     }
 
     /// Like [`Self::pods`], for the pods that match all of `sets`.
@@ -352,8 +380,8 @@ impl NodeTable {
         self.pod_index.lowest_priority().is_some_and(|lowest| lowest < priority)
     }
 
-    /// Adds (`sign` 1) or subtracts (-1) a pod's requests and host ports on a node, without changing the
-    /// node's generation. Called directly only for dry runs that are reverted at once.
+    /// Adds (`sign` 1) or subtracts (-1) a pod's requests, claims and host ports on a node, without changing
+    /// its generation. Called directly only for dry runs that are reverted at once.
     pub fn adjust_requested(&mut self, row: usize, info: &PodInfo, sign: i64) {
         for (resource, amount) in &info.requests {
             match COLUMNS.iter().position(|name| name == resource) {
@@ -367,6 +395,10 @@ impl NodeTable {
         self.non_zero_requested[0][row] += sign * info.weighed.0;
         self.non_zero_requested[1][row] += sign * info.weighed.1;
         self.pods[row] += sign;
+        let volumes = info.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let claims =
+            volumes.filter(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());
+        self.details[row].claims += sign * claims.count() as i64;
         let ports = &mut self.details[row].ports;
         for port in &info.host_ports {
             if sign > 0 {
@@ -439,5 +471,35 @@ impl NodeTable {
     #[doc(hidden)]
     pub fn weigh(&mut self, row: usize, info: &PodInfo, sign: i64) {
         self.adjust_requested(row, info, sign)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::scheduler::testing::pod;
+
+    #[test]
+    fn pods_are_found_until_removed_and_their_memory_is_returned() {
+        let mut table = NodeTable::default();
+        let spec = json!({"volumes": [{"name": "a", "persistentVolumeClaim": {"claimName": "a"}},
+            {"name": "b", "ephemeral": {}}, {"name": "c", "emptyDir": {}}]});
+        let replica = |at: usize| pod(&at.to_string(), "1", spec.clone());
+        for at in 0..500 {
+            table.add_pod(replica(at), "a");
+        }
+        let old = Arc::downgrade(table.pod("499").unwrap());
+        table.update_pod(replica(499));
+        assert!(old.upgrade().is_none());
+        for uid in (0..499).map(|at| (at * 7 % 499).to_string()) {
+            assert_eq!(table.node_of(&uid), Some("a"));
+            assert_eq!(table.remove_pod(&uid).unwrap().1.uid, uid);
+            assert!(table.pod(&uid).is_none());
+        }
+        assert!(table.pods().map(|(_, pod)| pod.uid.as_str()).eq(["499"]));
+        assert_eq!(table.row(0).claim_count(), 2);
+        assert!(table.positions.capacity() <= 64 && table.details[0].pods.capacity() <= 4);
     }
 }

@@ -6,7 +6,10 @@
 
 use std::collections::HashMap;
 
+use super::domain_counts::{DomainCounts, SumCache};
 use super::podset::{NamespaceLabels, PodSet, SetIndex, selector_of};
+use super::shrink_if_sparse;
+use super::table::NodeTable;
 use crate::scheduler::pod::PodInfo;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
 use std::collections::BTreeSet;
@@ -104,6 +107,7 @@ pub struct IndexedAffinityTerm {
     effect: Effect,
     /// Per node index: the sum of the term's weights over the node's pods that declare it.
     pub rows: HashMap<usize, i64>,
+    sums: SumCache,
     pod_count: usize,
 }
 
@@ -150,13 +154,16 @@ impl Terms {
         *sum += sign * weight;
         if *sum == 0 {
             entry.rows.remove(&row);
+            shrink_if_sparse(&mut entry.rows);
         }
+        entry.sums.record(row, sign * weight);
         entry.pod_count = entry.pod_count.saturating_add_signed(sign as isize);
         if entry.pod_count == 0 {
             self.index.remove(id, &term.pods);
             self.entries[id] = None;
             self.free.push(id);
             self.ids.remove(&key);
+            shrink_if_sparse(&mut self.ids);
         }
     }
 
@@ -167,8 +174,13 @@ impl Terms {
             self.entries.len() - 1
         });
         self.index.insert(id, &term.pods);
-        self.entries[id] =
-            Some(IndexedAffinityTerm { term, effect, rows: HashMap::new(), pod_count: 0 });
+        self.entries[id] = Some(IndexedAffinityTerm {
+            term,
+            effect,
+            rows: HashMap::new(),
+            sums: SumCache::default(),
+            pod_count: 0,
+        });
         self.ids.insert(key, id);
         id
     }
@@ -189,6 +201,28 @@ impl Terms {
         entry
             .filter(|entry| entry.effect == effect && entry.term.pods.matches(pod, namespaces))
             .collect()
+    }
+
+    /// Sums the weights of [`Self::terms_selecting_pod`] by topology domain.
+    pub(crate) fn weights_by_domain(
+        &mut self,
+        pod: &PodInfo,
+        effect: Effect,
+        namespaces: &NamespaceLabels,
+        table: &mut NodeTable,
+    ) -> DomainCounts {
+        let mut counts = DomainCounts::default();
+        for id in self.index.candidates(pod) {
+            if let Some(entry) = &mut self.entries[id]
+                && entry.effect == effect
+                && entry.term.pods.matches(pod, namespaces)
+            {
+                let key = table.topology_key(&entry.term.topology_key);
+                let mut rows = entry.rows.iter().map(|(row, weight)| (*row, *weight));
+                counts.add_all(table.topology(), key, 1, &mut rows, &mut entry.sums);
+            }
+        }
+        counts
     }
 }
 

@@ -113,6 +113,11 @@ impl Topology {
         self.columns[key].nodes.len()
     }
 
+    /// The number of nodes in each domain of a topology key.
+    pub(crate) fn nodes_by_domain(&self, key: usize) -> &[u32] {
+        &self.columns[key].nodes
+    }
+
     /// Drops all cached topology keys if [`TOPOLOGY_KEYS_MAX`] is reached, which invalidates their
     /// indexes.
     pub fn trim(&mut self) {

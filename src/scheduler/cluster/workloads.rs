@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use super::podset::{NamespaceLabels, PodSet, SetIndex, selector_of};
+use super::podset::{NamespaceLabels, PodSet, SetIndex, required_labels, selector_of};
+use super::shrink_if_sparse;
 use crate::object::selector::Selector;
 use crate::reconcile::Object;
 use crate::scheduler::pod::PodInfo;
@@ -16,16 +17,10 @@ use crate::scheduler::pod::PodInfo;
 /// Kind, namespace and name of an owner.
 type OwnerKey = (String, String, String);
 
-#[derive(Debug)]
-struct ServiceSelector {
-    labels: BTreeMap<String, String>,
-    set: PodSet,
-}
-
 /// The selectors of Services and of pod controllers.
 #[derive(Debug, Default)]
 pub struct Workloads {
-    services: Vec<Option<ServiceSelector>>,
+    services: Vec<Option<PodSet>>,
     free: Vec<usize>,
     service_ids: HashMap<(String, String), usize>,
     index: SetIndex,
@@ -44,8 +39,9 @@ impl Workloads {
         if let Some(id) = self.service_ids.remove(&key)
             && let Some(old) = self.services[id].take()
         {
-            self.index.remove(id, &old.set);
+            self.index.remove(id, &old);
             self.free.push(id);
+            shrink_if_sparse(&mut self.service_ids);
         }
         let Some(labels) = selector.filter(|labels| !labels.is_empty()) else { return };
         let id = self.free.pop().unwrap_or_else(|| {
@@ -54,7 +50,7 @@ impl Workloads {
         });
         let set = PodSet::in_namespace(namespace, Selector::from_pairs(labels));
         self.index.insert(id, &set);
-        self.services[id] = Some(ServiceSelector { labels: labels.clone(), set });
+        self.services[id] = Some(set);
         self.service_ids.insert(key, id);
     }
 
@@ -71,6 +67,7 @@ impl Workloads {
             Some(selector) => self.owners.insert(key, selector),
             None => self.owners.remove(&key),
         };
+        shrink_if_sparse(&mut self.owners);
     }
 
     /// Returns the selector for default topology spreading, which combines the selectors of the pod's
@@ -82,8 +79,9 @@ impl Workloads {
         let namespaces = NamespaceLabels::new();
         let candidates = self.index.candidates(pod).into_iter();
         let services = candidates.filter_map(|id| self.services[id].as_ref());
-        for service in services.filter(|service| service.set.matches(pod, &namespaces)) {
-            labels.extend(service.labels.clone());
+        for service in services.filter(|service| service.matches(pod, &namespaces)) {
+            let pairs = required_labels(&service.labels);
+            labels.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
         }
         let mut selector = Selector::from_pairs(&labels);
         let Some(owner) = pod.pod.controller() else { return selector };

@@ -148,6 +148,32 @@ mod tests {
     }
 
     #[test]
+    fn the_work_for_required_rules_does_not_grow_with_the_matching_pods() {
+        let selector = json!({"matchLabels": {"app": "web"}});
+        let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": selector});
+        let apart = json!({"affinity": {"podAntiAffinity":
+            {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
+        let spread = json!({"topologySpreadConstraints": [{"maxSkew": 50, "labelSelector": selector,
+            "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": "DoNotSchedule"}]});
+        let web = |at: usize, spec: &Value| {
+            pod_with_labels(&format!("web-{at}"), "10m", json!({"app": "web"}), spec.clone())
+        };
+        let visits = |nodes: usize, spec: &Value| {
+            let mut world = cluster_of(nodes);
+            (0..nodes).step_by(2).for_each(|at| world.run(web(at, spec), &format!("n{at}")));
+            let mut place = |at: usize| world.schedule_and_assume(web(nodes + at, spec), 0);
+            let mut chosen = vec![place(0)];
+            let visits = count_visits(|| chosen.push(place(1)));
+            assert!(chosen.iter().all(|node| node[1..].parse::<usize>().unwrap() % 2 == 1));
+            visits
+        };
+        for spec in [apart, spread] {
+            let (small, large) = (visits(300, &spec), visits(3_000, &spec));
+            assert!(small > 0 && large * 10 <= small * 13, "{small} visits, then {large}");
+        }
+    }
+
+    #[test]
     fn replicas_spread_over_nodes_and_zones() {
         let mut world = cluster_of(900);
         add_service(&mut world, "web");

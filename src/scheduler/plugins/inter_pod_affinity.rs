@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
+use crate::scheduler::cluster::domain_counts::DomainCounts;
 use crate::scheduler::cluster::terms::{Affinity, Effect, Term};
 use crate::scheduler::framework::{
     ClusterEvent, EventKind, FilterFailure, Plugin, PreFilterState, SCORE_MAX,
@@ -14,48 +15,6 @@ use crate::scheduler::framework::{
 use crate::scheduler::pod::PodInfo;
 
 pub struct InterPodAffinity;
-
-/// Counts of matching pods, by topology key and topology domain.
-#[derive(Default)]
-struct DomainCounts {
-    keys: Vec<(usize, Vec<i64>)>,
-    /// The sum of the pod counts over all topology domains.
-    total: i64,
-}
-
-impl DomainCounts {
-    fn add(&mut self, cluster: &Cluster, key: usize, row: usize, amount: i64) {
-        let topology = cluster.table.topology();
-        let Some(domain) = topology.domain(key, row) else { return };
-        let index = self.keys.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
-            self.keys.push((key, vec![0; topology.domains(key)]));
-            self.keys.len() - 1
-        });
-        self.keys[index].1[domain] += amount;
-        self.total += amount;
-    }
-
-    fn count_in_node_domain(&self, cluster: &Cluster, key: usize, row: usize) -> i64 {
-        let domain = cluster.table.topology().domain(key, row);
-        let counts = self.keys.iter().find(|(known, _)| *known == key);
-        counts.zip(domain).map_or(0, |((_, counts), domain)| counts[domain])
-    }
-
-    /// Sums the pod counts of the node's topology domains over all topology keys.
-    fn sum_over_node_domains(&self, cluster: &Cluster, row: usize) -> i64 {
-        let topology = cluster.table.topology();
-        let at = |(key, counts): &(usize, Vec<i64>)| Some(counts[topology.domain(*key, row)?]);
-        self.keys.iter().filter_map(at).sum()
-    }
-
-    fn any_in_node_domains(&self, cluster: &Cluster, row: usize) -> bool {
-        self.keys.iter().any(|(key, _)| self.count_in_node_domain(cluster, *key, row) > 0)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.keys.iter().all(|(_, counts)| counts.iter().all(|count| *count == 0))
-    }
-}
 
 struct AffinityState {
     pod: PodInfo,
@@ -85,30 +44,31 @@ impl AffinityState {
         if self
             .required
             .iter()
-            .all(|key| self.affinity_counts.count_in_node_domain(cluster, *key, row) > 0)
+            .all(|key| self.affinity_counts.in_node_domain(topology, *key, row) > 0)
         {
             return true;
         }
         // If no existing pod matches, a pod that matches its own affinity terms may be scheduled
         // anywhere, so that a workload's first replica can start.
-        self.affinity_counts.total == 0
+        self.affinity_counts.total() == 0
             && matches_all_terms(&self.affinity.required, &self.pod, cluster)
     }
 }
 
 impl PreFilterState for AffinityState {
     fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
+        let topology = cluster.table.topology();
         if !self.satisfies_affinity(cluster, row) {
             return Err(FilterFailure::unresolvable("node(s) didn't match pod affinity rules"));
         }
         if self
             .forbidden
             .iter()
-            .any(|key| self.anti_affinity_counts.count_in_node_domain(cluster, *key, row) > 0)
+            .any(|key| self.anti_affinity_counts.in_node_domain(topology, *key, row) > 0)
         {
             return Err(FilterFailure::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
-        if self.existing_anti_affinity.any_in_node_domains(cluster, row) {
+        if self.existing_anti_affinity.in_all_node_domains(topology, row) > 0 {
             let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
             return Err(FilterFailure::resolvable(reason));
         }
@@ -116,37 +76,29 @@ impl PreFilterState for AffinityState {
     }
 
     fn shift(&mut self, cluster: &Cluster, row: usize, other: &PodInfo, sign: i64) {
+        let topology = cluster.table.topology();
         if matches_all_terms(&self.affinity.required, other, cluster) {
             for key in &self.required {
-                self.affinity_counts.add(cluster, *key, row, sign);
+                self.affinity_counts.add(topology, *key, row, sign);
             }
         }
         for (term, key) in self.affinity.forbidden.iter().zip(&self.forbidden) {
             if term.pods.matches(other, &cluster.namespaces) {
-                self.anti_affinity_counts.add(cluster, *key, row, sign);
+                self.anti_affinity_counts.add(topology, *key, row, sign);
             }
         }
         let theirs = other.affinity.iter().flat_map(|affinity| &affinity.forbidden);
         for term in theirs.filter(|term| term.pods.matches(&self.pod, &cluster.namespaces)) {
-            if let Some(key) = cluster.table.topology().find(&term.topology_key) {
-                self.existing_anti_affinity.add(cluster, key, row, sign);
+            if let Some(key) = topology.find(&term.topology_key) {
+                self.existing_anti_affinity.add(topology, key, row, sign);
             }
         }
     }
 }
 
-/// For each affinity term of existing pods that selects `pod`, returns its topology key and its weight
-/// per node.
-fn existing_pod_affinity_terms(
-    pod: &PodInfo,
-    cluster: &Cluster,
-    effect: Effect,
-) -> Vec<(String, Vec<(usize, i64)>)> {
-    let terms = cluster.terms.terms_selecting_pod(pod, effect, &cluster.namespaces).into_iter();
-    let weights = |rows: &std::collections::HashMap<usize, i64>| {
-        rows.iter().map(|(row, weight)| (*row, *weight)).collect()
-    };
-    terms.map(|entry| (entry.term.topology_key.clone(), weights(&entry.rows))).collect()
+/// Sums the weights of the existing pods' terms that select `pod`.
+fn existing_pod_weights(pod: &PodInfo, cluster: &mut Cluster, effect: Effect) -> DomainCounts {
+    cluster.terms.weights_by_domain(pod, effect, &cluster.namespaces, &mut cluster.table)
 }
 
 fn topology_key_ids(terms: &[Term], cluster: &mut Cluster) -> Vec<usize> {
@@ -165,14 +117,9 @@ impl Plugin for InterPodAffinity {
         _class: &EquivalenceClass,
     ) -> Option<Box<dyn PreFilterState>> {
         let affinity = pod.affinity.as_deref().cloned().unwrap_or_default();
-        let mut existing_anti_affinity = DomainCounts::default();
-        for (key, rows) in existing_pod_affinity_terms(pod, cluster, Effect::Forbids) {
-            let key = cluster.table.topology_key(&key);
-            rows.iter()
-                .for_each(|(row, count)| existing_anti_affinity.add(cluster, key, *row, *count));
-        }
+        let existing_anti_affinity = existing_pod_weights(pod, cluster, Effect::Forbids);
         let no_required_terms = affinity.required.is_empty() && affinity.forbidden.is_empty();
-        if no_required_terms && existing_anti_affinity.is_empty() {
+        if no_required_terms && existing_anti_affinity.total() == 0 {
             return None;
         }
         let (required, forbidden) = (
@@ -191,15 +138,25 @@ impl Plugin for InterPodAffinity {
         if !affinity.required.is_empty() {
             let sets = affinity.required.iter().map(|term| term.pods.clone()).collect();
             let group = cluster.group(sets);
-            for (row, entry) in cluster.groups.rows(group) {
-                required.iter().for_each(|key| affinity_counts.add(cluster, *key, row, entry.all));
+            for key in &required {
+                cluster.groups.add_to(
+                    &mut affinity_counts,
+                    group,
+                    *key,
+                    1,
+                    cluster.table.topology(),
+                );
             }
         }
         for (term, key) in affinity.forbidden.iter().zip(&forbidden) {
             let group = cluster.group(vec![term.pods.clone()]);
-            for (row, entry) in cluster.groups.rows(group) {
-                anti_affinity_counts.add(cluster, *key, row, entry.all);
-            }
+            cluster.groups.add_to(
+                &mut anti_affinity_counts,
+                group,
+                *key,
+                1,
+                cluster.table.topology(),
+            );
         }
         let pod = pod.clone();
         let state = AffinityState {
@@ -225,27 +182,29 @@ impl Plugin for InterPodAffinity {
         _class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
-        let mut sums = DomainCounts::default();
-        for (key, weights) in existing_pod_affinity_terms(pod, cluster, Effect::Weighs) {
-            let key = cluster.table.topology_key(&key);
-            weights.iter().for_each(|(row, weight)| sums.add(cluster, key, *row, *weight));
-        }
+        let mut sums = existing_pod_weights(pod, cluster, Effect::Weighs);
         let preferred = pod.affinity.iter().flat_map(|affinity| &affinity.preferred);
         for (weight, term) in preferred {
             let key = cluster.table.topology_key(&term.topology_key);
             let group = cluster.group(vec![term.pods.clone()]);
-            for (row, entry) in cluster.groups.rows(group) {
-                sums.add(cluster, key, row, weight * entry.all);
-            }
+            cluster.groups.add_to(&mut sums, group, key, *weight, cluster.table.topology());
         }
         if sums.is_empty() {
             return None;
         }
-        let sums: Vec<i64> =
-            rows.iter().map(|row| sums.sum_over_node_domains(cluster, *row)).collect();
-        let (min, max) = (sums.iter().min()?, sums.iter().max()?);
-        let range = (max - min).max(1);
-        Some(sums.iter().map(|sum| SCORE_MAX * (sum - min) / range).collect())
+        let topology = cluster.table.topology();
+        let mut scores: Vec<i64> =
+            rows.iter().map(|row| sums.in_all_node_domains(topology, *row)).collect();
+        let (min, max) = (*scores.iter().min()?, *scores.iter().max()?);
+        for score in &mut scores {
+            // Most nodes are at one of the extremes, and need no division.
+            *score = match *score {
+                sum if sum == min => 0,
+                sum if sum == max => SCORE_MAX,
+                sum => SCORE_MAX * (sum - min) / (max - min),
+            };
+        }
+        Some(scores)
     }
 
     fn wakes_on(&self) -> &'static [EventKind] {

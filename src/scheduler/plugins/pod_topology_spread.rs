@@ -140,6 +140,52 @@ impl Constraint {
             })
     }
 
+    /// Whether each node with this constraint's key is included, and has the keys of `required`.
+    fn includes_all_nodes(&self, pod: &PodInfo, cluster: &Cluster, required: &[Self]) -> bool {
+        let is_on_all_nodes = |key: usize| {
+            let nodes: u32 = cluster.table.topology().nodes_by_domain(key).iter().sum();
+            nodes as usize == cluster.table.len()
+        };
+        let filters_nodes = self.honors_taints || (self.honors_affinity && selects_nodes(pod));
+        !filters_nodes && required.iter().all(|one| one.key == self.key || is_on_all_nodes(one.key))
+    }
+
+    /// Returns [`ConstraintState::rows`] and [`ConstraintState::pods`]. `all` has the pod's hard
+    /// constraints.
+    fn count_on_eligible_nodes(
+        &self,
+        pod: &PodInfo,
+        cluster: &mut Cluster,
+        class: &EquivalenceClass,
+        all: &[Self],
+    ) -> (Vec<bool>, Vec<Option<i64>>) {
+        if self.includes_all_nodes(pod, cluster, all) {
+            let pods = self.count_by_domain(pod, cluster, class, all);
+            let nodes = cluster.table.topology().nodes_by_domain(self.key);
+            let pods =
+                pods.into_iter().zip(nodes).map(|(pods, nodes)| (*nodes > 0).then_some(pods));
+            return (vec![true; cluster.table.rows_end()], pods.collect());
+        }
+        let topology = cluster.table.topology();
+        let mut counted = vec![false; cluster.table.rows_end()];
+        let mut pods = vec![None; topology.domains(self.key)];
+        for row in cluster.table.rows().filter(|row| has_all_keys(topology, all, *row)) {
+            if self.includes_node(pod, cluster, class, row)
+                && let Some(domain) = topology.domain(self.key, row)
+            {
+                counted[row] = true;
+                pods[domain] = Some(0);
+            }
+        }
+        let matching = self.group.into_iter().flat_map(|id| cluster.groups.rows(id));
+        for (row, matching) in matching.filter(|(row, _)| counted[*row]) {
+            if let Some(domain) = topology.domain(self.key, row) {
+                *pods[domain].get_or_insert(0) += matching.staying;
+            }
+        }
+        (counted, pods)
+    }
+
     /// Counts the matching pods by domain, on the included nodes that have the keys of `required`.
     fn count_by_domain(
         &self,
@@ -149,8 +195,9 @@ impl Constraint {
         required: &[Self],
     ) -> Vec<i64> {
         let topology = cluster.table.topology();
-        let includes_all_nodes = required.is_empty() && !self.honors_taints && !selects_nodes(pod);
-        if includes_all_nodes && let Some(id) = self.group {
+        if self.includes_all_nodes(pod, cluster, required)
+            && let Some(id) = self.group
+        {
             return cluster.groups.staying_by_domain(id, self.key, topology);
         }
         let mut counts = vec![0; topology.domains(self.key)];
@@ -175,7 +222,7 @@ struct ConstraintState {
     constraint: Constraint,
     /// 1 if the incoming pod matches the constraint's selector, otherwise 0.
     self_match: i64,
-    /// Per node index: whether the node is counted when computing the skew.
+    /// Per node index: whether the node, if it has the topology label, is counted in the skew.
     rows: Vec<bool>,
     /// Matching pods by domain; `None` for a domain without eligible nodes.
     pods: Vec<Option<i64>>,
@@ -243,29 +290,11 @@ impl Plugin for PodTopologySpread {
         if all.is_empty() {
             return None;
         }
-        let topology = cluster.table.topology();
-        let rows = cluster.table.rows().filter(|row| has_all_keys(topology, &all, *row));
-        let rows: Vec<usize> = rows.collect();
-        let domains = all.into_iter().map(|constraint| {
-            let mut counted = vec![false; cluster.table.rows_end()];
-            let mut pods = vec![None; topology.domains(constraint.key)];
-            for row in &rows {
-                if constraint.includes_node(pod, cluster, class, *row)
-                    && let Some(domain) = topology.domain(constraint.key, *row)
-                {
-                    counted[*row] = true;
-                    pods[domain] = Some(0);
-                }
-            }
-            let matching = constraint.group.into_iter().flat_map(|id| cluster.groups.rows(id));
-            for (row, matching) in matching.filter(|(row, _)| counted[*row]) {
-                if let Some(domain) = topology.domain(constraint.key, row) {
-                    *pods[domain].get_or_insert(0) += matching.staying;
-                }
-            }
+        let counts: Vec<_> =
+            all.iter().map(|one| one.count_on_eligible_nodes(pod, cluster, class, &all)).collect();
+        let domains = all.into_iter().zip(counts).map(|(constraint, (rows, pods))| {
             let self_match = i64::from(constraint.pods.labels.matches_labels(pod.labels()));
-            let mut domains =
-                ConstraintState { constraint, self_match, rows: counted, pods, global_min: 0 };
+            let mut domains = ConstraintState { constraint, self_match, rows, pods, global_min: 0 };
             domains.update_min_match_count();
             domains
         });

@@ -100,6 +100,13 @@ pub(super) fn pre_filter_volume_limits(
 }
 
 impl VolumeLimits {
+    /// An upper bound of a node's volumes with the pod's own, which needs no lookup of claims.
+    fn volumes_at_most(&self, cluster: &Cluster, row: usize) -> usize {
+        let node = cluster.table.row(row);
+        let attachments = self.volumes.caches.attachments_on_node(node.name());
+        self.own.len() + node.claim_count() + attachments.len()
+    }
+
     /// The volumes that count against a node's attach limit.
     fn volumes_in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
         let (node, caches) = (cluster.table.row(row), &self.volumes.caches);
@@ -129,6 +136,9 @@ impl PreFilterState for VolumeLimits {
             let Some(limit) = limit.filter(|_| self.own.iter().any(|id| of_driver(&id))) else {
                 continue;
             };
+            if self.volumes_at_most(cluster, row) <= limit {
+                continue;
+            }
             let in_use = self.volumes_in_use(cluster, row);
             let new = self.own.difference(&in_use).filter(of_driver).count();
             if new > 0 && new + in_use.iter().filter(of_driver).count() > limit {
