@@ -5,20 +5,27 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::LazyLock;
 use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
+use crate::stdx::pacer;
+
 /// Request bodies up to this size are handled on the async worker threads.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
 /// Limits how many handlers of large requests run at once, which bounds threads and memory. A handler
 /// holds a permit only while it is polled.
-static THREADS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
+static THREADS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(cores()));
+/// The part of [`THREADS`] that clients over their CPU budget may use. It leaves a core to the others.
+static HEAVY_THREADS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new((cores() - 1).max(1)));
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
 
 tokio::task_local! {
     static LARGE: Cell<bool>;
@@ -30,7 +37,12 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
     let driver = async {
         loop {
             let polled = if LARGE.with(Cell::get) {
-                let _permit = THREADS.acquire().await;
+                let _permits = pacer::without_turns(pin!(async {
+                    let heavy =
+                        if pacer::is_heavy() { Some(HEAVY_THREADS.acquire().await) } else { None };
+                    (heavy, THREADS.acquire().await)
+                }))
+                .await;
                 poll_fn(|context| {
                     Poll::Ready(tokio::task::block_in_place(|| handler.as_mut().poll(context)))
                 })
@@ -78,7 +90,7 @@ mod tests {
             // Block the thread that was the runtime's only worker, to check that other tasks still run.
             done.send(wait.recv_timeout(Duration::from_secs(60))).unwrap();
         };
-        tasks.spawn_once("request", async move { run(std::pin::pin!(handler)).await });
+        tasks.spawn_once("request", async move { run(pin!(handler)).await });
         assert_eq!(result.await.unwrap(), Ok(()));
     }
 }

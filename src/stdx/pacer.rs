@@ -8,6 +8,7 @@
 //! I/O and run its other tasks, so a turn has the lowest priority. A turn is only a wakeup: nothing is held
 //! or returned, so nested or abandoned futures cannot block each other.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -26,6 +27,17 @@ use super::tasks::{RESTART, Tasks};
 const BUDGET_DIVISOR: u64 = 20;
 /// An account may use 10 ms at once. This is the time in which its budget pays for that.
 const BURST_NANOS: u64 = 10_000_000 * BUDGET_DIVISOR;
+/// Background work gets this many times less CPU time than any other account that waits for turns.
+const BACKGROUND_DIVISOR: u64 = 4;
+/// The pieces of background work that share a turn. Their responses then share packets.
+const BACKGROUND_BATCH: usize = 16;
+
+thread_local! {
+    /// Set during a poll by [`without_turns`], if the next poll must not wait.
+    static SKIPS_NEXT_TURN: Cell<bool> = const { Cell::new(false) };
+    /// Whether the current poll is the work of an account that is over its budget.
+    static IS_HEAVY: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Hands out turns to the accounts that are over their budget, to the one that has used least first.
 pub(crate) struct Pacer {
@@ -47,11 +59,18 @@ struct Backlog {
 /// The CPU usage of one client.
 pub(crate) struct Account {
     pacer: Arc<Pacer>,
-    /// Whether the work is the server's own, which may also use the last worker.
-    is_internal: bool,
+    class: Class,
     /// The monotonic time at which the budget will have paid for all usage so far.
     paid_at_nanos: AtomicU64,
     used_nanos: AtomicU64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    Client,
+    /// The server's own work, which may also use the last worker.
+    Internal,
+    Background,
 }
 
 /// Completes when the work may run.
@@ -86,17 +105,22 @@ impl Pacer {
 
     /// Creates the account of a client on the network.
     pub(crate) fn new_account(self: &Arc<Self>) -> Arc<Account> {
-        self.account(false)
+        self.account(Class::Client)
     }
 
     /// Creates an account for the server's own work, such as that of a controller.
     pub(crate) fn new_internal_account(self: &Arc<Self>) -> Arc<Account> {
-        self.account(true)
+        self.account(Class::Internal)
     }
 
-    fn account(self: &Arc<Self>, is_internal: bool) -> Arc<Account> {
+    /// Creates an account for many small pieces of work that are less urgent than all others.
+    pub(crate) fn new_background_account(self: &Arc<Self>) -> Arc<Account> {
+        self.account(Class::Background)
+    }
+
+    fn account(self: &Arc<Self>, class: Class) -> Arc<Account> {
         let (paid_at_nanos, used_nanos) = Default::default();
-        Arc::new(Account { pacer: self.clone(), is_internal, paid_at_nanos, used_nanos })
+        Arc::new(Account { pacer: self.clone(), class, paid_at_nanos, used_nanos })
     }
 
     fn now_nanos(&self) -> u64 {
@@ -109,18 +133,21 @@ impl Pacer {
         loop {
             let accounts = backlog.accounts.iter().map(|(account, _)| account).enumerate();
             let least_used = accounts
-                .filter(|(_, account)| account.is_internal || !only_internal)
+                .filter(|(_, account)| account.class == Class::Internal || !only_internal)
                 .map(|(position, account)| (account.used_nanos.load(Ordering::Relaxed), position))
                 .min();
             let Some((used, position)) = least_used else { return false };
             if !only_internal {
                 backlog.usage_floor = used;
             }
-            let waiter = backlog.accounts[position].1.pop_front();
-            if backlog.accounts[position].1.is_empty() {
+            let (account, waiters) = &mut backlog.accounts[position];
+            let batch = if account.class == Class::Background { BACKGROUND_BATCH } else { 1 };
+            let next = waiters.drain(..batch.min(waiters.len()));
+            let woken = next.filter_map(|waiter| waiter.send(()).ok()).count();
+            if waiters.is_empty() {
                 backlog.accounts.swap_remove(position);
             }
-            if waiter.is_some_and(|waiter| waiter.send(()).is_ok()) {
+            if woken > 0 {
                 return true;
             }
         }
@@ -164,7 +191,8 @@ impl Account {
     }
 
     fn charge_at(&self, now: u64, used: u64) {
-        self.used_nanos.fetch_add(used, Ordering::Relaxed);
+        let weight = if self.class == Class::Background { BACKGROUND_DIVISOR } else { 1 };
+        self.used_nanos.fetch_add(used * weight, Ordering::Relaxed);
         // The debt is capped, so that a client is within its budget again soon after it has slowed down.
         // A charge that is lost to a concurrent one does no harm.
         let paid_at = self.paid_at_nanos.load(Ordering::Relaxed).max(now) + used * BUDGET_DIVISOR;
@@ -200,7 +228,7 @@ impl Account {
         }
         drop(backlog);
         self.pacer.has_waiters.notify_one();
-        if self.is_internal {
+        if self.class == Class::Internal {
             self.pacer.has_internal_waiters.notify_one();
         }
         Some(turn)
@@ -213,6 +241,7 @@ impl Account {
         mut work: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
     ) -> T {
         let (mut turn, mut needs_turn): (Option<Turn>, bool) = (None, true);
+        let mut holds_lock = false;
         poll_fn(move |context| {
             if std::mem::take(&mut needs_turn) {
                 turn = self.turn();
@@ -221,15 +250,38 @@ impl Account {
                 let _granted_or_stopped = ready!(Pin::new(waiting).poll(context));
                 turn = None;
             }
-            needs_turn = paced == Paced::EveryPoll;
             let started = self.pacer.now_nanos();
+            let is_heavy = self.paid_at_nanos.load(Ordering::Relaxed) > started + BURST_NANOS;
+            let was_heavy = IS_HEAVY.replace(is_heavy && !holds_lock);
+            SKIPS_NEXT_TURN.set(false);
             let polled: Poll<T> = work.as_mut().poll(context);
+            IS_HEAVY.set(was_heavy);
+            holds_lock = SKIPS_NEXT_TURN.get();
+            needs_turn = paced == Paced::EveryPoll && !holds_lock;
             let now = self.pacer.now_nanos();
             self.charge_at(now, now.saturating_sub(started));
             polled
         })
         .await
     }
+}
+
+/// Runs `work`, a part of a paced future, without waiting for turns. It is for work that holds a lock or is
+/// about to be given one, because others would wait for those turns too.
+pub(crate) async fn without_turns<T>(
+    mut work: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
+) -> T {
+    poll_fn(move |context| {
+        let polled = work.as_mut().poll(context);
+        SKIPS_NEXT_TURN.set(polled.is_pending());
+        polled
+    })
+    .await
+}
+
+/// Returns whether the caller runs for an account that is over its budget, and may be made to wait.
+pub(crate) fn is_heavy() -> bool {
+    IS_HEAVY.get()
 }
 
 #[cfg(test)]
@@ -303,6 +355,40 @@ mod tests {
         fixture.spawn(&fixture.heavy_account(), 'b', 200, 100);
         let order = fixture.next_finished(110).await;
         assert!((9..=12).contains(&order.matches('a').count()), "{order}");
+    }
+
+    #[tokio::test]
+    async fn background_work_gets_a_fifth_of_the_time_beside_a_client() {
+        let mut fixture = Fixture::start().await;
+        let background = fixture.pacer.new_background_account();
+        background.charge(Duration::from_secs(1) / BACKGROUND_DIVISOR as u32);
+        fixture.spawn(&background, 'b', 1000, 100);
+        fixture.spawn(&fixture.heavy_account(), 'c', 1000, 100);
+        let order = fixture.next_finished(1000).await;
+        assert!((150..=300).contains(&order.matches('b').count()), "{order}");
+    }
+
+    #[tokio::test]
+    async fn work_that_holds_a_lock_needs_no_turn() {
+        let fixture = Fixture::start().await;
+        let (account, steps) = (fixture.heavy_account(), AtomicU64::new(0));
+        let step = || async {
+            let follows_lock = steps.fetch_add(1, Ordering::Relaxed) == 1;
+            assert_eq!(is_heavy(), !follows_lock);
+            futures::pending!();
+        };
+        let work = pin!(async {
+            without_turns(pin!(step())).await;
+            step().await;
+            step().await;
+        });
+        let mut request = pin!(account.run(Paced::EveryPoll, work));
+        for (has_turn, expected) in [(false, 0), (true, 1), (false, 2), (false, 2), (true, 3)] {
+            assert!(!has_turn || fixture.pacer.grant_turn(false));
+            assert!(futures::poll!(request.as_mut()).is_pending());
+            assert_eq!(steps.load(Ordering::Relaxed), expected);
+        }
+        assert!(!is_heavy());
     }
 
     #[tokio::test]

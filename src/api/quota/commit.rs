@@ -5,6 +5,7 @@
 //! one can succeed. They queue here, and each is charged against the usage after the previous write.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::pin::pin;
 
 use tokio::sync::Mutex;
 
@@ -12,6 +13,7 @@ use super::Write;
 use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
+use crate::stdx::pacer;
 
 /// Maximum commit attempts when the quota update conflicts. Each conflict means that a write on another
 /// master succeeded.
@@ -35,6 +37,10 @@ impl Write<'_> {
             return data.commit(change).await;
         }
         change.companions.retain(|companion| !is_charge(companion));
+        pacer::without_turns(pin!(self.commit_in_queue(data, change))).await
+    }
+
+    async fn commit_in_queue(&self, data: &ObjectStore, change: Change<'_>) -> Result<Outcome> {
         let mut hasher = DefaultHasher::new();
         (data.store().member_id(), self.namespace).hash(&mut hasher);
         let _guard = QUEUES[hasher.finish() as usize % QUEUES.len()].lock().await;
