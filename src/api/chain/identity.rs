@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue, header};
 use super::Peer;
 use crate::api::authn::Credentials;
 pub use crate::api::authn::add_group;
+use crate::api::authz::node::NODES;
 use crate::api::state::Api;
 use crate::client::User;
 use crate::client::session::{Credential, SESSION_TOKEN_PREFIX, Session};
@@ -40,6 +41,16 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
         groups: vec![UNAUTHENTICATED.to_owned()],
         ..User::default()
     })
+}
+
+/// Returns whether the connection has the valid certificate of a node.
+pub(super) async fn is_node(api: &Api, peer: &Peer) -> bool {
+    if peer.certificates.is_empty() {
+        return false;
+    }
+    let credentials = Credentials { certificates: peer.certificates.clone(), bearer: None };
+    let user = api.authenticator.authenticate(&credentials).await;
+    user.ok().flatten().is_some_and(|user| user.groups.iter().any(|group| group == NODES))
 }
 
 /// Resolves a dashboard session's token. Returns the user who created the session, and the user that it acts

@@ -11,6 +11,7 @@
 //! 8. a timeout, unless the request is long-running;
 //! 9. dispatch to an extension API server or to a handler ([`super::handlers`]).
 //!
+//! Before step 1, a node's watch may wait for a turn on the CPU.
 //! After step 5, a request to monitoring, log search or the dashboard continues in `service`.
 //!
 //! The server's security depends on this order, so the steps are called in sequence in this file.
@@ -59,9 +60,20 @@ pub struct Peer {
 
 /// Serves one request.
 pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> Reply {
+    let query = Query::parse(request.uri().query().unwrap_or(""));
+    let is_node_watch = query.flag("watch") && Box::pin(identity::is_node(&api, &peer)).await;
+    let flow_control = is_node_watch.then(|| api.flow_control.clone());
+    // Boxed when it starts, so that a watch that waits for its turn needs little memory.
+    let serving = std::pin::pin!(async move { Box::pin(serve(api, peer, request, query)).await });
+    match flow_control {
+        Some(flow_control) => flow_control.start_node_watch(serving).await,
+        None => serving.await,
+    }
+}
+
+async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Query) -> Reply {
     let id = audit::audit_id(request.headers());
     let uri = request.uri().clone();
-    let query = Query::parse(uri.query().unwrap_or(""));
     let named = query.selected_name();
     let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());

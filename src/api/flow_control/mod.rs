@@ -22,6 +22,7 @@ pub(crate) mod work;
 
 use std::future::poll_fn;
 use std::hash::BuildHasher;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,7 +44,7 @@ use crate::client::User;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::clock::SharedClock;
-use crate::stdx::pacer::{Account, Pacer};
+use crate::stdx::pacer::{Account, Paced, Pacer};
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::KeyRange;
 
@@ -60,6 +61,9 @@ const REJECTION_COST: Duration = Duration::from_micros(100);
 /// How long a rejection is held back from a client that is over its CPU budget. A client that ignores
 /// `Retry-After` then runs out of streams instead of keeping the server busy with rejections.
 const REJECTION_DELAY: Duration = Duration::from_secs(1);
+/// The CPU time to receive a watch request and to send the head of its response, which is spent on the
+/// connection's task.
+const WATCH_START_COST: Duration = Duration::from_micros(30);
 
 /// A classified request.
 pub(crate) struct RequestInfo {
@@ -93,6 +97,8 @@ pub(crate) struct FlowControl {
     adjustment: Mutex<Adjustment>,
     /// The account of all requests that fail to authenticate.
     unauthenticated: Arc<Account>,
+    /// The account for starting the watches of all nodes.
+    node_watches: Arc<Account>,
     /// The hash of the last request's user.
     last_user: AtomicU64,
     /// The monotonic second until which there is a network client, and until which there are several.
@@ -117,6 +123,7 @@ impl FlowControl {
         let pacer = Pacer::new(clock.clone());
         let this = Self {
             unauthenticated: pacer.new_account(),
+            node_watches: pacer.new_background_account(),
             pacer,
             config: ArcSwap::from_pointee(Config::compile(&[], &[], None, &clock)),
             clock,
@@ -267,6 +274,17 @@ impl FlowControl {
         }
         let seconds = schema.level.state.lock().retry_after.reject(self.clock.monotonic());
         Err(Status::too_many_requests("Too many requests, please try again later.", seconds))
+    }
+
+    /// Runs the start of a node's watch. When all nodes reconnect, each is within its own budget, so they
+    /// share one, and wait behind handshakes, heartbeats and users.
+    pub(crate) async fn start_node_watch<T>(
+        &self,
+        start: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
+    ) -> T {
+        let started = self.node_watches.run(Paced::FirstPoll, start).await;
+        self.node_watches.charge(WATCH_START_COST);
+        started
     }
 
     /// Delays a 401 while there is a flood of them. Those requests have no flow.
