@@ -4,13 +4,14 @@ use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use h2::RecvStream;
 use h2::client::SendRequest;
-use http::{Method, Request, Response};
+use http::uri::{Authority, Scheme};
+use http::{HeaderValue, Method, Request, Response, Uri, header};
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
@@ -22,6 +23,13 @@ use tokio_rustls::client::TlsStream;
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 5 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// For how long a refusal stands for all clients of a thread. While a master is down, every watch of every
+/// node keeps trying, and those attempts would take a core from the master that is starting.
+const REFUSAL_VALIDITY: Duration = Duration::from_millis(20);
+
+thread_local! {
+    static LAST_REFUSAL: Cell<Option<(SocketAddr, Instant)>> = const { Cell::new(None) };
+}
 
 /// A task that ends when this is dropped.
 pub struct Task(JoinHandle<()>);
@@ -104,10 +112,17 @@ pub struct Access {
 
 impl Access {
     pub async fn connect(&self, master: SocketAddr) -> Result<TlsStream<TcpStream>> {
+        if LAST_REFUSAL
+            .get()
+            .is_some_and(|(by, at)| by == master && at.elapsed() < REFUSAL_VALIDITY)
+        {
+            bail!("connection refused");
+        }
         let socket = TcpSocket::new_v4()?;
         socket.bind((self.source, 0).into())?;
         let connecting = async {
-            let stream = socket.connect(master).await?;
+            let remember = |_: &_| LAST_REFUSAL.set(Some((master, Instant::now())));
+            let stream = socket.connect(master).await.inspect_err(remember)?;
             stream.set_nodelay(true)?;
             TlsConnector::from(self.tls.clone()).connect(master.ip().into(), stream).await
         };
@@ -117,6 +132,7 @@ impl Access {
 
 struct Connection {
     requests: SendRequest<Bytes>,
+    authority: Authority,
     is_open: Rc<Cell<bool>>,
     _driver: Task,
 }
@@ -143,13 +159,14 @@ impl Client {
                 Err(_) => self.preferred.set((self.preferred.get() + 1) % masters.len()),
             }
         };
-        let (requests, driver) = h2::client::Builder::new()
+        let handshake = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(100)
             .enable_push(false)
-            .handshake(stream)
-            .await?;
+            .handshake(stream);
+        let (requests, driver) = Box::pin(handshake).await?;
+        let authority = masters[self.preferred.get()].to_string().parse()?;
         let is_open = Rc::new(Cell::new(true));
         let flag = is_open.clone();
         let _driver = Task::spawn(async move {
@@ -157,35 +174,39 @@ impl Client {
             let _ = driver.await;
             flag.set(false);
         });
-        Ok(Connection { requests, is_open, _driver })
+        Ok(Connection { requests, authority, is_open, _driver })
     }
 
-    async fn requests(&self) -> Result<SendRequest<Bytes>> {
+    async fn requests(&self) -> Result<(SendRequest<Bytes>, Authority)> {
         let mut connection = self.connection.lock().await;
         if let Some(open) = connection.as_ref().filter(|it| it.is_open.get()) {
-            return Ok(open.requests.clone());
+            return Ok((open.requests.clone(), open.authority.clone()));
         }
         *connection = None;
-        Ok(connection.insert(Box::pin(self.connect()).await?).requests.clone())
+        let open = connection.insert(Box::pin(self.connect()).await?);
+        Ok((open.requests.clone(), open.authority.clone()))
     }
 
     /// Sends a request, and returns the response with its body unread.
     pub async fn open(&self, verb: Verb, path: &str, body: &str) -> Result<Response<RecvStream>> {
-        let mut requests = self.requests().await?.ready().await?;
+        let (requests, authority) = self.requests().await?;
+        let mut requests = requests.ready().await?;
         let response = {
             let (method, media_type) = verb.parts();
-            let master = self.access.masters[self.preferred.get()];
+            let uri =
+                Uri::builder().scheme(Scheme::HTTPS).authority(authority).path_and_query(path);
             let mut request = Request::builder()
                 .method(method)
-                .uri(format!("https://{master}{path}"))
-                .header("user-agent", "clusterd-bench")
-                .header("accept", "application/json");
+                .uri(uri.build()?)
+                .header(header::USER_AGENT, const { HeaderValue::from_static("clusterd-bench") })
+                .header(header::ACCEPT, const { HeaderValue::from_static("application/json") });
             if let Verb::Feed = verb {
                 request = request.header("clusterd-node-feed", "1");
             }
             if !body.is_empty() {
-                request =
-                    request.header("content-type", media_type).header("content-length", body.len());
+                request = request
+                    .header(header::CONTENT_TYPE, HeaderValue::from_static(media_type))
+                    .header(header::CONTENT_LENGTH, body.len());
             }
             let (response, mut stream) =
                 requests.send_request(request.body(())?, body.is_empty())?;

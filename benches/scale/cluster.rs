@@ -15,7 +15,7 @@ use crate::client::{Access, Client};
 use crate::node::{Fleet, Node};
 use crate::plane::Plane;
 use crate::tally::Tally;
-use crate::users;
+use crate::users::Load;
 use crate::watch::Start;
 use crate::workload::{REPLICAS, USERS, Workload};
 use crate::{Kind, Options, Watches, meter};
@@ -90,7 +90,7 @@ impl<'a> Cluster<'a> {
         let cluster = Self { options, plane, admin, fleet, nodes, workload, kind, size };
         let prepare = async {
             cluster.workload.prepare(&cluster.admin, kind).await?;
-            users::prepare(&cluster.admin, "quiet").await
+            Load::Quiet.prepare(&cluster.admin).await
         };
         cluster.phase("prepare", Duration::ZERO, prepare).await?;
         Ok(cluster)

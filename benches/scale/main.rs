@@ -88,9 +88,15 @@ struct Options {
     /// The control planes to measure
     #[arg(long, value_delimiter = ',', default_value = "clusterd,upstream")]
     planes: Vec<Kind>,
-    /// The duration of churn and of each flood
+    /// The duration of churn
     #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
+    /// The duration of each flood, and of the measurement without one
+    #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..))]
+    flood_seconds: u64,
+    /// The requests of the floods
+    #[arg(long, value_delimiter = ',', default_value = "lists,large-writes,writes")]
+    floods: Vec<users::Load>,
     /// The seconds for which a cluster at rest is measured
     #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..))]
     idle: u64,

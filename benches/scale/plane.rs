@@ -30,6 +30,7 @@ struct Process {
 impl Process {
     fn start(&mut self) -> Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
+        self.command.env_remove("GLIBC_TUNABLES");
         let child = self.command.stdout(log.try_clone()?).stderr(log).spawn();
         self.child = Some(child.with_context(|| format!("cannot start {}", self.name))?);
         Ok(())

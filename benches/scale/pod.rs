@@ -72,6 +72,9 @@ pub fn handle_event(node: &Rc<Node>, change: Change, line: &[u8]) {
         Err(error) => return tally.fail("pod event", 0, || error.to_string()),
     };
     let known = node.pods.borrow().get(uid).cloned();
+    if known.is_none() && change != Change::Added {
+        return;
+    }
     let pod = known.unwrap_or_else(|| {
         let suffix = scan::text(line, r#""name":"kube-api-access-"#).unwrap_or_default();
         let pod = Rc::new(Pod {
@@ -96,8 +99,13 @@ pub fn handle_event(node: &Rc<Node>, change: Change, line: &[u8]) {
         }
     }
     if is_gone {
-        node.pods.borrow_mut().remove(uid);
-        tally.bound_pods.decrement();
+        forget(node, uid);
+    }
+}
+
+fn forget(node: &Node, uid: &str) {
+    if node.pods.borrow_mut().remove(uid).is_some() {
+        node.fleet.tally.bound_pods.decrement();
     }
 }
 
@@ -195,6 +203,8 @@ impl Pod {
             self.uid
         );
         node.call("pod deletion", Verb::Delete, &self.path(), &options).await;
+        // A watch that has to list again gets no event for it.
+        forget(&node, &self.uid);
     }
 
     fn container(&self, is_ready: bool, fields: &str) -> String {

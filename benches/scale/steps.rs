@@ -13,8 +13,17 @@ use crate::pod::Pod;
 use crate::scan;
 use crate::users::{self, Load, Outcome, User};
 
-const MEMORY_SAMPLES: u32 = 10;
-const FLOOD_FACTOR: f64 = 10.0;
+/// Memory is reported for this many parts of the churn, each the mean of as many samples.
+const MEMORY_PARTS: u32 = 10;
+/// The parts in which the history and the Events may still grow to their limits.
+const WARM_UP_PARTS: usize = 3;
+/// The quiet client's calls per second.
+const QUIET_RATE: f64 = 50.0;
+const QUIET_RATE_IN_FLOOD: f64 = 100.0;
+/// A flood aims at this multiple of the capacity, to reach ten although it is sometimes late.
+const FLOOD_FACTOR: f64 = 11.0;
+/// The time in which a flood connects and fills its queues, before the quiet client starts.
+const FLOOD_LEAD: Duration = Duration::from_secs(1);
 const CAPACITY_DURATION: Duration = Duration::from_secs(3);
 /// Longer than the 50 s after which a silent node is marked NotReady, plus the time to notice it.
 const OUTAGE_OBSERVATION: Duration = Duration::from_secs(70);
@@ -56,19 +65,37 @@ impl Cluster<'_> {
         Ok(deleted)
     }
 
-    pub async fn churn(&self, idle: Idle) -> Result<()> {
-        let sample_memory = async {
-            let mut samples = Vec::new();
-            for _ in 0..MEMORY_SAMPLES {
-                sleep(self.duration() / MEMORY_SAMPLES).await;
-                samples.push(format!("{:.0}", self.plane.resident_mb()));
+    /// Describes the control plane's memory during the churn.
+    async fn sample_memory(&self) -> String {
+        let (period, mut parts) = (self.duration() / MEMORY_PARTS.pow(2), Vec::new());
+        let mut ticks = tokio::time::interval(period);
+        for _ in 0..MEMORY_PARTS {
+            let mut sum = 0.0;
+            for _ in 0..MEMORY_PARTS {
+                ticks.tick().await;
+                sum += self.plane.resident_mb();
             }
-            anyhow::Ok(samples.join(" "))
-        };
+            parts.push(sum / f64::from(MEMORY_PARTS));
+        }
+        let warm = &parts[WARM_UP_PARTS..];
+        let lowest = warm.iter().copied().fold(f64::INFINITY, f64::min);
+        let highest = warm.iter().copied().fold(0.0, f64::max);
+        let all: Vec<_> = parts.iter().map(|it| format!("{it:.0}")).collect();
+        format!(
+            "{}; after the first {WARM_UP_PARTS}: {lowest:.0} to {highest:.0}, within {:.1} %, the \
+             last {:+.1} % from the first",
+            all.join(" "),
+            (highest / lowest - 1.0) * 100.0,
+            (warm[warm.len() - 1] / warm[0] - 1.0) * 100.0
+        )
+    }
+
+    pub async fn churn(&self, idle: Idle) -> Result<()> {
         let churn = async {
-            let (quiet, before) = (User::quiet(self.user("quiet")?), self.read());
+            let (quiet, before) = (User::quiet(self.user("quiet")?, QUIET_RATE), self.read());
             let started = self.tally().started_pods.get();
-            let (deleted, memory) = tokio::try_join!(self.replace_pods(), sample_memory)?;
+            let (deleted, memory) = tokio::join!(self.replace_pods(), self.sample_memory());
+            let deleted = deleted?;
             let calls = quiet.finish().await?;
             let what = format!("{} pod changes/s", self.options.changes);
             self.report(&format!("single-object calls at {what}"), format_args!("{calls}"));
@@ -84,42 +111,47 @@ impl Cluster<'_> {
         self.phase("churn", self.duration(), churn).await
     }
 
+    fn flood_duration(&self) -> Duration {
+        Duration::from_secs(self.options.flood_seconds)
+    }
+
     async fn quiet_calls(&self) -> Result<Outcome> {
-        let quiet = User::quiet(self.user("quiet")?);
-        sleep(self.duration()).await;
+        let quiet = User::quiet(self.user("quiet")?, QUIET_RATE_IN_FLOOD);
+        sleep(self.flood_duration()).await;
         quiet.finish().await
     }
 
     async fn flood_with(&self, load: Load, alone: &Outcome) -> Result<()> {
+        load.prepare(&self.admin).await?;
         let flood = User::flood(self.user("flood")?, load, None);
         sleep(CAPACITY_DURATION).await;
         let full = flood.finish().await?;
         let capacity = full.served.max(1) as f64 / full.seconds;
         let not_ready = self.tally().not_ready.get();
         let flood = User::flood(self.user("flood")?, load, Some(capacity * FLOOD_FACTOR));
+        sleep(FLOOD_LEAD).await;
         let calls = self.quiet_calls().await?;
-        let Outcome { latencies, served, rejected, failed, .. } = flood.finish().await?;
+        let Outcome { latencies, served, rejected, failed, seconds, .. } = flood.finish().await?;
+        let offered = latencies.len() as f64 / seconds;
         let figures = format!(
-            "{calls}, {:.1}x its p99 alone; capacity {capacity:.0}/s, sent {:.1}x that: {served} \
-             served, {rejected} rejected, {failed} failed; {} nodes marked NotReady",
+            "{calls}, {:.1}x its p99 alone; capacity {capacity:.0}/s, offered {offered:.0}/s, {:.1}x \
+             that: {served} served, {rejected} rejected, {failed} failed; {} nodes marked NotReady",
             calls.percentile(0.99) / alone.percentile(0.99),
-            latencies.len() as f64 / self.duration().as_secs_f64() / capacity,
+            offered / capacity,
             self.tally().not_ready.get() - not_ready,
         );
-        self.report(&format!("quiet client in a flood of {load:?}"), format_args!("{figures}"));
+        let what = format!("quiet client in a flood of {}", load.name());
+        self.report(&what, format_args!("{figures}"));
         Ok(())
     }
 
     pub async fn flood(&self) -> Result<()> {
-        let alone = async {
-            users::prepare(&self.admin, "flood").await?;
-            self.quiet_calls().await
-        };
-        let alone = self.phase("quiet", self.duration(), alone).await?;
+        let alone = self.phase("quiet", self.flood_duration(), self.quiet_calls()).await?;
         self.report("quiet client alone", format_args!("{alone}"));
-        for (name, load) in [("flood-writes", Load::Writes), ("flood-lists", Load::Lists)] {
-            let planned = self.duration() + CAPACITY_DURATION;
-            self.phase(name, planned, self.flood_with(load, &alone)).await?;
+        for load in self.options.floods.iter().copied() {
+            let name = format!("flood-{}", load.name());
+            let planned = CAPACITY_DURATION + FLOOD_LEAD + self.flood_duration();
+            self.phase(&name, planned, self.flood_with(load, &alone)).await?;
         }
         Ok(())
     }
@@ -135,6 +167,7 @@ impl Cluster<'_> {
         }
         let (serving, serving_since) = (elapsed(), Instant::now());
         self.report(what, format_args!("first write after {serving:.1} s"));
+        let quiet = User::quiet(self.user("quiet")?, QUIET_RATE);
         let controllers = async {
             let (pod, started) =
                 (self.choose_pod().context("no pod runs")?, tally.started_pods.get());
@@ -153,6 +186,8 @@ impl Cluster<'_> {
             Ok(elapsed())
         };
         let (controllers, watches, leases) = tokio::try_join!(controllers, watches, leases)?;
+        let calls = quiet.finish().await?;
+        self.report(&format!("single-object calls during the {what}"), format_args!("{calls}"));
         sleep(OUTAGE_OBSERVATION.saturating_sub(serving_since.elapsed())).await;
         let still = scan::count(&client.get("/api/v1/nodes").await?, "NodeStatusUnknown");
         let figures = format!(
