@@ -90,6 +90,15 @@ impl Shape {
         Some((churn, (self.threshold? * churn.interval.as_secs_f64()).ceil() as usize))
     }
 
+    /// Formats both rates as a row of a Markdown table.
+    pub fn table_row(&self, decisions: Option<f64>, bindings: f64) -> String {
+        let decisions = decisions.map_or(String::new(), |rate| format!("{rate:.0}"));
+        let [first, later] = [self.threshold, self.later_threshold].map(|threshold| {
+            threshold.map_or(" | ".to_owned(), |it| format!("{it} | {:.1}", bindings / it))
+        });
+        format!("| `{}` | {decisions} | {bindings:.0} | {first} | {later} |", self.name)
+    }
+
     /// Formats a rate as multiples of the thresholds.
     pub fn compare(&self, rate: f64) -> String {
         let thresholds = [("1.36's threshold", self.threshold), ("a later", self.later_threshold)];
@@ -295,6 +304,13 @@ fn affinity_shapes() -> Vec<Shape> {
         alike("ns-affinity", 35, near, 100, 5_000, 2_000),
         alike("ns-preferred-affinity", 90, rather_near, 100, 5_000, 5_000),
     ]
+}
+
+/// One pending pod in a cluster with a workload of 30 bound pods per node. Upstream has no such shape.
+pub fn startup(nodes: usize) -> Shape {
+    let workload = |at: usize| (30, pod(&format!("app-{at}"), "10m", json!({})));
+    let existing = (0..nodes).map(workload).collect();
+    Shape { nodes, existing, ..shape("startup", [0, 0], 1, bench_pod(json!({}))) }
 }
 
 pub fn all() -> Vec<Shape> {
