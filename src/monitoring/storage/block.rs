@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 
 use zstd::bulk::{Compressor, Decompressor};
 
-use super::frame::{Frame, FrameHeader, NameFilter, TimeRange};
+use super::frame::{Frame, FrameHeader, LabelReader, NameFilter, TimeRange};
 use super::labels::pairs;
 use super::varint::{Reader, TimeDeltas, put_bytes, put_unsigned};
 
@@ -30,10 +30,12 @@ pub(super) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
     frame.header.row_times.iter().for_each(|time| times.put(&mut index, *time));
     put_unsigned(&mut index, frame.stripes.len() as u64);
     let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
+    let mut reader = LabelReader::default();
     for stripe in &frame.stripes {
+        let labels = reader.read(stripe);
         put_unsigned(&mut index, stripe.first_row as u64);
         index.extend_from_slice(&stripe.names.0.to_le_bytes());
-        for plain in [stripe.labels.as_bytes(), stripe.rows.as_slice()] {
+        for plain in [labels.as_bytes(), stripe.rows.as_slice()] {
             let page = compressor.compress(plain)?;
             put_unsigned(&mut index, page.len() as u64);
             put_unsigned(&mut index, plain.len() as u64);

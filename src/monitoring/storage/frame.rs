@@ -3,6 +3,10 @@
 //! Its series share their common labels and the time of each row. It changes only by applying records,
 //! so replaying its write-ahead log restores it.
 
+use std::borrow::Cow;
+
+use zstd::bulk::{Compressor, Decompressor};
+
 use super::cells::STRIPE_SERIES;
 use super::labels::{Labels, METRIC_NAME, pairs, push_string, strings};
 use super::varint::Reader;
@@ -11,6 +15,10 @@ use super::varint::Reader;
 pub(super) const RECORD_SERIES: u8 = 1;
 /// The record with a row's time, the earliest and latest time of its samples, and its bytes in each stripe.
 pub(super) const RECORD_ROW: u8 = 2;
+
+/// A frame with more series compresses the labels of its full stripes, which are most of its memory.
+pub(super) const PLAIN_SERIES_MAX: usize = 4096;
+const LABELS_COMPRESSION_LEVEL: i32 = 1;
 
 /// A closed interval of Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,9 +63,27 @@ pub(super) struct Stripe {
     /// The first row that the stripe has bytes for.
     pub(super) first_row: usize,
     pub(super) names: NameFilter,
-    /// One string for each series.
-    pub(super) labels: String,
+    /// One string for each series. It is empty once they are compressed.
+    labels: String,
+    /// The length of the labels, and their zstd frame.
+    compressed_labels: Option<(usize, Box<[u8]>)>,
     pub(super) rows: Vec<u8>,
+}
+
+/// Reads the labels of stripes.
+#[derive(Default)]
+pub(super) struct LabelReader(Option<Decompressor<'static>>);
+
+impl LabelReader {
+    /// Returns one string for each series.
+    pub(super) fn read<'a>(&mut self, stripe: &'a Stripe) -> Cow<'a, str> {
+        let Some((length, page)) = &stripe.compressed_labels else {
+            return Cow::Borrowed(&stripe.labels);
+        };
+        // This process wrote the page, so decompression cannot fail.
+        let plain = self.0.get_or_insert_default().decompress(page, *length).unwrap_or_default();
+        Cow::Owned(String::from_utf8(plain).unwrap_or_default())
+    }
 }
 
 pub(super) struct Frame {
@@ -73,13 +99,19 @@ impl Frame {
         Self { header, range: TimeRange::EMPTY, stripes: Vec::new(), series: 0 }
     }
 
-    /// Iterates over the series, each as its difference from the common labels.
-    pub(super) fn series(&self) -> impl Iterator<Item = &str> {
-        self.stripes.iter().flat_map(|stripe| strings(&stripe.labels))
+    /// Visits the series from the slot `first` on, each with its difference from the common labels.
+    pub(super) fn visit_series(&self, first: usize, visit: &mut dyn FnMut(usize, &str)) {
+        let mut reader = LabelReader::default();
+        for (number, stripe) in self.stripes.iter().enumerate().skip(first / STRIPE_SERIES) {
+            let labels = reader.read(stripe);
+            let series = (number * STRIPE_SERIES..).zip(strings(&labels));
+            series.filter(|(slot, _)| *slot >= first).for_each(|(slot, own)| visit(slot, own));
+        }
     }
 
     pub(super) fn byte_len(&self) -> usize {
-        self.stripes.iter().map(|stripe| stripe.labels.len() + stripe.rows.len()).sum()
+        let labels = |it: &Stripe| it.compressed_labels.as_ref().map_or(it.labels.len(), |it| it.0);
+        self.stripes.iter().map(|stripe| labels(stripe) + stripe.rows.len()).sum()
     }
 
     /// Applies a record. A malformed one changes nothing and gives `None`.
@@ -87,6 +119,9 @@ impl Frame {
         match record.split_first()? {
             (&RECORD_SERIES, series) => {
                 strings(std::str::from_utf8(series).ok()?).for_each(|own| self.add_series(own));
+                if self.series > PLAIN_SERIES_MAX {
+                    self.compress_labels();
+                }
                 Some(())
             }
             (&RECORD_ROW, row) => self.add_row(Reader(row)),
@@ -112,6 +147,18 @@ impl Frame {
         self.series += 1;
         if self.series.is_multiple_of(STRIPE_SERIES) {
             stripe.labels.shrink_to_fit();
+        }
+    }
+
+    fn compress_labels(&mut self) {
+        let Ok(mut compressor) = Compressor::new(LABELS_COMPRESSION_LEVEL) else { return };
+        for stripe in &mut self.stripes[..self.series / STRIPE_SERIES] {
+            if stripe.compressed_labels.is_none()
+                && let Ok(page) = compressor.compress(stripe.labels.as_bytes())
+            {
+                let length = std::mem::take(&mut stripe.labels).len();
+                stripe.compressed_labels = Some((length, page.as_slice().into()));
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use zstd::bulk::Decompressor;
 use super::Shared;
 use super::block::{self, BlockHeader, BlockIndex};
 use super::cells::STRIPE_SERIES;
-use super::frame::{Frame, FrameHeader, NameFilter, TimeRange};
+use super::frame::{Frame, FrameHeader, LabelReader, NameFilter, TimeRange};
 use super::labels::{Labels, METRIC_NAME, NAMESPACE, find_value, strings};
 use super::matcher::{MatchOp, Matcher};
 use super::selection::{SelectError, Selection};
@@ -155,10 +155,11 @@ impl<'a> Scan<'a> {
     fn scan_frame(&mut self, frame: &Frame) -> Result<(), SelectError> {
         let filter = SeriesFilter::new(self.selection, &frame.header);
         let Some(filter) = filter.filter(|_| self.overlaps(frame.range)) else { return Ok(()) };
-        let name = self.name;
+        let (name, mut reader) = (self.name, LabelReader::default());
         for stripe in frame.stripes.iter().filter(|stripe| stripe.names.may_contain(name)) {
             self.check_deadline()?;
-            let series = filter.select(&stripe.labels);
+            let labels = reader.read(stripe);
+            let series = filter.select(&labels);
             self.visit_stripe(&frame.header, stripe.first_row, &series, &stripe.rows)?;
         }
         Ok(())

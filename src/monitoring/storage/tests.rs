@@ -313,3 +313,28 @@ fn samples_stay_in_memory_while_the_disk_is_full_or_unusable() {
     fixture.restart(0);
     assert_eq!(fixture.jobs(), ["b"]);
 }
+
+#[test]
+fn series_with_compressed_labels_continue_and_are_stored() {
+    let fixture = Fixture::new(|_| {});
+    let mut writer = fixture.storage.writer(labels("job=a"));
+    let counts = [100, frame::PLAIN_SERIES_MAX + 10, frame::PLAIN_SERIES_MAX + 200];
+    for count in counts {
+        let samples = (0..count).map(|n| (labels(&format!("job=a n={n}")), n as f64));
+        writer.write(fixture.tick(Duration::from_secs(1)), samples).unwrap();
+    }
+    let check = || {
+        let all = fixture.select(&matching(""));
+        assert_eq!(all.len(), counts[2]);
+        for series in all {
+            let n: usize = series.labels.value("n").parse().unwrap();
+            let rows = counts.iter().filter(|count| n < **count).count();
+            let values: Vec<f64> = series.samples.iter().map(|sample| sample.value).collect();
+            assert_eq!(values, vec![n as f64; rows]);
+        }
+    };
+    check();
+    drop(writer);
+    fixture.storage.shared.maintain();
+    check();
+}

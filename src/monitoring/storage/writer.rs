@@ -155,12 +155,12 @@ impl Writer {
     fn start_next_frame(&mut self) {
         let Some(head) = self.head.take() else { return };
         let (mut carried, mut slots) = (String::new(), 0);
-        for (slot, own) in head.frame.read().series().enumerate() {
+        head.frame.read().visit_series(0, &mut |slot, own| {
             if self.active[slot / STRIPE_SERIES] & (1 << (slot % STRIPE_SERIES)) != 0 {
                 push_string(&mut carried, own);
                 slots += 1;
             }
-        }
+        });
         self.finish_frame(&head);
         if slots != self.slots {
             self.generation += 1;
@@ -230,9 +230,9 @@ impl Writer {
     fn notify_observer(&mut self, time: i64, rows: &[RowInput]) {
         let (Some(observer), Some(head)) = (self.shared.observer.get(), &self.head) else { return };
         if self.observed_labels.len() < self.slots {
-            let frame = head.frame.read();
-            let new_series = frame.series().skip(self.observed_labels.len());
-            self.observed_labels.extend(new_series.map(|own| self.common.overlaid(own)));
+            head.frame.read().visit_series(self.observed_labels.len(), &mut |_, own| {
+                self.observed_labels.push(self.common.overlaid(own));
+            });
         }
         let mut samples: Vec<(Labels, Sample)> = Vec::with_capacity(self.slots);
         let stripes = self.states.iter().zip(self.observed_labels.chunks(STRIPE_SERIES));
@@ -289,8 +289,11 @@ impl Batch<'_> {
         }
         let slots = self.slot_by_hash.get_or_insert_with(|| {
             let Some(head) = &self.writer.head else { return HashMap::default() };
-            let frame = head.frame.read();
-            frame.series().map(|own| self.hasher.hash_one(own)).zip(0..).collect()
+            let mut slots = HashMap::with_capacity_and_hasher(self.slots, Default::default());
+            head.frame.read().visit_series(0, &mut |slot, own| {
+                slots.insert(self.hasher.hash_one(own), slot as Slot);
+            });
+            slots
         });
         let mut own = String::with_capacity(labels.byte_len());
         labels.push_difference(&self.writer.common, &mut own);
