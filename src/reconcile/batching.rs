@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The delay of a batched event (upstream's period for Jobs).
-const BATCH_PERIOD: Duration = Duration::from_secs(1);
+pub(crate) const BATCH_PERIOD: Duration = Duration::from_secs(1);
 /// The time in which the bucket regains the cost of an event: 50 events per second are not batched.
 const EVENT_COST: Duration = Duration::from_millis(20);
 /// The cost of reading one object in a reconcile, or of sending one update to a node.
@@ -40,6 +40,10 @@ impl Load {
             self.full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now)) + cost;
         self.full_at = Some(now + used.min(BURST + BATCH_PERIOD));
         used > BURST
+    }
+
+    pub(super) fn is_overdrawn(&self) -> bool {
+        self.full_at.is_some_and(|at| at > Instant::now() + BURST)
     }
 
     /// Records an event, and returns how long its reconcile should wait.

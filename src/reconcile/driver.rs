@@ -30,6 +30,8 @@ const PERIOD: Duration = Duration::from_secs(10 * 60);
 /// After this many consecutive failures of a key (about 10 s of backoff), transient errors are logged as
 /// warnings.
 const PERSISTENT_FAILURES: u32 = 12;
+/// What a reconcile uses of the 128 units after which Tokio makes a task yield.
+const RECONCILE_BUDGET: usize = 8;
 
 /// Whether to requeue a key after a successful reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,9 +103,7 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
         let mut ticks = tokio::time::interval(controller.period());
         loop {
             ticks.tick().await;
-            for key in controller.keys() {
-                queue.add(key);
-            }
+            queue.resync(controller.keys());
         }
     };
     tokio::select! {
@@ -121,7 +121,9 @@ async fn run_worker(controller: &dyn Controller, executor: &Executor, queue: &Qu
         reconcile_and_requeue(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);
         // A resync may have thousands of keys that need no write, and so never wait.
-        tokio::task::coop::consume_budget().await;
+        for _ in 0..RECONCILE_BUDGET {
+            tokio::task::coop::consume_budget().await;
+        }
     }
 }
 
@@ -132,7 +134,7 @@ async fn reconcile_and_requeue(
     queue: &Queue<ObjectKey>,
     key: &ObjectKey,
 ) {
-    let pass = executor.pass();
+    let pass = executor.pass().with_busy(queue.is_busy());
     // One object that causes a panic must not block all other keys.
     let result = AssertUnwindSafe(controller.reconcile(key, &pass)).catch_unwind().await;
     queue.record_objects(pass.recorded_objects());

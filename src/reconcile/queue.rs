@@ -25,9 +25,15 @@ pub const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from
 pub const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The number of keys for which an idle queue keeps memory.
 const IDLE_CAPACITY: usize = 32;
+/// While other keys are ready, a key of a resync is enqueued once for this many of them.
+const KEYS_PER_RESYNC_KEY: usize = 4;
 
 struct State<K> {
     ready: VecDeque<K>,
+    /// The keys of a resync that are not enqueued yet.
+    resync: VecDeque<K>,
+    /// How many keys workers have taken.
+    taken: usize,
     /// The work queue's dirty set, as in client-go: all keys that need processing, including those
     /// re-added while a worker processes them. The value is when the key was added.
     dirty: HashMap<K, Instant>,
@@ -57,7 +63,7 @@ impl<K: Send> QueueStatsSource for SharedQueueState<K> {
         QueueStats {
             adds: state.adds,
             retries: state.retries,
-            depth: state.dirty.len(),
+            depth: state.dirty.len() + state.resync.len(),
             unfinished: ages.clone().sum(),
             longest_running: ages.max().unwrap_or_default(),
         }
@@ -106,6 +112,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     fn with_retry_and_name(retry: Backoff, name: Option<&'static str>) -> Self {
         let state = State {
             ready: VecDeque::new(),
+            resync: VecDeque::new(),
+            taken: 0,
             dirty: HashMap::new(),
             processing: HashMap::new(),
             delayed: BTreeSet::new(),
@@ -131,6 +139,22 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         if self.inner.state.lock().enqueue(key) {
             self.inner.wake.notify_one();
         }
+    }
+
+    /// Enqueues the keys of a resync one by one, so that keys which are added later need not wait for them.
+    /// They are left out if the previous resync is still under way.
+    pub(super) fn resync(&self, keys: Vec<K>) {
+        let mut state = self.inner.state.lock();
+        if state.resync.is_empty() {
+            state.resync = keys.into();
+        }
+        drop(state);
+        self.inner.wake.notify_one();
+    }
+
+    /// Whether events are being batched.
+    pub(super) fn is_busy(&self) -> bool {
+        self.inner.load.lock().is_overdrawn()
     }
 
     /// Enqueues a key for a frequent kind of event: at once, unless the load is high (see
@@ -201,10 +225,14 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                 let mut state = self.inner.state.lock();
                 let now = Instant::now();
                 state.enqueue_due_keys(now);
+                state.enqueue_resync_key();
                 if let Some(key) = state.ready.pop_front() {
+                    state.taken = state.taken.wrapping_add(1);
                     let added = state.dirty.remove(&key);
                     state.processing.insert(key.clone(), now);
-                    let more = !state.ready.is_empty() || !state.delayed.is_empty();
+                    let more = !state.ready.is_empty()
+                        || !state.resync.is_empty()
+                        || !state.delayed.is_empty();
                     drop(state);
                     if let Some((name, added)) = self.inner.name.zip(added) {
                         queue_metrics::record_wait(name, now - added);
@@ -251,6 +279,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn len(&self) -> usize {
         let state = self.inner.state.lock();
         state.dirty.len()
+            + state.resync.len()
             + state.processing.keys().filter(|key| !state.dirty.contains_key(key)).count()
     }
 
@@ -291,6 +320,17 @@ impl<K: Clone + Ord + Hash> State<K> {
         }
         if self.due.is_empty() {
             self.due.shrink_to(IDLE_CAPACITY);
+        }
+    }
+
+    fn enqueue_resync_key(&mut self) {
+        let mut has_turn = self.ready.is_empty() || self.taken.is_multiple_of(KEYS_PER_RESYNC_KEY);
+        while has_turn && let Some(key) = self.resync.pop_front() {
+            self.enqueue(key);
+            has_turn = self.ready.is_empty();
+            if self.resync.is_empty() {
+                self.resync = VecDeque::new();
+            }
         }
     }
 
@@ -361,6 +401,21 @@ mod tests {
         let state = queue.inner.state.lock();
         let capacities = [state.ready.capacity(), state.dirty.capacity(), state.due.capacity()];
         assert!(capacities.iter().all(|it| *it <= 2 * IDLE_CAPACITY), "{capacities:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resync_neither_delays_other_keys_nor_starves() {
+        let queue = Queue::new();
+        queue.resync((0..5000).collect());
+        assert_eq!(queue.next().await, 0);
+        queue.add(9000);
+        assert_eq!(queue.next().await, 9000);
+        let mut resynced = 0;
+        for key in 10_000..10_100 {
+            queue.add(key);
+            resynced += usize::from(queue.next().await < 5000);
+        }
+        assert!((15..=25).contains(&resynced), "{resynced}");
     }
 
     #[tokio::test(start_paused = true)]
