@@ -19,7 +19,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, EventType, Object, ObjectKey};
+use crate::reconcile::{Change, Encoded, EventType, Object, ObjectKey};
 
 /// Maximum number of mirrored addresses per subset (upstream's `--mirroring-max-endpoints-per-subset`).
 const SUBSET_ENDPOINTS_MAX: usize = 1000;
@@ -31,7 +31,7 @@ const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The index of mirrored slices by "namespace/service".
-static BY_SERVICE: IndexBy<EndpointSlice> =
+static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
 /// The address type and sorted ports by which addresses are grouped into EndpointSlices.
@@ -173,13 +173,13 @@ fn plan(
 
 /// The EndpointSlice mirroring controller.
 pub struct EndpointSliceMirroring {
-    endpoints: Informer<Endpoints>,
+    endpoints: Informer<Encoded<Endpoints>>,
     services: Informer<Service>,
-    slices: Informer<EndpointSlice>,
+    slices: Informer<Encoded<EndpointSlice>>,
 }
 
 /// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
-fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
+fn service_of(slice: &Encoded<EndpointSlice>) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
     Some(ObjectKey::new(slice.namespace(), name))
@@ -187,19 +187,19 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
 
 impl EndpointSliceMirroring {
     pub fn new(informers: &Informers) -> Self {
-        let slices: Informer<EndpointSlice> = informers.of();
+        let slices: Informer<Encoded<EndpointSlice>> = informers.of();
         slices.add_index(&BY_SERVICE);
         Self { endpoints: informers.of(), services: informers.of(), slices }
     }
 
     /// The Endpoints at `key`, if they should be mirrored.
-    fn endpoints_to_mirror(&self, key: &ObjectKey) -> Option<Arc<Endpoints>> {
+    fn endpoints_to_mirror(&self, key: &ObjectKey) -> Option<Endpoints> {
         let endpoints = self.endpoints.get_by_key(key).filter(|it| !it.is_deleting())?;
         let service = self.services.get_by_key(key)?;
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let skipped =
             endpoints.label(SKIP) == Some("true") || endpoints.annotation(LEADER).is_some();
-        (selector.is_none() && !skipped).then_some(endpoints)
+        (selector.is_none() && !skipped).then(|| endpoints.decode())?
     }
 }
 
@@ -242,13 +242,13 @@ impl Controller for EndpointSliceMirroring {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
+        let present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
         let wanted = match self.endpoints_to_mirror(key) {
             None => BTreeMap::new(),
             Some(endpoints) => {
                 let (wanted, invalid, surplus) = desired_slices(&endpoints);
                 let warn = |reason, text| {
-                    pass.event(&*endpoints, EventType::Warning, reason, text);
+                    pass.event(&endpoints, EventType::Warning, reason, text);
                 };
                 if invalid > 0 {
                     let text = "invalid IP addresses when mirroring to EndpointSlices";

@@ -20,7 +20,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Encoded, Object, ObjectKey};
 
 /// Maximum number of endpoints in one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
@@ -29,7 +29,7 @@ const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// The index of slices by "namespace/service".
-static BY_SERVICE: IndexBy<EndpointSlice> =
+static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
 fn service_address_types(service: &Service) -> Vec<&'static str> {
@@ -335,12 +335,12 @@ pub struct EndpointSliceController {
     services: Informer<Service>,
     pods: Informer<CachedPod>,
     nodes: Informer<Node>,
-    slices: Informer<EndpointSlice>,
+    slices: Informer<Encoded<EndpointSlice>>,
 }
 
 impl EndpointSliceController {
     pub fn new(informers: &Informers) -> Self {
-        let slices: Informer<EndpointSlice> = informers.of();
+        let slices: Informer<Encoded<EndpointSlice>> = informers.of();
         slices.add_index(&BY_SERVICE);
         let pods = informers.of();
         pods::index_by_node(&pods);
@@ -349,7 +349,7 @@ impl EndpointSliceController {
 }
 
 /// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
-fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
+fn service_of(slice: &Encoded<EndpointSlice>) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
     Some(ObjectKey::new(slice.namespace(), name))
@@ -402,7 +402,7 @@ impl Controller for EndpointSliceController {
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
-        let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
+        let present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
         let zone_of =
             |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));
         for change in plan(&service, &pods, &present, zone_of) {

@@ -20,7 +20,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Encoded, EventType, Object, ObjectKey};
 
 /// Maximum number of addresses in one Endpoints object. Truncation is marked with an annotation.
 const ADDRESSES_MAX: usize = 1000;
@@ -140,7 +140,7 @@ fn plan(
 pub struct EndpointsController {
     services: Informer<Service>,
     pods: Informer<CachedPod>,
-    endpoints: Informer<Endpoints>,
+    endpoints: Informer<Encoded<Endpoints>>,
 }
 
 impl EndpointsController {
@@ -173,7 +173,7 @@ impl Controller for EndpointsController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
         let queue = queue.clone();
-        subscriptions.push(self.endpoints.subscribe(move |event| {
+        subscriptions.push(self.endpoints.subscribe_to_changes(move |event| {
             if let Some(endpoints) = event.newest() {
                 queue.add_batched(endpoints.key());
             }
@@ -194,7 +194,8 @@ impl Controller for EndpointsController {
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
-        let Some(wanted) = plan(&service, &pods, present.as_deref()) else {
+        let present = present.and_then(|it| it.decode());
+        let Some(wanted) = plan(&service, &pods, present.as_ref()) else {
             return Ok(Action::Await);
         };
         let (change, reason, verb) = match present {

@@ -23,7 +23,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{Change, Encoded, Object, ObjectKey};
 use crate::stdx::limits::RESERVED_PORTS;
 
 /// Maximum number of ingress addresses in a Service's status, to keep it small. Unlisted nodes also
@@ -38,7 +38,7 @@ const FALSE_VALUES: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The index of slices by "namespace/service".
-static BY_SERVICE: IndexBy<EndpointSlice> = IndexBy(|slice| {
+static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> = IndexBy(|slice| {
     let name = slice.label(SERVICE_NAME);
     name.map(|name| ObjectKey::new(slice.namespace(), name).to_string()).into_iter().collect()
 });
@@ -195,7 +195,7 @@ fn current_ingress(service: &Service) -> Vec<String> {
 pub struct LoadBalancerController {
     services: Informer<Service>,
     nodes: Informer<Node>,
-    slices: Informer<EndpointSlice>,
+    slices: Informer<Encoded<EndpointSlice>>,
     classes: Informer<IngressClass>,
     api_port: u16,
 }
@@ -204,7 +204,7 @@ impl LoadBalancerController {
     /// Creates the controller. `api_port` is the API server's port, which no Service may use on node
     /// addresses.
     pub fn new(informers: &Informers, api_port: u16) -> Self {
-        let slices = informers.of::<EndpointSlice>();
+        let slices = informers.of::<Encoded<EndpointSlice>>();
         slices.add_index(&BY_SERVICE);
         let services = informers.of::<Service>();
         services.add_index(&MANAGED);
@@ -331,7 +331,9 @@ impl LoadBalancerController {
             service,
             others: &managed_services(&self.services),
             hosts: &hosts,
-            serving: nodes_with_endpoints(&self.slices.by_index(&BY_SERVICE, &key.to_string())),
+            serving: nodes_with_endpoints(&Encoded::decode_all(
+                self.slices.by_index(&BY_SERVICE, &key.to_string()),
+            )),
             api_port: self.api_port.into(),
             ingress_ports: ports_taken_by_ingress(service, &listeners.unwrap_or_default(), &nodes),
         })

@@ -17,12 +17,12 @@ use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::network_policy::{
-    BY_GROUP, DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
-    Policy, SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
+    DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer, Policy,
+    SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };
-use crate::reconcile::{CachedPod, Change, Informer, Informers, Object, ObjectKey, Queue};
+use crate::reconcile::{CachedPod, Change, Encoded, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::cidr::Cidr;
 
 /// The prefix length of the addresses in one slice: the pods of 16 nodes.
@@ -34,6 +34,10 @@ const DISABLED_GROUP: &str = "disabled";
 
 /// The groups that policies use, by ID, each with its number of uses.
 type UsedGroups = BTreeMap<String, (PeerGroup, usize)>;
+/// The index of slices by the ID of their group.
+static BY_GROUP: IndexBy<Encoded<EndpointSlice>> =
+    IndexBy(|slice| group_of_slice(slice).map(str::to_owned).into_iter().collect());
+
 /// The members of a group's slices, by slice name.
 type SliceMembers = BTreeMap<String, Vec<Member>>;
 
@@ -43,13 +47,13 @@ pub(super) struct NetworkPolicyController {
     policies: Option<Informer<NetworkPolicy>>,
     pods: Informer<CachedPod>,
     namespaces: Informer<Namespace>,
-    slices: Informer<EndpointSlice>,
+    slices: Informer<Encoded<EndpointSlice>>,
     groups: Arc<Mutex<UsedGroups>>,
 }
 
 impl NetworkPolicyController {
     pub(super) fn new(informers: &Informers, enabled: bool) -> Self {
-        let slices = informers.of::<EndpointSlice>();
+        let slices = informers.of::<Encoded<EndpointSlice>>();
         slices.add_index(&BY_GROUP);
         Self {
             policies: enabled.then(|| informers.of()),
@@ -221,7 +225,7 @@ impl Controller for NetworkPolicyController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let slice_queue = queue.clone();
         let slices = self.slices.subscribe(move |event| {
-            for id in event.old_and_new().filter_map(|slice| group_of_slice(slice)) {
+            for id in event.old_and_new().filter_map(|slice| group_of_slice(&**slice)) {
                 slice_queue.add_batched(ObjectKey::new("", id));
             }
         });
@@ -233,7 +237,7 @@ impl Controller for NetworkPolicyController {
     fn keys(&self) -> Vec<ObjectKey> {
         let slices = self.slices.list(SYSTEM_NAMESPACE);
         let mut ids: BTreeSet<String> = self.groups.lock().keys().cloned().collect();
-        ids.extend(slices.iter().filter_map(|slice| group_of_slice(slice)).map(str::to_owned));
+        ids.extend(slices.iter().filter_map(|slice| group_of_slice(&**slice)).map(str::to_owned));
         ids.extend(self.policies.is_none().then(|| DISABLED_GROUP.to_owned()));
         ids.into_iter().map(|id| ObjectKey::new("", id)).collect()
     }
@@ -250,7 +254,8 @@ impl Controller for NetworkPolicyController {
             match self.slices.get(SYSTEM_NAMESPACE, name) {
                 None => changes.push(Change::create(&slice)),
                 Some(old)
-                    if group_of_slice(&old) == Some(id) && members_of_slice(&old) == *members => {}
+                    if group_of_slice(&*old) == Some(id)
+                        && old.decode().is_some_and(|old| members_of_slice(&old) == *members) => {}
                 Some(old) => {
                     slice.metadata.resource_version.clone_from(&old.metadata.resource_version);
                     changes.push(Change::update(&slice));

@@ -3,6 +3,7 @@
 //! They share one implementation, as upstream, because the kinds differ only in their selector and status
 //! types.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use k8s_openapi::api::core::v1::{
     PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
@@ -20,6 +23,7 @@ use super::common::handlers;
 use super::common::pods::{self, is_active, time_until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
+use crate::reconcile::batching::BATCH_PERIOD;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -243,6 +247,8 @@ pub struct ReplicasController<T: ReplicatedWorkload> {
     sets: Informer<T>,
     pods: Informer<CachedPod>,
     backoff: FailureBackoff,
+    /// Until when the status of each set that has just replaced pods is not written.
+    postponed: Mutex<BTreeMap<ObjectKey, Instant>>,
     clock: SharedClock,
 }
 
@@ -250,7 +256,9 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let pods: Informer<CachedPod> = informers.of();
         pods.index_labels();
-        Self { sets: informers.of(), pods, backoff: FailureBackoff::new(clock.clone()), clock }
+        pods.index_owners();
+        let backoff = FailureBackoff::new(clock.clone());
+        Self { sets: informers.of(), pods, backoff, postponed: Mutex::default(), clock }
     }
 
     /// The pods of all ReplicaSets with the same controlling owner, usually a Deployment, as `set`.
@@ -312,6 +320,7 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let postponed = self.postponed.lock().remove(key);
         let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
         let selector = set.selector();
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
@@ -326,7 +335,20 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
         let counts = compute_status(&*set, &active, failure, now);
-        if counts != set.counts() {
+        let written = set.counts();
+        // Under load, the status waits one batch for the replacement of a lost pod. If that is ready by
+        // then, neither this status nor the Deployment's has to be written.
+        let is_replacing =
+            pass.is_busy() && pass.has_written() && counts.replicas < written.replicas;
+        let postponed =
+            postponed.or(is_replacing.then(|| Instant::now() + BATCH_PERIOD)).filter(|until| {
+                *until > Instant::now()
+                    && counts.observed_generation == written.observed_generation
+                    && counts.conditions == written.conditions
+            });
+        if let Some(until) = postponed {
+            self.postponed.lock().insert(key.clone(), until);
+        } else if counts != written {
             match pass.apply(Change::update_status(&set.with_counts(&counts))).await {
                 // The object was deleted in the meantime.
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
@@ -348,7 +370,8 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
         let waits = active.iter().filter_map(|pod| {
             time_until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
         });
-        Ok(waits.chain(delay).min().map_or(Action::Await, Action::After))
+        let postponed = postponed.map(|until| until.saturating_duration_since(Instant::now()));
+        Ok(waits.chain(delay).chain(postponed).min().map_or(Action::Await, Action::After))
     }
 }
 

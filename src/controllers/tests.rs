@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::client::fake::FakeServer;
+use crate::client::{DeleteOptions, Target};
 use crate::object::meta;
 use crate::reconcile::Object;
 use crate::reconcile::counters::{Counter, take};
@@ -115,7 +116,7 @@ async fn visits_beside(others: usize) -> Vec<usize> {
     take(Counter::ObjectsDecoded);
     assert_eq!(cluster.visits(|| cluster.put::<Lease>("n", json!({}))).await, 0);
     assert_eq!(take(Counter::ObjectsDecoded), 1);
-    assert_eq!(take(Counter::WholePodsDecoded), 0);
+    assert_eq!((take(Counter::WholePodsDecoded), take(Counter::PodMetadataCopied)), (0, 0));
     cluster.tasks.shutdown().await;
     visits
 }
@@ -152,6 +153,7 @@ async fn writes_are_batched_under_load_and_immediate_afterwards() {
     let counts = counts.map(writes);
     assert!(counts.iter().all(|count| (20..PODS / 2).contains(count)), "{counts:?}");
     assert!(take(Counter::ObjectsDecoded) <= PODS + log.len(), "one decode per revision");
+    assert_eq!(take(Counter::PodMetadataCopied), 0);
     let ready = || {
         let deployments = cluster.server.all(&Deployment::gvr());
         deployments.iter().map(|it| it["status"]["readyReplicas"].as_u64().unwrap()).sum::<u64>()
@@ -162,5 +164,38 @@ async fn writes_are_batched_under_load_and_immediate_afterwards() {
     cluster.server.put(&Pod::gvr(), unready);
     sleep(Duration::from_millis(1)).await;
     assert_eq!((ready(), cluster.server.take_log().len()), (PODS as u64 - 1, 4));
+    cluster.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn under_load_a_quickly_replaced_pod_changes_no_status() {
+    let cluster = Cluster::start();
+    cluster.put_application::<Deployment>("quick", 1);
+    cluster.put_application::<Deployment>("slow", 1);
+    sleep(Duration::from_secs(1)).await;
+    let pod_of = |app: &str| {
+        let mut pods = cluster.server.all(&Pod::gvr()).into_iter();
+        pods.find(|pod| meta::name(pod).starts_with(app)).unwrap()
+    };
+    cluster.make_ready(pod_of("quick"), 1);
+    cluster.make_ready(pod_of("slow"), 2);
+    sleep(Duration::from_secs(1)).await;
+    cluster.put_application::<Deployment>("load", 600);
+    sleep(Duration::from_millis(100)).await;
+    for app in ["quick", "slow"] {
+        let target = Target::object(&Pod::gvr(), "ns", meta::name(&pod_of(app)));
+        let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+        cluster.server.client().delete(&target, &options).await.unwrap();
+    }
+    cluster.server.take_log();
+    sleep(Duration::from_millis(100)).await;
+    cluster.make_ready(pod_of("quick"), 3);
+    sleep(Duration::from_millis(1100)).await;
+    let log = cluster.server.take_log();
+    let writes = |app: &str| {
+        let of_workloads = log.iter().filter(|request| request.target.gvr.group == "apps");
+        of_workloads.filter(|request| request.target.name.starts_with(app)).count()
+    };
+    assert_eq!((writes("quick"), writes("slow")), (0, 2));
     cluster.tasks.shutdown().await;
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::informer::Informers;
 use super::recorder::{EventType, Recorder};
-use super::{Object, ObjectKey};
+use super::{MetadataRef, Object, ObjectKey};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
@@ -104,7 +104,7 @@ impl Change {
     /// Builds a merge patch with the object's uid and resourceVersion as preconditions. Use it to change
     /// list fields: a merge patch replaces the whole list and could lose a concurrent update.
     pub fn merge_exact<T: Object>(object: &T, mut body: Value) -> Self {
-        let revision = object.metadata().resource_version.as_deref().unwrap_or("");
+        let revision = MetadataRef::of(object).resource_version.as_deref().unwrap_or("");
         meta::set(&mut body, &["metadata", "resourceVersion"], revision);
         Self::merge(object, body)
     }
@@ -130,13 +130,14 @@ impl Change {
 
 /// Builds the `involvedObject` reference of an Event.
 pub fn reference_to<T: Object>(object: &T) -> ObjectReference {
+    let metadata = MetadataRef::of(object);
     ObjectReference {
         api_version: Some(T::API_VERSION.to_owned()),
         kind: Some(T::KIND.to_owned()),
-        name: object.metadata().name.clone(),
-        namespace: object.metadata().namespace.clone(),
-        uid: object.metadata().uid.clone(),
-        resource_version: object.metadata().resource_version.clone(),
+        name: metadata.name.clone(),
+        namespace: metadata.rest.namespace.clone(),
+        uid: metadata.uid.clone(),
+        resource_version: metadata.resource_version.clone(),
         field_path: None,
     }
 }
@@ -157,7 +158,12 @@ impl Executor {
 
     /// Creates the write context ([`Pass`]) for one reconcile.
     pub fn pass(&self) -> Pass {
-        Pass { executor: Arc::new(self.clone()), written: Mutex::default(), objects: 0.into() }
+        Pass {
+            executor: Arc::new(self.clone()),
+            written: Mutex::default(),
+            objects: 0.into(),
+            is_busy: false,
+        }
     }
 }
 
@@ -172,6 +178,7 @@ pub struct Pass {
     executor: Arc<Executor>,
     written: Mutex<Vec<CompletedWrite>>,
     objects: AtomicUsize,
+    is_busy: bool,
 }
 
 impl Pass {
@@ -261,6 +268,15 @@ impl Pass {
     /// are, the sooner the controller's events are batched (see [`super::batching`]).
     pub(crate) fn record_objects(&self, objects: usize) {
         self.objects.fetch_add(objects, Ordering::Relaxed);
+    }
+
+    pub(super) fn with_busy(self, is_busy: bool) -> Self {
+        Self { is_busy, ..self }
+    }
+
+    /// Whether the controller's events were being batched when this reconcile started.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy
     }
 
     /// Whether a write of this reconcile has succeeded.

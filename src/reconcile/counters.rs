@@ -9,11 +9,12 @@ pub(crate) enum Counter {
     ObjectsDecoded,
     SharedPartsDecoded,
     WholePodsDecoded,
+    PodMetadataCopied,
 }
 
 #[cfg(test)]
 thread_local! {
-    static COUNTS: std::cell::RefCell<[usize; 4]> = const { std::cell::RefCell::new([0; 4]) };
+    static COUNTS: std::cell::RefCell<[usize; 5]> = const { std::cell::RefCell::new([0; 5]) };
 }
 
 #[cfg(test)]

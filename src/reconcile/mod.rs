@@ -13,6 +13,7 @@ pub(crate) mod container_logs;
 pub(crate) mod counters;
 pub(crate) mod definitions;
 pub mod driver;
+mod encoded;
 pub(crate) mod errors;
 pub(crate) mod grants;
 pub mod informer;
@@ -35,9 +36,10 @@ use serde::de::DeserializeOwned;
 use crate::client::Target;
 use crate::object::{Gvk, Gvr, Value};
 
-pub(crate) use cached_pod::CachedPod;
+pub(crate) use cached_pod::{CachedPod, MetadataRef};
 pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
+pub(crate) use encoded::Encoded;
 pub use informer::{CacheEntry, Informer, InformerEvent, Informers};
 pub use queue::Queue;
 pub use recorder::{EventType, Recorder};
@@ -64,49 +66,49 @@ pub trait Object:
 
     /// Returns `metadata.name`, or "" if it is unset.
     fn name(&self) -> &str {
-        self.metadata().name.as_deref().unwrap_or("")
+        MetadataRef::of(self).name.as_deref().unwrap_or("")
     }
 
     /// `metadata.namespace`, "" for cluster-scoped objects.
     fn namespace(&self) -> &str {
-        self.metadata().namespace.as_deref().unwrap_or("")
+        MetadataRef::of(self).rest.namespace.as_deref().unwrap_or("")
     }
 
     /// Returns `metadata.uid`, or "" if it is unset.
     fn uid(&self) -> &str {
-        self.metadata().uid.as_deref().unwrap_or("")
+        MetadataRef::of(self).uid.as_deref().unwrap_or("")
     }
 
     /// `metadata.resourceVersion` as a number, or 0. This is when the object last changed;
     /// [`CacheEntry::at`] is the revision at which a cached copy was current.
     fn revision(&self) -> u64 {
-        let version = self.metadata().resource_version.as_deref();
+        let version = MetadataRef::of(self).resource_version.as_deref();
         version.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     /// The object's key in caches and work queues.
     fn key(&self) -> ObjectKey {
-        ObjectKey::of(self.metadata())
+        ObjectKey::new(self.namespace(), self.name())
     }
 
     /// Whether `metadata.deletionTimestamp` is set.
     fn is_deleting(&self) -> bool {
-        self.metadata().deletion_timestamp.is_some()
+        MetadataRef::of(self).rest.deletion_timestamp.is_some()
     }
 
     /// Returns the value of a label.
     fn label(&self, key: &str) -> Option<&str> {
-        self.metadata().labels.as_ref()?.get(key).map(String::as_str)
+        MetadataRef::of(self).rest.labels.as_ref()?.get(key).map(String::as_str)
     }
 
     /// Returns the value of an annotation.
     fn annotation(&self, key: &str) -> Option<&str> {
-        self.metadata().annotations.as_ref()?.get(key).map(String::as_str)
+        MetadataRef::of(self).rest.annotations.as_ref()?.get(key).map(String::as_str)
     }
 
     /// The ControllerRef: the owner reference with `controller: true`.
     fn controller(&self) -> Option<&OwnerReference> {
-        let owners = self.metadata().owner_references.as_deref().unwrap_or_default();
+        let owners = MetadataRef::of(self).rest.owner_references.as_deref().unwrap_or_default();
         owners.iter().find(|owner| owner.controller == Some(true))
     }
 

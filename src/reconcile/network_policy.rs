@@ -273,7 +273,7 @@ pub(crate) fn hash_name(content: &[u8]) -> String {
 }
 
 /// Returns the ID of the group that a slice belongs to. Slices in other namespaces are not trusted.
-pub(crate) fn group_of_slice(slice: &EndpointSlice) -> Option<&str> {
+pub(crate) fn group_of_slice<T: Object>(slice: &T) -> Option<&str> {
     let is_ours =
         slice.namespace() == SYSTEM_NAMESPACE && slice.label(MANAGED_BY_LABEL) == Some(MANAGER);
     slice.label(GROUP_LABEL).filter(|_| is_ours)

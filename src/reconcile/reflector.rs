@@ -147,7 +147,7 @@ pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Si
 
 /// Runs `work`, which handles this many objects. A large cache takes seconds, so the other Tokio tasks on
 /// this thread are first moved to another thread.
-pub(super) fn work_on_objects(objects: usize, work: &mut dyn FnMut()) {
+pub(crate) fn work_on_objects(objects: usize, work: &mut dyn FnMut()) {
     let can_move = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
     match objects as u64 > PAGE_OBJECTS && Handle::try_current().is_ok_and(can_move) {
         true => tokio::task::block_in_place(work),

@@ -13,7 +13,7 @@ use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::transient_conflict;
-use crate::reconcile::{Change, Object};
+use crate::reconcile::{Change, MetadataRef, Object};
 
 /// Whether a controller keeps, adopts, releases or ignores an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ fn decide_ownership<C: Object, T: Object>(
     selector: &Selector,
     object: &T,
 ) -> OwnershipDecision {
-    let matches = selector.matches_labels(object.metadata().labels.as_ref());
+    let matches = selector.matches_labels(MetadataRef::of(object).rest.labels.as_ref());
     match object.controller() {
         Some(controller) if controller.uid != owner.uid() => OwnershipDecision::Ignore,
         Some(_) if matches => OwnershipDecision::Owned,
@@ -93,7 +93,7 @@ async fn adopt<C: Object, T: Object>(
     finalizer: Option<&str>,
 ) -> Result<Option<Arc<T>>> {
     let mut owners: Vec<OwnerReference> =
-        object.metadata().owner_references.clone().unwrap_or_default();
+        MetadataRef::of(object).rest.owner_references.clone().unwrap_or_default();
     owners.retain(|reference| reference.uid != owner.uid());
     owners.push(owner.owner_reference());
     let mut metadata = json!({"ownerReferences": owners});
@@ -116,7 +116,7 @@ async fn release<C: Object, T: Object>(
     finalizer: Option<&str>,
 ) -> Result<()> {
     let mut owners: Vec<OwnerReference> =
-        object.metadata().owner_references.clone().unwrap_or_default();
+        MetadataRef::of(object).rest.owner_references.clone().unwrap_or_default();
     owners.retain(|reference| reference.uid != owner.uid());
     let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
     let mut metadata = json!({"ownerReferences": owners});
@@ -131,7 +131,7 @@ async fn release<C: Object, T: Object>(
 
 /// Returns the object's finalizer list with one finalizer added or removed, for use in a merge patch.
 pub fn finalizers_patch_value<T: Object>(object: &T, finalizer: &str, present: bool) -> Value {
-    let mut finalizers = object.metadata().finalizers.clone().unwrap_or_default();
+    let mut finalizers = MetadataRef::of(object).rest.finalizers.clone().unwrap_or_default();
     finalizers.retain(|name| name != finalizer);
     if present {
         finalizers.push(finalizer.to_owned());

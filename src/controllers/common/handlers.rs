@@ -3,7 +3,7 @@
 use super::pods::is_active;
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{Informer, Subscription};
-use crate::reconcile::{CachedPod, Object, ObjectKey, Queue};
+use crate::reconcile::{CachedPod, MetadataRef, Object, ObjectKey, Queue};
 
 /// An owner with at most this many pods replaces a lost one at once, whatever the load.
 const SMALL_OWNER_PODS_MAX: usize = 100;
@@ -88,7 +88,7 @@ pub fn owner_keys<O: Object, T: Object>(
         }
         Some(_) => Vec::new(),
         None => {
-            let labels = object.metadata().labels.as_ref();
+            let labels = MetadataRef::of(object).rest.labels.as_ref();
             let matching = owners.selecting(selector, object.namespace(), labels);
             matching.iter().map(|owner| owner.key()).collect()
         }

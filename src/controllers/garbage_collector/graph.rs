@@ -39,16 +39,16 @@ pub enum Identity {
     Observed {
         /// The group and resource, without a version.
         gvr: Arc<Gvr>,
-        namespace: String,
-        name: String,
+        namespace: Box<str>,
+        name: Box<str>,
     },
     /// An owner that is known only from a dependent's owner reference.
     Virtual {
-        api_version: String,
-        kind: String,
-        name: String,
+        api_version: Box<str>,
+        kind: Box<str>,
+        name: Box<str>,
         /// The namespace of the dependent that references this owner.
-        namespace: String,
+        namespace: Box<str>,
     },
 }
 
@@ -63,7 +63,7 @@ struct OwnerEdge {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub identity: Identity,
-    owners: Vec<OwnerEdge>,
+    owners: Box<[OwnerEdge]>,
     dependents: BTreeSet<Uid>,
     /// Whether the object has a deletion timestamp.
     pub deleting: bool,
@@ -76,7 +76,8 @@ pub struct Node {
 /// All objects by uid, with edges between owners and dependents.
 #[derive(Debug, Default)]
 pub struct Graph {
-    nodes: HashMap<Uid, Node>,
+    /// Boxed, because up to half of the table is empty.
+    nodes: HashMap<Uid, Box<Node>>,
 }
 
 impl Graph {
@@ -84,7 +85,7 @@ impl Graph {
     pub fn get(&self, uid: &str) -> Option<Node> {
         let node = self.nodes.get(uid)?;
         let (identity, owners) = (node.identity.clone(), node.owners.clone());
-        Some(Node { identity, owners, dependents: BTreeSet::new(), ..*node })
+        Some(Node { identity, owners, dependents: BTreeSet::new(), ..**node })
     }
 
     /// The objects with an owner reference to `uid`.
@@ -103,6 +104,9 @@ impl Graph {
     /// Adds or updates an object in the dependency graph. Returns the uids of objects that the garbage
     /// collector must recheck.
     pub fn upsert(&mut self, gvr: &Arc<Gvr>, metadata: &PartialMeta) -> Vec<Uid> {
+        if self.is_unchanged(gvr, metadata) {
+            return Vec::new();
+        }
         // Reuse the strings of the graph's keys, so that each uid is held once.
         let shared_uid = |uid: &str| match self.nodes.get_key_value(uid) {
             Some((known, _)) => known.clone(),
@@ -129,10 +133,10 @@ impl Graph {
         let node = Node {
             identity: Identity::Observed {
                 gvr: gvr.clone(),
-                namespace: metadata.namespace.clone(),
-                name: metadata.name.clone(),
+                namespace: metadata.namespace.as_str().into(),
+                name: metadata.name.as_str().into(),
             },
-            owners: owners.clone(),
+            owners: owners.as_slice().into(),
             dependents,
             deleting,
             foreground: has(FOREGROUND),
@@ -150,13 +154,29 @@ impl Graph {
             let elsewhere = |it: &&Uid| {
                 let identity = self.nodes.get(*it).map(|dependent| &dependent.identity);
                 matches!(identity, Some(Identity::Observed { namespace, .. })
-                    if *namespace != metadata.namespace)
+                    if **namespace != *metadata.namespace)
             };
             to_enqueue.extend(node.dependents.iter().filter(elsewhere).cloned());
         }
-        self.nodes.insert(uid.clone(), node);
+        self.nodes.insert(uid.clone(), Box::new(node));
         self.update_owner_edges(&uid, metadata, &before, &owners, &mut to_enqueue);
         to_enqueue
+    }
+
+    /// Whether the graph has this object as it is, which is so after most updates.
+    fn is_unchanged(&self, resource: &Arc<Gvr>, metadata: &PartialMeta) -> bool {
+        let Some(node) = self.nodes.get(metadata.uid.as_str()) else { return false };
+        let has_edge = |(edge, reference): (&OwnerEdge, &OwnerReference)| {
+            let owner = self.nodes.get(&edge.owner);
+            *edge.owner == *reference.uid
+                && edge.blocks == (reference.block_owner_deletion == Some(true))
+                && owner.is_some_and(|owner| owner.dependents.contains(metadata.uid.as_str()))
+        };
+        matches!(&node.identity, Identity::Observed { gvr, .. } if Arc::ptr_eq(gvr, resource))
+            && !node.deleting
+            && metadata.deletion_timestamp.is_none()
+            && node.owners.len() == metadata.owner_references.len()
+            && node.owners.iter().zip(&metadata.owner_references).all(has_edge)
     }
 
     /// Moves an object's edges from its old owners to its new ones.
@@ -190,8 +210,8 @@ impl Graph {
                     // match the owner's name or namespace, or the owner is in foreground deletion.
                     let matches = match &node.identity {
                         Identity::Observed { name, namespace, .. } => {
-                            *name == reference.name
-                                && (namespace.is_empty() || *namespace == metadata.namespace)
+                            **name == *reference.name
+                                && (namespace.is_empty() || **namespace == *metadata.namespace)
                         }
                         Identity::Virtual { .. } => true,
                     };
@@ -202,18 +222,18 @@ impl Graph {
                 None => {
                     let node = Node {
                         identity: Identity::Virtual {
-                            api_version: reference.api_version.clone(),
-                            kind: reference.kind.clone(),
-                            name: reference.name.clone(),
-                            namespace: metadata.namespace.clone(),
+                            api_version: reference.api_version.as_str().into(),
+                            kind: reference.kind.as_str().into(),
+                            name: reference.name.as_str().into(),
+                            namespace: metadata.namespace.as_str().into(),
                         },
-                        owners: Vec::new(),
+                        owners: Box::default(),
                         dependents: BTreeSet::from([uid.clone()]),
                         deleting: false,
                         foreground: false,
                         orphans: false,
                     };
-                    self.nodes.insert(owner.clone(), node);
+                    self.nodes.insert(owner.clone(), Box::new(node));
                     to_enqueue.push(owner);
                 }
             }
@@ -233,6 +253,7 @@ impl Graph {
     /// collector must recheck.
     pub fn remove(&mut self, uid: &str) -> Vec<Uid> {
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return Vec::new() };
+        let node = *node;
         if self.nodes.len() < self.nodes.capacity() / 8 {
             self.nodes.shrink_to(self.nodes.len() * 2);
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -30,6 +30,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
+use crate::reconcile::reflector::work_on_objects;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use health::{Health, find_node_condition, unknown_conditions};
@@ -37,6 +38,8 @@ use zones::{ClusterOutage, ZoneHealth, ZoneKey, ZoneRateLimiters, zone_of};
 
 /// How often all nodes are checked (upstream's `--node-monitor-period`).
 const PERIOD: Duration = Duration::from_secs(5);
+/// At start-up, only nodes up to this age get a RegisteredNode event.
+const NEW_NODE_AGE: SignedDuration = SignedDuration::from_mins(1);
 /// The namespace of the node Leases.
 const LEASES: &str = "kube-node-lease";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -112,7 +115,7 @@ impl MonitorState {
         time: Timestamp,
     ) -> Plan {
         let mut plan = Plan::default();
-        self.record_added_removed_nodes(nodes, &mut plan);
+        self.record_added_removed_nodes(nodes, time, &mut plan);
         let mut health_by_zone: BTreeMap<ZoneKey, ZoneHealth> = BTreeMap::new();
         let mut up_to_date = Vec::new();
         for node in nodes {
@@ -148,8 +151,13 @@ impl MonitorState {
         plan
     }
 
-    fn record_added_removed_nodes(&mut self, nodes: &[Arc<Node>], plan: &mut Plan) {
-        let present: BTreeMap<&str, &str> = nodes.iter().map(|it| (it.name(), it.uid())).collect();
+    fn record_added_removed_nodes(&mut self, nodes: &[Arc<Node>], now: Timestamp, plan: &mut Plan) {
+        let known = self.known.iter().map(|(name, uid)| (name.as_str(), uid.as_str()));
+        if known.eq(nodes.iter().map(|node| (node.name(), node.uid()))) {
+            return;
+        }
+        let is_first = self.known.is_empty();
+        let present: BTreeMap<&str, &Node> = nodes.iter().map(|it| (it.name(), &**it)).collect();
         self.health.retain(|name| present.contains_key(name));
         let mut add_event = |name: &str, uid: &str, reason, text: String| {
             let message = format!("Node {name} event: {text}");
@@ -163,8 +171,12 @@ impl MonitorState {
             }
             exists
         });
-        for (name, uid) in present {
-            if self.known.insert(name.to_owned(), uid.to_owned()).is_none() {
+        for (name, node) in present {
+            let (uid, created) = (node.uid(), node.metadata.creation_timestamp.as_ref());
+            // An earlier leader has reported the nodes that have existed for a while.
+            let was_reported =
+                is_first && created.is_some_and(|at| now.duration_since(at.0) > NEW_NODE_AGE);
+            if self.known.insert(name.to_owned(), uid.to_owned()).is_none() && !was_reported {
                 let text = format!("Registered Node {name} in Controller");
                 add_event(name, uid, "RegisteredNode", text);
             }
@@ -336,7 +348,10 @@ impl Controller for NodeLifecycle {
         let lease = |name: &str| self.leases.get(LEASES, name);
         let (now, time) = (self.clock.monotonic(), self.clock.now());
         pass.record_objects(self.nodes.len());
-        let plan = self.state.lock().plan(&self.nodes.list(""), lease, now, time);
+        let mut plan = Plan::default();
+        work_on_objects(self.nodes.len(), &mut || {
+            plan = self.state.lock().plan(&self.nodes.list(""), lease, now, time);
+        });
         for (name, uid, reason, message) in plan.events {
             let mut node = Node::default();
             (node.metadata.name, node.metadata.uid) = (Some(name), Some(uid));

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::object::quantity::Quantity;
-use crate::reconcile::Object;
+use crate::reconcile::{MetadataRef, Object};
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 pub(super) type Label<'a> = (&'static str, &'a str);
@@ -37,7 +37,7 @@ pub(super) type FamilyVisitor<'a> = &'a mut dyn FnMut(&str, &str, &dyn Fn(usize,
 pub(super) trait Objects: Send + Sync {
     fn kind(&self) -> &'static str;
     fn count(&self) -> usize;
-    fn metadata(&self, position: usize) -> &ObjectMeta;
+    fn metadata(&self, position: usize) -> MetadataRef<'_>;
     fn priority(&self, position: usize) -> Priority;
     fn labels(&self, position: usize) -> Vec<Label<'_>>;
     fn visit_families(&self, positions: &[usize], visit: FamilyVisitor<'_>);
@@ -68,8 +68,8 @@ impl<T: Object> Objects for Snapshot<T> {
         self.objects.len()
     }
 
-    fn metadata(&self, position: usize) -> &ObjectMeta {
-        self.objects[position].metadata()
+    fn metadata(&self, position: usize) -> MetadataRef<'_> {
+        MetadataRef::of(&*self.objects[position])
     }
 
     fn priority(&self, position: usize) -> Priority {
@@ -77,7 +77,7 @@ impl<T: Object> Objects for Snapshot<T> {
     }
 
     fn labels(&self, position: usize) -> Vec<Label<'_>> {
-        let metadata = self.objects[position].metadata();
+        let metadata = MetadataRef::of(&*self.objects[position]);
         identifying_labels(metadata, self.kind.name_label, self.kind.has_uid_label)
     }
 
@@ -127,14 +127,14 @@ pub(super) fn count_series(objects: &dyn Objects, position: usize) -> usize {
 }
 
 pub(super) fn identifying_labels<'a>(
-    metadata: &'a ObjectMeta,
+    metadata: MetadataRef<'a>,
     name_label: &'static str,
     has_uid_label: bool,
 ) -> Vec<Label<'a>> {
     let labels = [
-        ("namespace", text(&metadata.namespace)),
-        (name_label, text(&metadata.name)),
-        ("uid", if has_uid_label { text(&metadata.uid) } else { "" }),
+        ("namespace", text(&metadata.rest.namespace)),
+        (name_label, text(metadata.name)),
+        ("uid", if has_uid_label { text(metadata.uid) } else { "" }),
     ];
     labels.into_iter().filter(|(_, value)| !value.is_empty()).collect()
 }

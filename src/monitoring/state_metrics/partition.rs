@@ -72,7 +72,7 @@ impl Partition {
         let mut candidates = Vec::new();
         for (kind, objects) in kinds.iter().enumerate() {
             candidates.extend((0..objects.count()).map(|position| {
-                let created = unix_seconds(&objects.metadata(position).creation_timestamp);
+                let created = unix_seconds(objects.metadata(position).creation_timestamp);
                 (objects.priority(position), created, kind, position)
             }));
         }
@@ -81,8 +81,8 @@ impl Partition {
         let take = |(_, _, kind, position): (_, _, usize, usize)| {
             let objects = &*kinds[kind];
             let metadata = objects.metadata(position);
-            let key = self.hasher.hash_one((kind, text(&metadata.namespace), text(&metadata.name)));
-            let version = self.hasher.hash_one(text(&metadata.resource_version));
+            let key = self.hasher.hash_one((kind, metadata.key()));
+            let version = self.hasher.hash_one(text(metadata.resource_version));
             let known = self.placements.get(&key);
             let unchanged = known.filter(|known| known.version == version);
             let series = unchanged.map_or_else(|| count_series(objects, position), |it| it.series);

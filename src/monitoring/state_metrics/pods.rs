@@ -5,13 +5,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateTerminated, ContainerStatus, Pod, PodCondition,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::kind::{
     FamilyVisitor, Kind, Label, Objects, Priority, Samples, bool_label, identifying_labels, text,
     unix_seconds,
 };
-use crate::reconcile::{CachedPod, Object};
+use crate::reconcile::{CachedPod, MetadataRef, Object};
 
 const PHASES: [&str; 5] = ["Pending", "Succeeded", "Failed", "Unknown", "Running"];
 const QOS_CLASSES: [&str; 3] = ["BestEffort", "Burstable", "Guaranteed"];
@@ -164,8 +163,8 @@ impl Objects for PodSnapshot {
         self.0.len()
     }
 
-    fn metadata(&self, position: usize) -> &ObjectMeta {
-        &self.0[position].metadata
+    fn metadata(&self, position: usize) -> MetadataRef<'_> {
+        MetadataRef::of(&*self.0[position])
     }
 
     /// Pods about which an alert may fire come first.

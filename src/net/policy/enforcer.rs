@@ -96,7 +96,7 @@ impl Enforcer {
         let subscriptions = [
             policies.subscribe(move |_| on_policy.notify_one()),
             slices.subscribe(move |event| {
-                if event.old_and_new().any(|slice| group_of_slice(slice).is_some()) {
+                if event.old_and_new().any(|slice| group_of_slice(&**slice).is_some()) {
                     on_slice.notify_one();
                 }
             }),

@@ -6,8 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Result, from_slice};
 
 use super::json::Json;
-use super::shared::{Member, SharedPart, write_key};
-use super::{CachedPod, CachedStatus, ClaimVolume, Condition};
+use super::shared::{Member, SharedPart};
+use super::{CachedPod, CachedStatus, ClaimVolume, Condition, PodMetadata};
 use crate::object::raw_json::{items, member, members};
 
 fn find<'a>(members: &[Member<'a>], key: &str) -> Option<&'a [u8]> {
@@ -37,7 +37,7 @@ impl CachedPod {
             // Report text that is not an object as an error.
             from_slice::<ObjectMeta>(&json)?;
         }
-        let metadata = read_metadata(find(&top, "metadata").unwrap_or_default())?;
+        let metadata = PodMetadata::from_json(find(&top, "metadata").unwrap_or_default())?;
         let (spec, status) = (split(find(&top, "spec")), split(find(&top, "status")));
         let node_name = text(find(&spec, "nodeName"))?;
         let affinity = find(&spec, "affinity").filter(|_| node_name.is_empty());
@@ -47,7 +47,7 @@ impl CachedPod {
         let is_ready = summary.ready.as_ref().is_some_and(|ready| ready.status == "True");
         let is_settled = is_ready || matches!(summary.phase.as_str(), "Succeeded" | "Failed");
         let json = match is_settled && metadata.deletion_timestamp.is_none() {
-            true => shared.bases.pack(&json),
+            true => shared.value.bases.pack(&json),
             false => Json::Whole(json.clone()),
         };
         Ok(Self {
@@ -61,19 +61,6 @@ impl CachedPod {
             json,
         })
     }
-}
-
-fn read_metadata(object: &[u8]) -> Result<ObjectMeta> {
-    let mut json = Vec::with_capacity(object.len());
-    json.push(b'{');
-    for (key, value) in members(object).filter(|(key, _)| *key != b"managedFields") {
-        write_key(key, &mut json);
-        json.extend_from_slice(value);
-    }
-    json.push(b'}');
-    let mut metadata: ObjectMeta = from_slice(&json)?;
-    metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
-    Ok(metadata)
 }
 
 fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Vec<ClaimVolume>> {

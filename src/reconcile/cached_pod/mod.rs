@@ -5,7 +5,9 @@
 //! changes, and then only its differences from another replica's.
 
 mod decode;
+mod interned;
 mod json;
+mod metadata;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -19,16 +21,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::json::Json;
+pub(crate) use self::metadata::MetadataRef;
+use self::metadata::PodMetadata;
 use self::shared::SharedPart;
 use super::counters::{Counter, count};
+use super::encoded::without_managed_fields;
 use super::{Object, ObjectKey, reflector};
 use crate::object::Value;
 
 /// The fields of a pod that controllers and the scheduler read. [`Self::decode`] gives the others.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CachedPod {
-    /// The metadata, without `managedFields`.
-    pub(crate) metadata: ObjectMeta,
+    pub(crate) metadata: PodMetadata,
     /// `spec.nodeName`, or "".
     pub(crate) node_name: String,
     /// `spec.hostname`, or "".
@@ -82,7 +86,7 @@ impl CachedPod {
     /// Returns a pod that has only the fields listed in [`shared`], and no metadata. Replicas in the same
     /// state return the same allocation.
     pub(crate) fn shared(&self) -> &Arc<Pod> {
-        &self.shared.pod
+        &self.shared.value.pod
     }
 
     /// Decodes the whole pod, without `managedFields`. A failure is logged. This is slow, so call it only
@@ -90,9 +94,7 @@ impl CachedPod {
     pub(crate) fn decode(&self) -> Option<Pod> {
         count(Counter::WholePodsDecoded, 1);
         let log = |error| reflector::Error::Decode(error).log(&Pod::gvr(), 1);
-        let mut pod = Pod::from_json(&self.json.text()).map_err(log).ok()?;
-        pod.metadata.managed_fields = None;
-        Some(pod)
+        Pod::from_json(&without_managed_fields(&self.json.text())).map_err(log).ok()
     }
 
     /// Whether the pod is Succeeded or Failed.
@@ -115,15 +117,16 @@ impl k8s_openapi::Resource for CachedPod {
     type Scope = k8s_openapi::NamespaceResourceScope;
 }
 
+/// These make the pod keep a copy of its metadata. Read the field, or a [`MetadataRef`].
 impl k8s_openapi::Metadata for CachedPod {
     type Ty = ObjectMeta;
 
     fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
+        self.metadata.whole()
     }
 
     fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
+        self.metadata.whole_mut()
     }
 }
 
@@ -131,7 +134,7 @@ impl k8s_openapi::Metadata for CachedPod {
 impl Serialize for CachedPod {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pod = Pod::from_json(&self.json.text()).map_err(serde::ser::Error::custom)?;
-        Pod { metadata: self.metadata.clone(), ..pod }.serialize(serializer)
+        Pod { metadata: self.metadata.to_object_meta(), ..pod }.serialize(serializer)
     }
 }
 

@@ -1,11 +1,10 @@
 //! The part of a pod that its replicas share. It is decoded once, and found again by its JSON text.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use parking_lot::Mutex;
 
+use super::interned::{Interned, Table};
 use super::json::Bases;
 use crate::object::raw_json;
 use crate::reconcile::Object;
@@ -46,21 +45,21 @@ const STATUS: &[Field] = &[
     Field("resources", &[]),
 ];
 
-/// The parts that are in use, by their JSON text.
-static PARTS: Mutex<BTreeMap<Arc<[u8]>, Weak<SharedPart>>> = Mutex::new(BTreeMap::new());
+static PARTS: Table<Replicas> = Table::new();
 
 #[derive(Debug)]
-pub(super) struct SharedPart {
-    json: Arc<[u8]>,
+pub(super) struct Replicas {
     pub(super) pod: Arc<Pod>,
     pub(super) bases: Bases,
 }
 
-impl PartialEq for SharedPart {
+impl PartialEq for Replicas {
     fn eq(&self, other: &Self) -> bool {
-        self.json == other.json
+        self.pod == other.pod
     }
 }
+
+pub(super) type SharedPart = Interned<Replicas>;
 
 impl SharedPart {
     /// Returns the shared part of the pod with this spec, status and PodResizePending condition.
@@ -79,26 +78,12 @@ impl SharedPart {
             json.extend([b"[".as_slice(), condition, b"]"].concat());
         }
         json.extend_from_slice(b"}}");
-        let known = PARTS.lock().get(json.as_slice()).and_then(Weak::upgrade);
-        if let Some(known) = known {
-            return Ok(known);
-        }
-        count(Counter::SharedPartsDecoded, 1);
-        // A clone has no spare capacity.
-        let pod = Arc::new(Pod::clone(&Pod::from_json(&json)?));
-        let part = Arc::new(Self { json: json.into(), pod, bases: Bases::default() });
-        PARTS.lock().insert(part.json.clone(), Arc::downgrade(&part));
-        Ok(part)
-    }
-}
-
-impl Drop for SharedPart {
-    fn drop(&mut self) {
-        let mut parts = PARTS.lock();
-        // Another thread may have put a new part in its place.
-        if parts.get(&*self.json).is_some_and(|part| part.strong_count() == 0) {
-            parts.remove(&*self.json);
-        }
+        PARTS.get_or_decode(&json, |json| {
+            count(Counter::SharedPartsDecoded, 1);
+            // A clone has no spare capacity.
+            let pod = Arc::new(Pod::clone(&Pod::from_json(json)?));
+            Ok(Replicas { pod, bases: Bases::default() })
+        })
     }
 }
 

@@ -10,8 +10,8 @@ use crate::reconcile::predicates::{host_ports, reserved_requests};
 fn replica(container: &str, number: usize) -> Value {
     let token = format!("kube-api-access-{number}");
     json!({"apiVersion": "v1", "kind": "Pod",
-        "metadata": {"namespace": "n", "name": format!("p{number}"), "labels": {"a": "b"},
-            "managedFields": [{"manager": "m", "fieldsV1": {"f:spec": {}}}]},
+        "metadata": {"generateName": container, "namespace": "n", "name": format!("p{number}"),
+            "labels": {"a": "b"}, "managedFields": [{"manager": "m", "fieldsV1": {"f:spec": {}}}]},
         "spec": {"nodeName": format!("n{number}"), "hostname": format!("h{number}"),
             "affinity": {"nodeAffinity": {}},
             "initContainers": [{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}],
@@ -41,7 +41,10 @@ fn a_cached_pod_agrees_with_the_whole_pod() {
     let mut value = replica("agrees", 1);
     let pod = cached(&value);
     let whole = pod.decode().unwrap();
-    assert_eq!((&pod.metadata, pod.to_value()), (&whole.metadata, whole.to_value()));
+    assert_eq!(
+        (&pod.metadata.to_object_meta(), pod.to_value()),
+        (&whole.metadata, whole.to_value())
+    );
     assert_eq!((&*pod.node_name, &*pod.hostname, &pod.node_affinity), ("n1", "h1", &None));
     let claims: Vec<String> = pod.claim_keys().map(|key| key.to_string()).collect();
     assert_eq!(claims, ["n/p1-scratch", "n/c1"]);
@@ -70,10 +73,13 @@ fn replicas_share_one_part_until_the_last_is_dropped() {
     let pods: Vec<CachedPod> = (0..20).map(|number| cached(&replica("shares", number))).collect();
     assert!(pods.iter().all(|pod| Arc::ptr_eq(pod.shared(), pods[0].shared())));
     assert_eq!((take(Counter::SharedPartsDecoded), take(Counter::WholePodsDecoded)), (1, 0));
+    assert!(pods.iter().all(|pod| std::ptr::eq(&*pod.metadata, &*pods[0].metadata)));
+    assert_eq!((pods[7].key().to_string().as_str(), pods[7].label("a")), ("n/p7", Some("b")));
+    assert_eq!(take(Counter::PodMetadataCopied), 0);
     let shared = Arc::downgrade(pods[0].shared());
     drop(pods);
     assert!(shared.upgrade().is_none());
-    assert!(size_of::<CachedPod>() <= 768, "{}", size_of::<CachedPod>());
+    assert!(size_of::<CachedPod>() <= 496, "{}", size_of::<CachedPod>());
 }
 
 #[test]

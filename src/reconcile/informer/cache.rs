@@ -2,7 +2,7 @@
 //! compiled once for all kinds.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
@@ -10,22 +10,26 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::object::selector::{Operator, Requirement, Selector};
 use crate::reconcile::counters::{Counter, count};
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{MetadataRef, Object, ObjectKey};
 
 pub(super) trait AnyObject: Any + Send + Sync {
-    fn object_meta(&self) -> &ObjectMeta;
+    fn object_meta(&self) -> MetadataRef<'_>;
 }
 
 impl<T: Object> AnyObject for T {
-    fn object_meta(&self) -> &ObjectMeta {
-        self.metadata()
+    fn object_meta(&self) -> MetadataRef<'_> {
+        MetadataRef::of(self)
     }
 }
 
 pub(super) type Erased = Arc<dyn AnyObject>;
 /// Returns the values under which an object is indexed.
 pub(super) type IndexFunction = Box<dyn Fn(&dyn AnyObject) -> Vec<String> + Send + Sync>;
-type Members = BTreeMap<Arc<ObjectKey>, Erased>;
+/// An object, with the revision at which it was current.
+pub(super) type Entry = (Erased, u64);
+/// A position in [`Cache::slots`]. An object keeps it through updates, so these rarely change an index.
+type Slot = u32;
+type Members = BTreeSet<Slot>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum IndexId {
@@ -46,28 +50,33 @@ struct Index {
 }
 
 impl Index {
-    fn update(&mut self, key: &Arc<ObjectKey>, old: Option<&Erased>, new: Option<&Erased>) {
+    fn update(&mut self, slot: Slot, old: Option<&Erased>, new: Option<&Erased>) {
+        if let (IndexId::Owners | IndexId::Labels, Some(old), Some(new)) = (self.id, old, new)
+            && std::ptr::eq(old.object_meta().rest, new.object_meta().rest)
+        {
+            return;
+        }
         let values = |object: Option<&Erased>| object.map(|it| (self.values_of)(&**it));
         let (before, after) = (values(old).unwrap_or_default(), values(new).unwrap_or_default());
-        if before != after {
-            for value in before {
-                if let Some(members) = self.members.get_mut(&value) {
-                    members.remove(key);
-                    if members.is_empty() {
-                        self.members.remove(&value);
-                    }
+        if before == after {
+            return;
+        }
+        for value in before {
+            if let Some(members) = self.members.get_mut(&value) {
+                members.remove(&slot);
+                if members.is_empty() {
+                    self.members.remove(&value);
                 }
             }
         }
-        let Some(new) = new else { return };
         for value in after {
-            self.members.entry(value).or_default().insert(key.clone(), new.clone());
+            self.members.entry(value).or_default().insert(slot);
         }
     }
 }
 
-fn owner_uids(object: &dyn AnyObject) -> Vec<String> {
-    let owners = object.object_meta().owner_references.iter().flatten();
+pub(super) fn owner_uids(object: &dyn AnyObject) -> Vec<String> {
+    let owners = object.object_meta().rest.owner_references.iter().flatten();
     owners.map(|owner| owner.uid.clone()).collect()
 }
 
@@ -82,7 +91,7 @@ fn index_value(namespace: &str, keys: &str, values: &str) -> String {
 
 /// Returns "NAMESPACE/KEY=VALUE" for each of an object's labels.
 pub(super) fn label_values(object: &dyn AnyObject) -> Vec<String> {
-    let metadata = object.object_meta();
+    let metadata = object.object_meta().rest;
     let namespace = metadata.namespace.as_deref().unwrap_or("");
     metadata
         .labels
@@ -111,17 +120,40 @@ fn visit<'a>(objects: impl Iterator<Item = &'a Erased>) -> Vec<Erased> {
     objects
 }
 
+#[derive(Default)]
 pub(super) struct Cache {
-    /// Each object, with the revision at which it was current.
-    pub(super) objects: BTreeMap<Arc<ObjectKey>, (Erased, u64)>,
+    /// The slots by namespace and name.
+    names: BTreeMap<Box<str>, BTreeMap<Box<str>, Slot>>,
+    slots: Vec<Option<Entry>>,
+    /// The empty slots. The lowest is used first, so that `slots` can shrink.
+    free: BTreeSet<Slot>,
     indexes: Vec<Index>,
 }
 
 impl Cache {
-    pub(super) fn new() -> Self {
-        let mut cache = Self { objects: BTreeMap::new(), indexes: Vec::new() };
-        cache.add_index(IndexId::Owners, Box::new(owner_uids));
-        cache
+    pub(super) fn len(&self) -> usize {
+        self.slots.len() - self.free.len()
+    }
+
+    fn entry_at(&self, slot: &Slot) -> Option<&Entry> {
+        self.slots[*slot as usize].as_ref()
+    }
+
+    pub(super) fn get(&self, namespace: &str, name: &str) -> Option<&Entry> {
+        self.entry_at(self.names.get(namespace)?.get(name)?)
+    }
+
+    /// Iterates over all entries, sorted by key.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.names.values().flat_map(BTreeMap::values).filter_map(|slot| self.entry_at(slot))
+    }
+
+    /// Collects the objects in these sets, sorted by key.
+    fn visit_members(&self, sets: &[&Members]) -> Vec<Erased> {
+        let entries = sets.iter().flat_map(|set| set.iter()).filter_map(|slot| self.entry_at(slot));
+        let mut objects: Vec<_> = entries.map(|(it, _)| (it.object_meta().key(), it)).collect();
+        objects.sort_unstable_by_key(|(key, _)| *key);
+        visit(objects.into_iter().map(|(_, object)| object))
     }
 
     fn index(&self, id: IndexId) -> Option<&BTreeMap<String, Members>> {
@@ -141,41 +173,72 @@ impl Cache {
             return;
         }
         let mut index = Index { id, values_of, members: BTreeMap::new() };
-        for (key, (object, _)) in &self.objects {
-            index.update(key, None, Some(object));
+        for (slot, entry) in (0..).zip(&self.slots) {
+            index.update(slot, None, entry.as_ref().map(|(object, _)| object));
         }
         self.indexes.push(index);
     }
 
-    /// Sets or removes an object. Returns the previous one.
-    pub(super) fn set(&mut self, key: ObjectKey, entry: Option<(Erased, u64)>) -> Option<Erased> {
-        let known = self.objects.get_key_value(&key).map(|(key, _)| key.clone());
-        let key = known.unwrap_or_else(|| Arc::new(key));
-        let new = entry.as_ref().map(|(object, _)| object.clone());
-        let old = match entry {
-            Some(entry) => self.objects.insert(key.clone(), entry),
-            None => self.objects.remove(&key),
-        };
-        let old = old.map(|(object, _)| object);
+    /// Adds or replaces an object. Returns the previous one.
+    pub(super) fn insert(&mut self, object: Erased, at: u64) -> Option<Erased> {
+        let (namespace, name) = object.object_meta().key();
+        let known = self.names.get(namespace).and_then(|names| names.get(name)).copied();
+        let slot = known.unwrap_or_else(|| {
+            let slot = self.free.pop_first().unwrap_or_else(|| {
+                self.slots.push(None);
+                (self.slots.len() - 1) as Slot
+            });
+            self.names.entry(namespace.into()).or_default().insert(name.into(), slot);
+            slot
+        });
+        self.replace(slot, Some((object, at)))
+    }
+
+    pub(super) fn remove(&mut self, namespace: &str, name: &str) -> Option<Erased> {
+        let names = self.names.get_mut(namespace)?;
+        let slot = names.remove(name)?;
+        if names.is_empty() {
+            self.names.remove(namespace);
+        }
+        let old = self.replace(slot, None);
+        self.free.insert(slot);
+        while self.slots.pop_if(|entry| entry.is_none()).is_some() {
+            self.free.pop_last();
+        }
+        if self.slots.len() < self.slots.capacity() / 4 {
+            self.slots.shrink_to(self.slots.len() * 2);
+        }
+        old
+    }
+
+    fn replace(&mut self, slot: Slot, new: Option<Entry>) -> Option<Erased> {
+        let entry = &mut self.slots[slot as usize];
+        let old = std::mem::replace(entry, new).map(|(object, _)| object);
         for index in &mut self.indexes {
-            index.update(&key, old.as_ref(), new.as_ref());
+            index.update(slot, old.as_ref(), entry.as_ref().map(|(object, _)| object));
         }
         old
     }
 
     pub(super) fn keys(&self) -> Vec<ObjectKey> {
-        self.objects.keys().map(|key| ObjectKey::clone(key)).collect()
+        let mut keys = Vec::with_capacity(self.len());
+        for (namespace, names) in &self.names {
+            keys.extend(names.keys().map(|name| ObjectKey::new(&**namespace, &**name)));
+        }
+        keys
     }
 
     /// Lists the objects of a namespace, or of all for "".
     pub(super) fn list(&self, namespace: &str) -> Vec<Erased> {
-        let rest = self.objects.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..);
-        let listed = rest.take_while(|(key, _)| namespace.is_empty() || key.namespace == namespace);
-        visit(listed.map(|(_, (object, _))| object))
+        if namespace.is_empty() {
+            return visit(self.entries().map(|(object, _)| object));
+        }
+        let slots = self.names.get(namespace).into_iter().flat_map(BTreeMap::values);
+        visit(slots.filter_map(|slot| self.entry_at(slot)).map(|(object, _)| object))
     }
 
     pub(super) fn lookup(&self, id: IndexId, value: &str) -> Vec<Erased> {
-        visit(self.members(id, value).into_iter().flat_map(Members::values))
+        self.visit_members(self.members(id, value).as_slice())
     }
 
     pub(super) fn count(&self, id: IndexId, value: &str) -> usize {
@@ -201,13 +264,10 @@ impl Cache {
         let choices = selector.requirements.iter().filter(is_indexed).map(satisfying);
         let rarest = choices.min_by_key(|sets| sets.iter().map(|set| set.len()).sum::<usize>());
         let mut objects = match &rarest {
-            Some(sets) => visit(sets.iter().flat_map(|set| set.values())),
+            Some(sets) => self.visit_members(sets),
             None => self.list(namespace),
         };
-        objects.retain(|object| selector.matches_labels(object.object_meta().labels.as_ref()));
-        if rarest.is_some_and(|sets| sets.len() > 1) {
-            sort_by_name(&mut objects);
-        }
+        objects.retain(|object| selector.matches_labels(object.object_meta().rest.labels.as_ref()));
         objects
     }
 
@@ -215,12 +275,12 @@ impl Cache {
     pub(super) fn claimable(&self, namespace: &str, uid: &str, selector: &Selector) -> Vec<Erased> {
         let mut objects = self.lookup(IndexId::Owners, uid);
         objects.retain(|object| {
-            let metadata = object.object_meta();
+            let metadata = object.object_meta().rest;
             controller_uid(metadata) == Some(uid)
                 && metadata.namespace.as_deref().unwrap_or("") == namespace
         });
         let mut orphans = self.select(namespace, selector);
-        orphans.retain(|object| controller_uid(object.object_meta()).is_none());
+        orphans.retain(|object| controller_uid(object.object_meta().rest).is_none());
         if !orphans.is_empty() {
             objects.append(&mut orphans);
             sort_by_name(&mut objects);
@@ -257,5 +317,5 @@ impl Cache {
 }
 
 fn sort_by_name(objects: &mut [Erased]) {
-    objects.sort_by(|a, b| a.object_meta().name.cmp(&b.object_meta().name));
+    objects.sort_by(|a, b| a.object_meta().name.cmp(b.object_meta().name));
 }

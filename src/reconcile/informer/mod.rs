@@ -7,6 +7,8 @@
 mod cache;
 mod factory;
 mod queries;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,14 +17,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use k8s_openapi::api::core::v1::Endpoints;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use self::cache::{Cache, Erased, IndexId};
 pub use self::factory::Informers;
 use super::counters::{Counter, count};
+use super::encoded::without_managed_fields;
 use super::reflector::{self, Scope, Sink, work_on_objects};
-use super::{CachedPod, Object, ObjectKey};
+use super::{CachedPod, Encoded, MetadataRef, Object, ObjectKey};
 use crate::client::{SharedClient, Target};
 use crate::stdx::tasks::Tasks;
 
@@ -154,14 +159,16 @@ type Decoder<T> = fn(Bytes) -> serde_json::Result<T>;
 /// Returns the function that reads an object as the API serves it.
 fn decoder<T: Object>() -> Decoder<T> {
     let for_pods: Decoder<CachedPod> = CachedPod::from_stored;
+    let for_slices: Decoder<Encoded<EndpointSlice>> = Encoded::from_stored;
+    let for_endpoints: Decoder<Encoded<Endpoints>> = Encoded::from_stored;
     let whole: Decoder<T> = |bytes| {
-        let mut object = T::from_json(&bytes)?;
-        object.metadata_mut().managed_fields = None;
+        let object = T::from_json(&without_managed_fields(&bytes))?;
         // A decoded list has room for at least four items. A clone has no spare capacity, which makes
         // a typical Ingress a third smaller.
         Ok(T::clone(&object))
     };
-    (&for_pods as &dyn Any).downcast_ref().copied().unwrap_or(whole)
+    let special = |decoder: &dyn Any| decoder.downcast_ref::<Decoder<T>>().copied();
+    special(&for_pods).or(special(&for_slices)).or(special(&for_endpoints)).unwrap_or(whole)
 }
 
 /// Removes an event handler when dropped. Dropping it inside a handler of the same informer deadlocks.
@@ -192,7 +199,7 @@ impl<T: Object> Informer<T> {
 
     fn new(is_optional: bool) -> Self {
         let inner = SharedInformerState {
-            contents: RwLock::new(Cache::new()),
+            contents: RwLock::new(Cache::default()),
             subscribers: RwLock::default(),
             next_subscriber: AtomicU64::new(0),
             progress: watch::channel(Progress::default()).0,
@@ -242,22 +249,22 @@ impl<T: Object> Informer<T> {
 
     /// Looks up an object by name. `namespace` is "" for cluster-scoped objects.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
-        self.get_by_key(&ObjectKey::new(namespace, name))
+        typed(self.inner.contents.read().get(namespace, name)?.0.clone())
     }
 
     /// Looks up an object by key.
     pub fn get_by_key(&self, key: &ObjectKey) -> Option<Arc<T>> {
-        self.entry(key).map(|entry| entry.object)
+        self.get(&key.namespace, &key.name)
     }
 
     /// Looks up an object by key, with the revision at which it was current.
     pub fn entry(&self, key: &ObjectKey) -> Option<CacheEntry<T>> {
-        self.inner.contents.read().objects.get(key).and_then(typed_entry)
+        self.inner.contents.read().get(&key.namespace, &key.name).and_then(typed_entry)
     }
 
     /// Returns all objects, each with the revision at which it was current.
     pub fn entries(&self) -> Vec<CacheEntry<T>> {
-        self.inner.contents.read().objects.values().filter_map(typed_entry).collect()
+        self.inner.contents.read().entries().filter_map(typed_entry).collect()
     }
 
     /// Lists the objects of a namespace, or of all for "", sorted by namespace and name.
@@ -272,7 +279,7 @@ impl<T: Object> Informer<T> {
 
     /// The number of cached objects.
     pub fn len(&self) -> usize {
-        self.inner.contents.read().objects.len()
+        self.inner.contents.read().len()
     }
 
     /// Whether the cache is empty.
@@ -331,12 +338,12 @@ impl<T: Object> Informer<T> {
         {
             let mut contents = self.inner.contents.write();
             for key in contents.keys().into_iter().filter(|key| !entries.contains_key(key)) {
-                changes.push((contents.set(key, None).and_then(typed), None));
+                changes.push((contents.remove(&key.namespace, &key.name).and_then(typed), None));
             }
             for (key, CacheEntry { object, at }) in entries {
-                let known = contents.objects.get(&key).and_then(typed_entry::<T>);
+                let known = contents.get(&key.namespace, &key.name).and_then(typed_entry::<T>);
                 if known.is_none_or(|known| !Arc::ptr_eq(&known.object, &object)) {
-                    let old = contents.set(key, Some((object.clone() as Erased, at)));
+                    let old = contents.insert(object.clone() as Erased, at);
                     changes.push((old.and_then(typed), Some(object)));
                 }
             }
@@ -347,16 +354,15 @@ impl<T: Object> Informer<T> {
         self.inner.progress.send_replace(progress);
     }
 
-    fn decode(bytes: Bytes) -> Option<(ObjectKey, Arc<T>)> {
+    fn decode(bytes: Bytes) -> Option<Arc<T>> {
         count(Counter::ObjectsDecoded, 1);
         let log = |error| reflector::Error::Decode(error).log(&T::gvr(), 1);
-        let object = decoder::<T>()(bytes).map_err(log).ok()?;
-        Some((object.key(), Arc::new(object)))
+        decoder::<T>()(bytes).map_err(log).ok().map(Arc::new)
     }
 
     /// Caches an object that is current at the revision `at`. Returns the previous one.
-    fn store(&self, key: ObjectKey, object: &Arc<T>, at: u64) -> Option<Arc<T>> {
-        let old = self.inner.contents.write().set(key, Some((object.clone() as Erased, at)));
+    fn store(&self, object: &Arc<T>, at: u64) -> Option<Arc<T>> {
+        let old = self.inner.contents.write().insert(object.clone() as Erased, at);
         old.and_then(typed)
     }
 
@@ -387,11 +393,13 @@ impl<T: Object> Sink for Informer<T> {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
         let mut missing: BTreeSet<ObjectKey> = self.keys().into_iter().collect();
         for bytes in items {
-            let Some((key, object)) = Self::decode(bytes) else { continue };
-            missing.remove(&key);
-            let old = self.store(key, &object, revision);
+            let Some(object) = Self::decode(bytes) else { continue };
+            if !missing.is_empty() {
+                missing.remove(&object.key());
+            }
+            let old = self.store(&object, revision);
             let unchanged = old.as_ref().is_some_and(|old| {
-                let (old, new) = (old.metadata(), object.metadata());
+                let (old, new) = (MetadataRef::of(&**old), MetadataRef::of(&*object));
                 old.uid == new.uid && old.resource_version == new.resource_version
             });
             if !unchanged {
@@ -399,22 +407,22 @@ impl<T: Object> Sink for Informer<T> {
             }
         }
         for key in missing {
-            let old = self.inner.contents.write().set(key, None);
+            let old = self.inner.contents.write().remove(&key.namespace, &key.name);
             self.notify(old.and_then(typed).as_ref(), None);
         }
         self.inner.progress.send_replace(Progress { synced: true, revision });
     }
 
     fn upsert(&self, object: Bytes) {
-        let Some((key, object)) = Self::decode(object) else { return };
-        let old = self.store(key, &object, object.revision());
+        let Some(object) = Self::decode(object) else { return };
+        let old = self.store(&object, object.revision());
         self.notify(old.as_ref(), Some(&object));
         self.advance_revision(object.revision());
     }
 
     fn remove(&self, object: Bytes) {
-        let Some((key, object)) = Self::decode(object) else { return };
-        self.inner.contents.write().set(key, None);
+        let Some(object) = Self::decode(object) else { return };
+        self.inner.contents.write().remove(object.namespace(), object.name());
         // Deliver the final state, which may contain new fields such as the deletion timestamp.
         self.notify(Some(&object), None);
         self.advance_revision(object.revision());
@@ -497,94 +505,5 @@ impl<T: Object> Informer<T> {
     #[doc(hidden)]
     pub fn by(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
         self.by_index(index, value)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::fake::FakeServer;
-    use crate::client::{DeleteOptions, PatchKind, WriteOptions};
-    use crate::stdx::clock::SystemClock;
-    use k8s_openapi::api::core::v1::ConfigMap;
-    use parking_lot::Mutex;
-    use serde_json::json;
-
-    async fn create_config_map(client: &SharedClient, namespace: &str, name: &str) -> u64 {
-        let body = json!({"metadata": {"name": name, "ownerReferences": [{"uid": "u",
-            "apiVersion": "v1", "kind": "Pod", "name": "p"}]}});
-        let target = Target::all(&ConfigMap::gvr(), namespace);
-        let created = client.create(&target, body, &WriteOptions::default()).await.unwrap();
-        created["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn informer_indexes_notifies_and_survives_compaction() {
-        let server = FakeServer::new(SystemClock::shared());
-        let client = server.client();
-        let tasks = Tasks::new();
-        create_config_map(&client, "a", "one").await;
-        let informers = Informers::new(client.clone(), &tasks);
-        let maps = informers.of::<ConfigMap>();
-        maps.synced().await;
-        let events = Arc::new(Mutex::new(Vec::new()));
-        let log = events.clone();
-        let subscription = maps.subscribe(move |event| {
-            let name = event.newest().map(|map| map.key().to_string());
-            log.lock().push((name.unwrap_or_default(), event.new.is_some()));
-        });
-        static BY_NAMESPACE: IndexBy<ConfigMap> = IndexBy(|map| vec![map.namespace().to_owned()]);
-        static BY_NAME: IndexBy<ConfigMap> = IndexBy(|map| vec![map.name().to_owned()]);
-        maps.add_index(&BY_NAMESPACE);
-        maps.add_index(&BY_NAME);
-        let revision = create_config_map(&client, "b", "two").await;
-        informers.of::<ConfigMap>().reached(revision).await;
-        assert_eq!(maps.list("a").len(), 1);
-        assert_eq!(maps.by_index(&BY_NAMESPACE, "b").len(), 1);
-        assert_eq!(
-            (maps.by_index(&BY_NAME, "b").len(), maps.by_index(&BY_NAME, "two").len()),
-            (0, 1)
-        );
-        assert_eq!(maps.owned_by("u").len(), 2);
-        server.compact();
-        let one = Target::object(&ConfigMap::gvr(), "a", "one");
-        let uid = maps.get("a", "one").unwrap().uid().to_owned();
-        client.delete(&one, &DeleteOptions::default()).await.unwrap();
-        maps.gone(&ObjectKey::new("a", "one"), &uid).await;
-        let two = Target::object(&ConfigMap::gvr(), "b", "two");
-        let body = json!({"metadata": {"ownerReferences": null}});
-        client.patch(&two, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
-        maps.reached(server.revision()).await;
-        assert!(maps.owned_by("u").is_empty());
-        drop(subscription);
-        create_config_map(&client, "c", "three").await;
-        maps.reached(server.revision()).await;
-        let events = events.lock().clone();
-        let received: Vec<_> = events.iter().map(|(name, new)| (name.as_str(), *new)).collect();
-        assert_eq!(received, [("a/one", true), ("b/two", true), ("a/one", false), ("b/two", true)]);
-        tasks.shutdown().await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_restored_object_replaces_a_newer_cached_one() {
-        let server = FakeServer::new(SystemClock::shared());
-        let (client, tasks) = (server.client(), Tasks::new());
-        let first = create_config_map(&client, "a", "one").await;
-        let before = server.snapshot();
-        let maps = Informers::new(client.clone(), &tasks).of::<ConfigMap>();
-        maps.synced().await;
-        let one = Target::object(&ConfigMap::gvr(), "a", "one");
-        let body = json!({"data": {"since": "then"}});
-        client.patch(&one, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
-        maps.reached(server.revision()).await;
-        let changed = maps.entry(&ObjectKey::new("a", "one")).unwrap();
-        assert_eq!(changed.at, server.revision());
-        assert!(!changed.is_listed_after(first));
-        server.restore(&before);
-        maps.reached(server.revision()).await;
-        let restored = maps.entry(&ObjectKey::new("a", "one")).unwrap();
-        assert_eq!((restored.object.revision(), restored.at), (first, server.revision()));
-        assert!(restored.is_listed_after(changed.at));
-        tasks.shutdown().await;
     }
 }

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::cache::{AnyObject, IndexFunction, IndexId, label_values, selector_values};
+use super::cache::{AnyObject, IndexFunction, IndexId, label_values, owner_uids, selector_values};
 use super::{IndexBy, Informer, typed_list};
 use crate::object::selector::Selector;
 use crate::reconcile::Object;
@@ -41,13 +41,20 @@ impl<T: Object> Informer<T> {
         self.inner.contents.read().index_values(index.id())
     }
 
+    /// Adds the index of owners, like [`Self::index_labels`].
+    pub(crate) fn index_owners(&self) {
+        self.ensure_index(IndexId::Owners, &|| Box::new(owner_uids));
+    }
+
     /// Returns the objects with an owner reference to `uid`.
     pub fn owned_by(&self, uid: &str) -> Vec<Arc<T>> {
+        self.index_owners();
         typed_list(self.inner.contents.read().lookup(IndexId::Owners, uid))
     }
 
     /// The number of objects with an owner reference to `uid`.
     pub(crate) fn count_owned_by(&self, uid: &str) -> usize {
+        self.index_owners();
         self.inner.contents.read().count(IndexId::Owners, uid)
     }
 
@@ -65,6 +72,7 @@ impl<T: Object> Informer<T> {
     /// Lists the objects that the owner `uid` controls, and the orphans that match its selector.
     pub(crate) fn claimable(&self, namespace: &str, uid: &str, selector: &Selector) -> Vec<Arc<T>> {
         self.index_labels();
+        self.index_owners();
         typed_list(self.inner.contents.read().claimable(namespace, uid, selector))
     }
 

@@ -63,7 +63,7 @@ impl AssignedPod {
     pub(crate) fn with_identity(&self) -> Arc<PodInfo> {
         let Some(object) = &self.object else { return self.info.clone() };
         Arc::new(PodInfo {
-            pod: Arc::new(Pod { metadata: object.metadata.clone(), ..Pod::default() }),
+            pod: Arc::new(Pod { metadata: object.metadata.to_object_meta(), ..Pod::default() }),
             uid: object.uid().to_owned(),
             key: (object.namespace().to_owned(), object.name().to_owned()),
             ..PodInfo::clone(&self.info)
