@@ -21,6 +21,9 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// Page size of the initial list, if the server does not support streaming lists.
 const PAGE_OBJECTS: u64 = 500;
 
+/// How many items of a list are offered to [`Sink::stage`] at a time.
+const STAGED_OBJECTS: usize = 2000;
+
 /// A watch that was open this long is restarted without backoff when it breaks.
 const STABLE_WATCH_AGE: Duration = Duration::from_secs(1);
 
@@ -85,6 +88,11 @@ impl Error {
 pub trait Sink: Send + Sync + 'static {
     /// Replaces the cache's contents with a list taken at `revision`.
     fn replace(&self, items: Vec<Bytes>, revision: u64);
+    /// May take the first items of a long list, to decode them and free their text. The next
+    /// [`Self::replace`] then gets only the remaining items.
+    fn stage(&self, _items: &mut Vec<Bytes>) {}
+    /// Forgets the items that [`Self::stage`] took, because their list has failed.
+    fn discard_staged(&self) {}
     /// Handles a watch event for an added or modified object.
     fn upsert(&self, object: Bytes);
     /// Handles a watch event for a deleted object; `object` is its final state.
@@ -248,12 +256,19 @@ impl Reflector {
             ..self.scope.options()
         };
         let mut watch = self.client.watch(&self.scope.target, &options).await?;
-        let mut items = Vec::new();
+        let (mut items, mut staged) = (Vec::new(), 0);
+        self.sink.discard_staged();
         while let Some(event) = watch.next().await {
             match event? {
-                WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => items.push(bytes),
+                WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {
+                    items.push(bytes);
+                    if items.len() == STAGED_OBJECTS {
+                        work_on_objects(items.len(), &mut || self.sink.stage(&mut items));
+                        staged += STAGED_OBJECTS - items.len();
+                    }
+                }
                 WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
-                    self.replace_cache_contents(items, resource_version);
+                    self.replace_cache_contents(items, staged, resource_version);
                     return Ok(watch);
                 }
                 // A streaming list has no deletions, and a watch cannot resume from a mid-list bookmark.
@@ -265,20 +280,21 @@ impl Reflector {
 
     async fn paginated_list(&self) -> Result<(), Status> {
         let mut items = Vec::new();
+        self.sink.discard_staged();
         let mut options = ListOptions { limit: PAGE_OBJECTS, ..self.scope.options() };
         loop {
             let page = self.client.list(&self.scope.target, &options).await?;
             items.extend(page.items);
             if page.continue_token.is_empty() {
-                self.replace_cache_contents(items, page.resource_version);
+                self.replace_cache_contents(items, 0, page.resource_version);
                 return Ok(());
             }
             options.continue_token = page.continue_token;
         }
     }
 
-    fn replace_cache_contents(&self, mut items: Vec<Bytes>, revision: u64) {
-        work_on_objects(items.len(), &mut || {
+    fn replace_cache_contents(&self, mut items: Vec<Bytes>, staged: usize, revision: u64) {
+        work_on_objects(staged + items.len(), &mut || {
             self.sink.replace(std::mem::take(&mut items), revision)
         });
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -36,6 +37,8 @@ struct Monitor {
     gvr: Arc<Gvr>,
     shared: Arc<SharedCollectorState>,
     progress: watch::Sender<Progress>,
+    /// The first objects of a list that is being received.
+    staged: Mutex<Vec<PartialMeta>>,
     /// For a custom or aggregated resource: when the garbage collector stops waiting for the initial
     /// list.
     deadline: Option<Instant>,
@@ -65,18 +68,18 @@ impl Monitor {
 }
 
 impl Sink for Monitor {
-    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+    fn replace(&self, mut items: Vec<Bytes>, revision: u64) {
         // An initial list that arrives before the garbage collector starts cannot reveal deleted objects,
         // so only a late one needs the scan of the whole dependency graph.
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
         let known = || self.shared.graph.lock().uids_of_resource(&self.gvr);
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
-        for bytes in items {
-            if let Some(partial) = self.decode(&bytes) {
-                missing.remove(partial.uid.as_str());
-                let uids = self.shared.graph.lock().upsert(&self.gvr, &partial);
-                self.shared.enqueue(uids);
-            }
+        self.stage(&mut items);
+        let objects = std::mem::take(&mut *self.staged.lock());
+        for partial in objects {
+            missing.remove(partial.uid.as_str());
+            let uids = self.shared.graph.lock().upsert(&self.gvr, &partial);
+            self.shared.enqueue(uids);
         }
         for uid in missing {
             let uids = self.shared.graph.lock().remove(&uid);
@@ -88,6 +91,17 @@ impl Sink for Monitor {
             self.shared.enqueue(pending);
         }
         self.progress.send_replace(Progress { synced: true, revision });
+    }
+
+    fn stage(&self, items: &mut Vec<Bytes>) {
+        for mut partial in items.drain(..).filter_map(|bytes| self.decode(&bytes)) {
+            partial.owner_references.shrink_to_fit();
+            self.staged.lock().push(partial);
+        }
+    }
+
+    fn discard_staged(&self) {
+        self.staged.lock().clear();
     }
 
     fn upsert(&self, object: Bytes) {
@@ -233,6 +247,7 @@ impl Monitors {
                 gvr: Arc::new(gvr.clone()),
                 shared: self.shared.clone(),
                 progress: watch::channel(Progress::default()).0,
+                staged: Mutex::default(),
                 deadline: is_custom_or_aggregated(kind)
                     .then(|| Instant::now() + EXTENSION_SYNC_MAX),
             }),

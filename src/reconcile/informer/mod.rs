@@ -19,7 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Endpoints;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use self::cache::{Cache, Erased, IndexId};
@@ -125,6 +125,8 @@ pub trait CacheSync: Send + Sync + 'static {
 
 struct SharedInformerState<T> {
     contents: RwLock<Cache>,
+    /// The first objects of a list that is being received.
+    staged: Mutex<Vec<Arc<T>>>,
     subscribers: RwLock<BTreeMap<u64, Callback<T>>>,
     next_subscriber: AtomicU64,
     progress: watch::Sender<Progress>,
@@ -200,6 +202,7 @@ impl<T: Object> Informer<T> {
     fn new(is_optional: bool) -> Self {
         let inner = SharedInformerState {
             contents: RwLock::new(Cache::default()),
+            staged: Mutex::default(),
             subscribers: RwLock::default(),
             next_subscriber: AtomicU64::new(0),
             progress: watch::channel(Progress::default()).0,
@@ -390,10 +393,11 @@ impl<T: Object> Informer<T> {
 }
 
 impl<T: Object> Sink for Informer<T> {
-    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+    fn replace(&self, mut items: Vec<Bytes>, revision: u64) {
         let mut missing: BTreeSet<ObjectKey> = self.keys().into_iter().collect();
-        for bytes in items {
-            let Some(object) = Self::decode(bytes) else { continue };
+        self.stage(&mut items);
+        let objects = std::mem::take(&mut *self.inner.staged.lock());
+        for object in objects {
             if !missing.is_empty() {
                 missing.remove(&object.key());
             }
@@ -411,6 +415,14 @@ impl<T: Object> Sink for Informer<T> {
             self.notify(old.and_then(typed).as_ref(), None);
         }
         self.inner.progress.send_replace(Progress { synced: true, revision });
+    }
+
+    fn stage(&self, items: &mut Vec<Bytes>) {
+        self.inner.staged.lock().extend(items.drain(..).filter_map(Self::decode));
+    }
+
+    fn discard_staged(&self) {
+        self.inner.staged.lock().clear();
     }
 
     fn upsert(&self, object: Bytes) {

@@ -5,7 +5,6 @@ use crate::client::fake::FakeServer;
 use crate::client::{DeleteOptions, PatchKind, WriteOptions};
 use crate::stdx::clock::SystemClock;
 use k8s_openapi::api::core::v1::ConfigMap;
-use parking_lot::Mutex;
 use serde_json::json;
 
 async fn create_config_map(client: &SharedClient, namespace: &str, name: &str) -> u64 {
@@ -81,4 +80,24 @@ async fn a_restored_object_replaces_a_newer_cached_one() {
     assert_eq!((restored.object.revision(), restored.at), (first, server.revision()));
     assert!(restored.is_listed_after(changed.at));
     tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_list_is_complete_and_shrinks_again() {
+    let (server, tasks) = (FakeServer::new(SystemClock::shared()), Tasks::new());
+    let map = |number: usize| json!({"metadata": {"namespace": "a", "name": number.to_string()}});
+    for number in 0..2100 {
+        server.put(&ConfigMap::gvr(), map(number));
+    }
+    let maps = Informers::new(server.client(), &tasks).of::<ConfigMap>();
+    maps.synced().await;
+    tasks.shutdown().await;
+    assert_eq!((maps.len(), maps.list("a").len()), (2100, 2100));
+    maps.stage(&mut vec![map(1).to_string().into()]);
+    maps.discard_staged();
+    maps.stage(&mut vec![map(7).to_string().into()]);
+    maps.replace(vec![map(5000).to_string().into()], server.revision());
+    maps.upsert(map(3).to_string().into());
+    let names: Vec<String> = maps.list("").iter().map(|map| map.name().to_owned()).collect();
+    assert_eq!((maps.len(), names.join(" ").as_str()), (3, "3 5000 7"));
 }
