@@ -28,6 +28,34 @@ use crate::runtime::{Host, SharedHost, labels};
 
 /// The file in which systemd-resolved lists the name servers that it forwards to.
 const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
+/// How long a terminating pod waits for its ConfigMaps and Secrets, as after a restart of the kubelet.
+const TERMINATING_SOURCES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Waits for the watches of a pod's ConfigMaps and Secrets. They never start once the pod is removed from the
+/// API, because the node may then no longer read these objects.
+async fn wait_for_sources(
+    host: &Host,
+    model: &PodModel,
+    stop: &CancellationToken,
+) -> Result<(), String> {
+    let wanted = config_cache::referenced_objects(model);
+    give_up_after_stop(host.sources.read(model.pod.namespace(), &wanted), stop).await?.map(drop)
+}
+
+async fn give_up_after_stop<T>(
+    work: impl Future<Output = T>,
+    stop: &CancellationToken,
+) -> Result<T, String> {
+    let timeout = async {
+        stop.cancelled().await;
+        tokio::time::sleep(TERMINATING_SOURCES_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        result = work => Ok(result),
+        () = timeout => Err("the pod is terminating".to_owned()),
+    }
+}
 
 /// Reads the current inputs of a pod's environment and volumes, except Services.
 pub(super) async fn read_env_and_volume_inputs(
@@ -67,7 +95,11 @@ pub(super) async fn set_up_pod(
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
     let managed = volumes::manager::wait_for_pod_mounts(host, model, stop).await?;
     let mounts = async {
-        let prepared = prepare_volumes(host, model, &[]).await;
+        let prepared = match wait_for_sources(host, model, stop).await {
+            Ok(()) => prepare_volumes(host, model, &[]).await,
+            Err(error) if stop.is_cancelled() => return Err(error),
+            Err(error) => Err(error),
+        };
         prepared.inspect_err(|error| {
             host.pod_event(model, EventType::Warning, "FailedMount", error.clone());
         })
@@ -375,5 +407,15 @@ mod tests {
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");
         }
         tasks.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_terminating_pod_waits_only_briefly_for_its_sources() {
+        let (stop, after) =
+            (CancellationToken::new(), |it| tokio::time::sleep(Duration::from_secs(it)));
+        assert!(give_up_after_stop(after(30), &stop).await.is_ok());
+        stop.cancel();
+        assert!(give_up_after_stop(after(1), &stop).await.is_ok());
+        assert!(give_up_after_stop(after(30), &stop).await.is_err());
     }
 }
