@@ -81,6 +81,7 @@ impl Feed {
                 Ok(None) => std::future::pending().await,
                 Err(_) => Vec::new(),
             };
+            self.drop_unused_snapshot();
             let mut events = Vec::new();
             while !batch.is_empty() {
                 events.append(&mut batch);

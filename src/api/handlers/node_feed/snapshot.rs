@@ -15,6 +15,8 @@ use crate::client::node_feed::records;
 /// The pause after a build, as a multiple of its duration. It bounds the CPU that joining nodes take.
 const PAUSE_PER_BUILD_TIME: u32 = 8;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A snapshot is dropped after this long without a build. With 150,000 endpoints it takes about 25 MB.
+const RETENTION: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(super) struct Snapshot {
@@ -46,6 +48,15 @@ impl Feed {
         let mut frames = snapshot.frames.clone();
         frames.push(frame::encode(Kind::InitialEnd, snapshot.revision, &[])?);
         Ok((snapshot.revision, frames))
+    }
+
+    /// Frees the snapshot if no node has needed a new one for a while.
+    pub(super) fn drop_unused_snapshot(&self) {
+        if let Ok(mut snapshot) = self.snapshot.try_lock()
+            && snapshot.next_build.is_some_and(|at| at.elapsed() >= RETENTION)
+        {
+            *snapshot = Snapshot::default();
+        }
     }
 
     fn build(&self, snapshot: &mut Snapshot) -> io::Result<()> {
