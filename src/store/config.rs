@@ -65,7 +65,7 @@ pub struct Config {
     /// How long MVCC history (old revisions) is retained before compaction.
     pub history_age_max: Duration,
     /// How many bytes of MVCC history are retained per keyspace. Above 32,768 keys, the limit of the
-    /// Kubernetes keyspace grows in proportion, to at most eight times this.
+    /// Kubernetes keyspace grows in proportion, to at most four times this.
     pub history_bytes_max: usize,
     /// Raft log size in bytes above which the entries already flushed to RocksDB are truncated.
     pub log_bytes_max: u64,

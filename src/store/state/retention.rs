@@ -20,7 +20,7 @@ const STEP_BYTES_MAX: usize = 512 * 1024;
 /// cluster writes more, and its clients must still be able to resume their watches after a restart.
 const GROWTH_KEYS: usize = 32 * 1024;
 /// The largest multiple of the configured history limit.
-const GROWTH_MAX: usize = 8;
+const GROWTH_MAX: usize = 4;
 
 /// Decides how far to compact each keyspace.
 pub(crate) struct Retention {
@@ -138,8 +138,8 @@ mod tests {
     fn history_limit_grows_with_a_large_cluster_only() {
         let retention = Retention::new(AGE, 32 << 20);
         let mib = |keyspace, keys| retention.limit(keyspace, keys) >> 20;
-        let limits = [0, 30_000, 170_000, 5_000_000].map(|keys| mib(Keyspace::Kubernetes, keys));
-        assert_eq!(limits, [32, 32, 166, 256]);
+        let limits = [0, 30_000, 100_000, 5_000_000].map(|keys| mib(Keyspace::Kubernetes, keys));
+        assert_eq!(limits, [32, 32, 97, 128]);
         assert_eq!(mib(Keyspace::Etcd, 5_000_000), 32);
     }
 
