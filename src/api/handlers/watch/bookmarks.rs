@@ -20,9 +20,9 @@ const GROUPS: u32 = 256;
 
 type Groups = Arc<[Arc<Notify>]>;
 
-/// Returns whether a compacted history has advanced by a third of its length since the revision `sent`.
+/// Returns whether a compacted history has advanced by half of its length since the revision `sent`.
 pub(in crate::api::handlers) fn is_leaving_history(sent: u64, oldest: u64, newest: u64) -> bool {
-    oldest > 0 && newest.saturating_sub(sent) * 3 > newest.saturating_sub(oldest)
+    oldest > 0 && newest.saturating_sub(sent) * 2 > newest.saturating_sub(oldest)
 }
 
 #[derive(Default)]
@@ -92,6 +92,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shorter_history_gets_more_bookmarks() {
-        assert_eq!([signals(300).await, signals(90).await, signals(40).await], [0, 1, 3]);
+        assert_eq!([signals(300).await, signals(90).await, signals(40).await], [0, 1, 2]);
     }
 }
