@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 
+use super::common::own_updates::OwnUpdates;
 use super::common::pods::{self, is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::object::status::Result;
@@ -336,6 +337,7 @@ pub struct EndpointSliceController {
     pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     slices: Informer<Encoded<EndpointSlice>>,
+    updates: OwnUpdates,
 }
 
 impl EndpointSliceController {
@@ -344,7 +346,13 @@ impl EndpointSliceController {
         slices.add_index(&BY_SERVICE);
         let pods = informers.of();
         pods::index_by_node(&pods);
-        Self { services: informers.of(), pods, nodes: informers.of(), slices }
+        Self {
+            services: informers.of(),
+            pods,
+            nodes: informers.of(),
+            slices,
+            updates: OwnUpdates::default(),
+        }
     }
 }
 
@@ -376,8 +384,11 @@ impl Controller for EndpointSliceController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
-        let own = queue.clone();
+        let (own, updates) = (queue.clone(), self.updates.clone());
         subscriptions.push(self.slices.subscribe_to_changes(move |event| {
+            if updates.caused(event) {
+                return;
+            }
             let mut keys: Vec<_> = event.old_and_new().filter_map(|it| service_of(it)).collect();
             keys.dedup();
             keys.into_iter().for_each(|key| own.add_batched(key));
@@ -407,7 +418,7 @@ impl Controller for EndpointSliceController {
             |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));
         for change in plan(&service, &pods, &present, zone_of) {
             pass.record_objects(self.nodes.len());
-            match pass.apply(change).await {
+            match self.updates.apply(pass, change).await {
                 Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
                 other => other?,
             };

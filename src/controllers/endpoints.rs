@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service,
 };
 
+use super::common::own_updates::OwnUpdates;
 use super::common::pods::{is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::client::{DeleteOptions, Target};
@@ -141,11 +142,17 @@ pub struct EndpointsController {
     services: Informer<Service>,
     pods: Informer<CachedPod>,
     endpoints: Informer<Encoded<Endpoints>>,
+    updates: OwnUpdates,
 }
 
 impl EndpointsController {
     pub fn new(informers: &Informers) -> Self {
-        Self { services: informers.of(), pods: informers.of(), endpoints: informers.of() }
+        Self {
+            services: informers.of(),
+            pods: informers.of(),
+            endpoints: informers.of(),
+            updates: OwnUpdates::default(),
+        }
     }
 }
 
@@ -172,9 +179,9 @@ impl Controller for EndpointsController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
-        let queue = queue.clone();
+        let (queue, updates) = (queue.clone(), self.updates.clone());
         subscriptions.push(self.endpoints.subscribe_to_changes(move |event| {
-            if let Some(endpoints) = event.newest() {
+            if let Some(endpoints) = event.newest().filter(|_| !updates.caused(event)) {
                 queue.add_batched(endpoints.key());
             }
         }));
@@ -202,7 +209,7 @@ impl Controller for EndpointsController {
             None => (Change::create(&wanted), "FailedToCreateEndpoint", "create"),
             Some(_) => (Change::update(&wanted), "FailedToUpdateEndpoint", "update"),
         };
-        match pass.apply(change).await {
+        match self.updates.apply(pass, change).await {
             Ok(_) => Ok(Action::Await),
             Err(status) if is_namespace_terminating(&status) => Ok(Action::Await),
             Err(status) => {

@@ -213,6 +213,16 @@ impl NamespaceController {
 
     async fn delete_content(&self, pass: &Pass, namespace: &Namespace) -> RemainingContent {
         let mut remaining = RemainingContent::default();
+        // Each batch of stopped pods causes a reconcile, which need not list and delete the others again.
+        let pods = self.pods.list(namespace.name());
+        if !pods.is_empty() && pods.iter().all(|pod| waits_only_for_its_node(pod)) {
+            let grace = self.pod_grace_period_seconds(namespace);
+            remaining.estimate = if grace == 0 { FINALIZERS_SECONDS } else { grace };
+            remaining.objects.insert(Pod::gvr(), pods.len());
+            remaining.only_pods_tried = true;
+            return remaining;
+        }
+        drop(pods);
         let served = (self.kinds)();
         let mut kinds: Vec<&ServedKind> =
             served.iter().filter(|kind| kind.namespaced && kind.deletable).collect();
@@ -231,6 +241,12 @@ impl NamespaceController {
         }
         remaining
     }
+}
+
+fn waits_only_for_its_node(pod: &CachedPod) -> bool {
+    pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0)
+        && pod.metadata.finalizers.as_ref().is_none_or(Vec::is_empty)
+        && !pod.is_terminal()
 }
 
 /// Deletes all objects of a resource in a namespace. Returns those that remain.

@@ -21,6 +21,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
+use crate::reconcile::reflector::work_on_objects;
 use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
@@ -109,9 +110,11 @@ impl PodGc {
     /// cache.
     async fn deleted_nodes(&self, pass: &Pass) -> BTreeSet<String> {
         let now = self.clock.monotonic();
-        let named = pods::nodes_with_pods(&self.pods).into_iter();
-        let absent: BTreeSet<String> =
-            named.filter(|name| self.nodes.get("", name).is_none()).collect();
+        let mut absent = BTreeSet::new();
+        work_on_objects(self.nodes.len(), &mut || {
+            let named = pods::nodes_with_pods(&self.pods).into_iter();
+            absent.extend(named.filter(|name| self.nodes.get("", name).is_none()));
+        });
         let due: Vec<String> = {
             let mut missing = self.missing.lock();
             missing.retain(|name, _| absent.contains(name));
@@ -188,7 +191,9 @@ impl Controller for PodGc {
         let mut pods = self.pods.by_index(&ENDED, "");
         pods.retain(|pod| !deleted.contains(node_name(pod)));
         pods.extend(deleted.iter().flat_map(|node| pods::on_node(&self.pods, node)));
-        let nodes = self.nodes.list("");
+        let terminating = pods.iter().filter(|pod| pod.is_deleting());
+        let nodes: Vec<_> =
+            terminating.filter_map(|pod| self.nodes.get("", node_name(pod))).collect();
         let out_of_service = nodes.iter().filter(|node| is_out_of_service(node));
         let out_of_service = out_of_service.map(|node| node.name().to_owned()).collect();
         let mut failure = Ok(());

@@ -199,3 +199,24 @@ async fn under_load_a_quickly_replaced_pod_changes_no_status() {
     assert_eq!((writes("quick"), writes("slow")), (0, 2));
     cluster.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn endpoints_are_reconciled_after_foreign_updates_but_not_after_own_ones() {
+    let cluster = Cluster::start();
+    cluster.put::<Service>("web", json!({"selector": {"app": "web"}, "clusterIP": "None"}));
+    sleep(Duration::from_secs(1)).await;
+    let pod = json!({"metadata": {"namespace": "ns", "name": "p", "labels": {"app": "web"}}});
+    take(Counter::EncodedObjectsDecoded);
+    cluster.make_ready(pod, 1);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(take(Counter::EncodedObjectsDecoded), 2, "once in each controller");
+    for (gvr, field) in [(Endpoints::gvr(), "subsets"), (EndpointSlice::gvr(), "endpoints")] {
+        let read = || cluster.server.all(&gvr).into_iter().find(|it| meta::namespace(it) == "ns");
+        let mut object = read().unwrap();
+        let expected = std::mem::replace(&mut object[field], json!([]));
+        cluster.server.put(&gvr, object);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!((&read().unwrap()[field], expected.as_array().unwrap().len()), (&expected, 1));
+    }
+    cluster.tasks.shutdown().await;
+}

@@ -10,11 +10,12 @@ pub(crate) enum Counter {
     SharedPartsDecoded,
     WholePodsDecoded,
     PodMetadataCopied,
+    EncodedObjectsDecoded,
 }
 
 #[cfg(test)]
 thread_local! {
-    static COUNTS: std::cell::RefCell<[usize; 5]> = const { std::cell::RefCell::new([0; 5]) };
+    static COUNTS: std::cell::RefCell<[usize; 6]> = const { std::cell::RefCell::new([0; 6]) };
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::counters::{Counter, count};
 use super::{Object, reflector};
 use crate::object::Value;
 use crate::object::raw_json::member;
@@ -51,6 +52,7 @@ impl<T: Object> Encoded<T> {
 
     /// Decodes the object, without `managedFields`. A failure is logged.
     pub(crate) fn decode(&self) -> Option<T> {
+        count(Counter::EncodedObjectsDecoded, 1);
         let log = |error| reflector::Error::Decode(error).log(&T::gvr(), 1);
         T::from_json(&without_managed_fields(&self.json)).map_err(log).ok()
     }

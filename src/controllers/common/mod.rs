@@ -5,6 +5,7 @@ pub(super) mod duration;
 pub(super) mod failure_backoff;
 pub(super) mod handlers;
 pub(super) mod int_or_percent;
+pub(super) mod own_updates;
 pub(super) mod pods;
 pub(super) mod revisions;
 pub(super) mod service_pods;
