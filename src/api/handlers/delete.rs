@@ -73,23 +73,23 @@ async fn attempt_delete(
             .without_object()
             .await?;
     }
+    let mut old = Arc::unwrap_or_clone(old);
     let plan = match object_store::is_unreadable(&old) {
         // Kubelets and controllers cannot decode this object, so they would never complete a graceful
         // deletion.
         true => DeletionPlan::Remove,
-        false => plan(call, options, &old),
+        false => plan(call, options, &mut old),
     };
     match plan {
         DeletionPlan::Remove => {
             if options.dry_run {
-                return Ok(Ok(Deleted::Gone(Box::new(Arc::unwrap_or_clone(old)))));
+                return Ok(Ok(Deleted::Gone(Box::new(old))));
             }
             Ok(match write::remove(call, key, entry.mod_revision, &old).await? {
                 Outcome::Removed(revision) => {
-                    let mut last = Arc::unwrap_or_clone(old);
                     let revision = revision.to_string();
-                    meta::set(&mut last, &["metadata", "resourceVersion"], revision);
-                    Ok(Deleted::Gone(Box::new(last)))
+                    meta::set(&mut old, &["metadata", "resourceVersion"], revision);
+                    Ok(Deleted::Gone(Box::new(old)))
                 }
                 Outcome::Conflict(now) => Err(now),
                 Outcome::Taken | Outcome::Stored(_) => Err(Some(entry.clone())),
@@ -97,10 +97,9 @@ async fn attempt_delete(
         }
         DeletionPlan::Pending => {
             let bytes = convert::entry_to_json_bytes(call, entry).await?;
-            let value = Arc::unwrap_or_clone(old);
-            Ok(Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false }))))
+            Ok(Ok(Deleted::Ending(Box::new(Written { value: old, bytes, created: false }))))
         }
-        DeletionPlan::Mark(marked) => mark_for_deletion(call, options, key, entry, *marked).await,
+        DeletionPlan::Mark => mark_for_deletion(call, options, key, entry, old).await,
     }
 }
 
@@ -165,42 +164,54 @@ enum DeletionPlan {
     Remove,
     /// The object is already terminating, and nothing changes.
     Pending,
-    /// Store this object, which is marked for deletion.
-    Mark(Box<Value>),
+    /// Store the object, which is now marked for deletion.
+    Mark,
 }
 
-fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> DeletionPlan {
+/// The metadata fields that mark an object for deletion.
+const MARKS: [&str; 4] =
+    ["deletionTimestamp", "deletionGracePeriodSeconds", "generation", "finalizers"];
+
+/// Decides what a delete does. `object` changes only if the result is [`DeletionPlan::Mark`].
+fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPlan {
     let strategy = &call.kind.strategy;
     let now = call.api.clock.now();
-    let mut object = old.clone();
+    let marks = |object: &Value| MARKS.map(|name| meta::at(object, &["metadata", name]).cloned());
+    let before = marks(object);
+    // A CRD is not removed at once, because `prepare_delete` adds its cleanup finalizer.
+    let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(object);
     let requested = options.grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
-    let graceful =
-        match set_grace_period(&mut object, requested, strategy.grace_seconds(old, requested), now)
-        {
-            GracePeriodOutcome::None => false,
-            GracePeriodOutcome::Pending => return DeletionPlan::Pending,
-            GracePeriodOutcome::Seconds(seconds) => seconds > 0,
-        };
+    let given = strategy.grace_seconds(object, requested);
+    let graceful = match set_grace_period(object, requested, given, now) {
+        GracePeriodOutcome::None => false,
+        GracePeriodOutcome::Pending => return DeletionPlan::Pending,
+        GracePeriodOutcome::Seconds(seconds) => seconds > 0,
+    };
     let finalizers =
-        finalizers_after_delete(options.propagation, strategy.default_propagation(), &object);
-    if finalizers.iter().map(String::as_str).ne(meta::finalizers(&object)) {
+        finalizers_after_delete(options.propagation, strategy.default_propagation(), object);
+    if finalizers.iter().map(String::as_str).ne(meta::finalizers(object)) {
         if finalizers.is_empty() {
-            meta::remove(&mut object, &["metadata", "finalizers"]);
+            meta::remove(object, &["metadata", "finalizers"]);
         } else {
-            meta::set(&mut object, &["metadata", "finalizers"], finalizers.clone());
+            meta::set(object, &["metadata", "finalizers"], finalizers.clone());
         }
     }
-    // A CRD is not removed at once, because `prepare_delete` adds its cleanup finalizer.
-    let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(old);
-    let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(&object);
+    let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(object);
     if !graceful && !waits {
+        for (name, value) in MARKS.into_iter().zip(before) {
+            match value {
+                Some(value) => meta::set(object, &["metadata", name], value),
+                None => drop(meta::remove(object, &["metadata", name])),
+            }
+        }
         return DeletionPlan::Remove;
     }
     if !graceful {
-        mark_as_deleting(&mut object, now);
+        mark_as_deleting(object, now);
     }
-    strategy.prepare_delete(&call.write(), &mut object);
-    if object == *old { DeletionPlan::Pending } else { DeletionPlan::Mark(Box::new(object)) }
+    let unchanged = (marks(object) == before).then(|| object.clone());
+    strategy.prepare_delete(&call.write(), object);
+    if unchanged.as_ref() == Some(&*object) { DeletionPlan::Pending } else { DeletionPlan::Mark }
 }
 
 #[derive(Debug, PartialEq)]

@@ -62,16 +62,27 @@ pub async fn create(
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
+    create_owned(call, body.clone(), options, track).await
+}
+
+/// Like [`create`], without copying the object.
+pub(super) async fn create_owned(
+    call: &Call,
+    mut object: Value,
+    options: &WriteOptions,
+    track: Track<'_>,
+) -> Result<Written> {
     warn_inert(call, &call.kind);
     if let Some(version) = call.kind.crd_version() {
         version.check_writable(call, true)?;
     }
-    let start = meta::text(body, &["metadata", "generateName"]);
-    let generated = meta::name(body).is_empty() && !start.is_empty();
+    // A retry is rare, and text is much cheaper to make and free than a copy.
+    let original = crate::api::body::to_bytes(&object);
+    let start = meta::text(&object, &["metadata", "generateName"]).to_owned();
+    let generated = meta::name(&object).is_empty() && !start.is_empty();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
     let mut checked_revision = Some(call.api.data.cached().revision());
     loop {
-        let mut object = body.clone();
         if generated {
             let prefix_max = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
             let cut = start.char_indices().map(|(at, _)| at).find(|at| *at > prefix_max);
@@ -92,6 +103,7 @@ pub async fn create(
             },
             other => return other,
         }
+        object = object_store::decode(&original)?;
     }
 }
 
@@ -330,7 +342,7 @@ async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Res
     // As upstream, `resourceVersion` is a precondition only if the object exists.
     meta::remove(&mut body, &["metadata", "resourceVersion"]);
     prepare::check_name_and_namespace(call, &mut body)?;
-    let written = Box::pin(self::create(&create, &body, rules.options, rules.track)).await;
+    let written = Box::pin(create_owned(&create, body, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {
         call.warn(text);
     }
