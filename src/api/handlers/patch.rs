@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::write::partial::{self, StatusBody};
+use super::write::partial::{self, Body};
 use super::write::{self, Rules, Written};
 use super::{apply_body, check_and_prune, fields, validation_of};
 use crate::api::audit;
@@ -57,7 +57,7 @@ pub async fn patch(
     body: &Value,
     options: &WriteOptions,
 ) -> Result<Written> {
-    match partial::write_status(call, StatusBody::Patch(kind, body), options).await? {
+    match partial::write_section(call, Body::Patch(kind, body), options).await? {
         Some(bytes) => partial::written(bytes),
         None => patch_whole(call, kind, body, options).await,
     }
@@ -70,7 +70,7 @@ pub(super) async fn patch_to_json(
     body: &Value,
     options: &WriteOptions,
 ) -> Result<(Bytes, bool)> {
-    match partial::write_status(call, StatusBody::Patch(kind, body), options).await? {
+    match partial::write_section(call, Body::Patch(kind, body), options).await? {
         Some(bytes) => Ok((bytes, false)),
         None => patch_whole(call, kind, body, options).await.map(|it| (it.bytes, it.created)),
     }

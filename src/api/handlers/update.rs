@@ -1,7 +1,7 @@
 //! PUT of an object or of a subresource such as `status`.
 
 use super::fields;
-use super::write::partial::{self, StatusBody};
+use super::write::partial::{self, Body};
 use super::write::{self, Rules, Written};
 use crate::api::state::Call;
 use crate::client::WriteOptions;
@@ -10,7 +10,7 @@ use crate::object::status::Result;
 
 /// Replaces the object named in the request.
 pub async fn update(call: &Call, body: Value, options: &WriteOptions) -> Result<Written> {
-    match partial::write_status(call, StatusBody::Object(&body), options).await? {
+    match partial::write_section(call, Body::Object(&body), options).await? {
         Some(bytes) => partial::written(bytes),
         None => update_whole(call, body, options).await,
     }

@@ -99,10 +99,7 @@ impl<'a> Excerpt<'a> {
     }
 }
 
-/// The stored `managedFields`, for a write to `/status` that changes nothing but the status.
-///
-/// Such a write can only move the entries that own no status field and belong to no subresource. In these,
-/// `fieldsV1` is not decoded: it has a single key, the entry's stored position.
+/// The text of each entry of the stored `managedFields`.
 pub(super) struct ManagedFields<'a>(Vec<&'a [u8]>);
 
 impl<'a> ManagedFields<'a> {
@@ -112,11 +109,14 @@ impl<'a> ManagedFields<'a> {
         (entries.len() < UPDATE_MANAGERS_MAX).then_some(Self(entries))
     }
 
-    pub(super) fn decode(&self) -> Option<Value> {
+    /// Decodes the entries. A write that changes `only_status` can at most move those that own no status
+    /// field and belong to no subresource. Their `fieldsV1` is replaced by one key, the stored position.
+    pub(super) fn decode(&self, only_status: bool) -> Option<Value> {
         let decode = |(position, text): (usize, &&[u8])| {
             let members = Members::of(text);
             let owned = members.stored("fieldsV1")?;
-            let may_change = members.stored("subresource").is_some()
+            let may_change = !only_status
+                || members.stored("subresource").is_some()
                 || owned == b"{}"
                 || memmem::find(owned, b"\"f:status\"").is_some();
             if may_change {

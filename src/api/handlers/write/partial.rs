@@ -29,61 +29,61 @@ use crate::store::{Entry, KeyRange};
 /// An object's JSON and the offset of its empty `resourceVersion`.
 type Encoded = (Bytes, Option<u32>);
 
-/// The metadata that a status patch needs for its preconditions and to recognize a finished deletion.
+/// The metadata that a patch needs for its preconditions and to recognize a finished deletion.
 const PATCH_METADATA: [&str; 5] =
     ["uid", "resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers"];
 
-/// The body of a write to `/status`.
+/// The body of an update.
 #[derive(Clone, Copy)]
-pub(in crate::api::handlers) enum StatusBody<'a> {
+pub(in crate::api::handlers) enum Body<'a> {
     Patch(PatchKind, &'a Value),
     Object(&'a Value),
 }
 
-impl StatusBody<'_> {
-    /// Returns whether the write is of the kinds and the form that [`write_status`] handles. The defaults,
-    /// validation and built-in admission of their status read no more than [`spec_for_status`] returns.
-    fn is_supported(self, call: &Call) -> bool {
-        let is_kind = matches!(
-            (call.kind.gvk.group.as_str(), call.kind.resource.as_str()),
-            ("", "pods") | ("apps", "replicasets" | "deployments")
-        );
+impl Body<'_> {
+    /// Returns the only top-level field that the write changes, if [`write_section`] supports it. For these
+    /// kinds, its defaults, validation and built-in admission read no other field but [`spec_for_status`].
+    fn section(self, call: &Call) -> Option<&'static str> {
+        let (kind, subresource) = (&call.kind, call.attributes.subresource.as_str());
+        let section = match (kind.gvk.group.as_str(), kind.resource.as_str(), subresource) {
+            ("", "pods", "status") | ("apps", "replicasets" | "deployments", "status") => "status",
+            ("coordination.k8s.io", "leases", "") => "spec",
+            _ => return None,
+        };
         let is_precondition = |key: &String| key == "uid" || key == "resourceVersion";
         let is_plain = |(key, value): (&String, &Value)| match (key.as_str(), value) {
             ("metadata", Value::Object(metadata)) => metadata.keys().all(is_precondition),
-            (key, _) => key == "status",
+            (key, _) => key == section,
         };
-        is_kind
-            && call.attributes.subresource == "status"
-            && match self {
-                Self::Patch(PatchKind::Merge | PatchKind::Strategic, Value::Object(patch)) => {
-                    patch.iter().all(is_plain)
-                }
-                Self::Patch(..) => false,
-                Self::Object(_) => true,
+        let is_supported = match self {
+            Self::Patch(PatchKind::Merge | PatchKind::Strategic, Value::Object(patch)) => {
+                patch.iter().all(is_plain)
             }
+            Self::Patch(..) => false,
+            // Outside a subresource, the object's `managedFields` would take effect.
+            Self::Object(_) => section == "status",
+        };
+        is_supported.then_some(section)
     }
 }
 
-/// Writes a status, and returns the stored object.
-pub(in crate::api::handlers) async fn write_status(
+/// Writes a status or a Lease's spec, and returns the stored object.
+pub(in crate::api::handlers) async fn write_section(
     call: &Call,
-    body: StatusBody<'_>,
+    body: Body<'_>,
     options: &WriteOptions,
 ) -> Result<Option<Bytes>> {
-    if options.dry_run || !body.is_supported(call) {
-        return Ok(None);
-    }
+    let Some(section) = body.section(call).filter(|_| !options.dry_run) else { return Ok(None) };
     let entry = {
         let view = call.api.data.cached();
-        let quotas = storage::namespace_prefix("resourcequotas", "", &call.attributes.namespace);
+        let quotas = || storage::namespace_prefix("resourcequotas", "", &call.attributes.namespace);
         // A pod's usage depends on its status.
         let may_be_charged = call.kind.resource == "pods"
-            && view.range(&KeyRange::prefix(quotas), None).next().is_some();
+            && view.range(&KeyRange::prefix(quotas()), None).next().is_some();
         view.get(&call.key(&call.attributes.name)).filter(|_| !may_be_charged)
     };
     let Some(entry) = entry else { return Ok(None) };
-    match plan_status(call, &entry, body, options).await {
+    match plan_section(call, &entry, section, body, options).await {
         Some(encoded) => commit(call, &entry, encoded).await,
         None => Ok(None),
     }
@@ -94,22 +94,24 @@ pub(in crate::api::handlers) fn written(bytes: Bytes) -> Result<Written> {
     Ok(Written { value: object_store::decode(&bytes)?, bytes, created: false })
 }
 
-/// Follows the steps of [`super::plan_update`] for the status alone.
-async fn plan_status(
+/// Follows the steps of [`super::plan_update`] for the top-level field `section` alone.
+async fn plan_section(
     call: &Call,
     entry: &Entry,
-    body: StatusBody<'_>,
+    section: &'static str,
+    body: Body<'_>,
     options: &WriteOptions,
 ) -> Option<Encoded> {
     let (kind, root) = (&call.kind, schema::builtin().root(&call.kind.gvk)?);
     let mut stored = Excerpt::of(&entry.value)?;
-    let mut old = stored.top.decode(&|key| key == "status")?;
+    let is_status = section == "status";
+    let mut old = stored.top.decode(&|key| key == section)?;
     let mut new = match body {
-        StatusBody::Patch(patch_kind, patch) => {
+        Body::Patch(patch_kind, patch) => {
             old["metadata"] = stored.metadata.decode(&|key| PATCH_METADATA.contains(&key))?;
             patch::changed(call, &kind.gvk, patch_kind, &old, patch, options).ok()?
         }
-        StatusBody::Object(object) => {
+        Body::Object(object) => {
             old["metadata"] = stored.metadata.decode(&|key| key != "managedFields")?;
             let sent = object.get("metadata")?.as_object()?.iter();
             let sent = sent.filter(|(key, _)| *key != "managedFields");
@@ -118,14 +120,19 @@ async fn plan_status(
             Value::from_iter([("metadata", Value::Object(metadata)), ("status", status)])
         }
     };
-    root.default(&mut new);
+    match is_status {
+        true => root.default(&mut new),
+        false => prepare::defaults_of_changed(call, &mut new, &old, &mut None),
+    }
     if new["metadata"] != old["metadata"] || prepare::completes_deletion(call, &new, &old) {
         return None;
     }
     let managed = ManagedFields::of(stored.metadata.stored("managedFields"))?;
     let writer = fields::request_field_manager(call, options);
-    let entries = apply::track_detached(root, &old, &mut new, managed.decode()?, &writer);
-    old["spec"] = spec_for_status(call, &stored)?;
+    let entries = apply::track_detached(root, &old, &mut new, managed.decode(is_status)?, &writer);
+    if is_status {
+        old["spec"] = spec_for_status(call, &stored)?;
+    }
     let old = Arc::new(old);
     let name = call.attributes.name.as_str();
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), false);
@@ -133,8 +140,11 @@ async fn plan_status(
         return None;
     }
     let mut new = admission.mutate(new).await.ok()?;
-    kind.strategy.prepare_status(&call.write(), &mut new, &old);
-    if new["status"] == old["status"]
+    match is_status {
+        true => kind.strategy.prepare_status(&call.write(), &mut new, &old),
+        false => kind.strategy.prepare_update(&call.write(), &mut new, &old),
+    }
+    if new[section] == old[section]
         || !kind.strategy.validate_update(&call.write(), &new, &old).is_empty()
     {
         return None;
@@ -142,7 +152,7 @@ async fn plan_status(
     let new = admission.validate(new).await.ok()?;
     let entries = entries.as_ref().and_then(Value::as_array);
     stored.metadata.set("managedFields", entries.map(|entries| managed.encode(entries)));
-    stored.top.set("status", Some(to_bytes(new.get("status")?)));
+    stored.top.set(section, Some(to_bytes(new.get(section)?)));
     Some(stored.encode())
 }
 

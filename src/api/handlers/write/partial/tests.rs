@@ -45,9 +45,10 @@ impl Server {
         target
     }
 
-    fn status_call(&self, target: &Target) -> Call {
+    fn call(&self, target: &Target) -> Call {
         let kind = self.api.registry.load().resource(&target.gvr).cloned().unwrap();
-        let attributes = self.client.request_attributes(&target.clone().sub("status"), "patch");
+        let subresource = if kind.has_status() { "status" } else { "" };
+        let attributes = self.client.request_attributes(&target.clone().sub(subresource), "patch");
         let (id, user_agent) = (String::new(), String::new());
         let context = RequestContext { id, source: None, user_agent, term: None };
         Call::new(self.api.clone(), kind, attributes, context).unwrap()
@@ -72,37 +73,44 @@ fn pick(random: &mut StdRng, values: &Value) -> Value {
     values.as_array().unwrap().choose(random).unwrap().clone()
 }
 
-/// Returns a status with some fields, of which a few are invalid.
-fn random_status(random: &mut StdRng, is_pod: bool) -> Value {
+/// Returns a status or a Lease's spec with some fields, of which a few are invalid.
+fn random_section(random: &mut StdRng, resource: &str) -> Value {
     let conditions = json!([null, [], [{"type": "Ready", "status": "True", "observedGeneration": 1}],
         [{"type": "Ready", "status": "False", "lastTransitionTime": "2030-01-01T01:00:00+01:00"},
             {"type": "Other", "status": "True", "reason": null}],
         [{"type": "Other", "$patch": "delete"}]]);
     let container = |state| json!([{"name": "c", "image": "i", "ready": false, "state": state}]);
-    let choices = match is_pod {
-        true => json!({"conditions": conditions, "phase": ["Running", "Failed", null],
+    let choices = match resource {
+        "leases" => {
+            json!({"holderIdentity": ["a", "b", "", null], "leaseDurationSeconds": [1, 40, 0, null],
+            "renewTime": ["2030-01-01T00:00:00Z", "2030-01-01T00:00:01.5Z", null], "unknown": [1],
+            "leaseTransitions": [0, 1, null]})
+        }
+        "pods" => json!({"conditions": conditions, "phase": ["Running", "Failed", null],
             "podIP": ["10.0.0.1", "10.0.0.2", null, "x"], "podIPs": [null, [{"ip": "10.0.0.3"}]],
             "qosClass": [null, "BestEffort", "Burstable"], "observedGeneration": [0, 1, null, "x"],
             "unknown": [1], "containerStatuses": [null, container(json!({"running": {}})),
                 container(json!({"terminated": {"exitCode": 0}}))]}),
-        false => json!({"conditions": conditions, "replicas": [0, 2, 3, 4, null], "unknown": [1],
+        _ => json!({"conditions": conditions, "replicas": [0, 2, 3, 4, null], "unknown": [1],
             "readyReplicas": [0, 1, null], "observedGeneration": [1, 2, -1], "collisionCount": [1, 2]}),
     };
-    let mut status = json!({});
+    let mut section = json!({});
     for (key, values) in choices.as_object().unwrap() {
         if random.random_bool(0.3) {
-            status[key] = pick(random, values);
+            section[key] = pick(random, values);
         }
     }
-    status
+    section
 }
 
-/// Plans a random status write with the shortcut, and performs it on the general path. Returns whether the
+/// Plans a random write with the shortcut, and performs it on the general path. Returns whether the
 /// shortcut applied.
-async fn compare_status_write(server: &Server, target: &Target, random: &mut StdRng) -> bool {
-    let (short, general) = (server.status_call(target), server.status_call(target));
+async fn compare_write(server: &Server, target: &Target, random: &mut StdRng) -> bool {
+    let (short, general) = (server.call(target), server.call(target));
     let entry = server.entry(&short);
-    let mut body = json!({"status": random_status(random, target.gvr == pods())});
+    let mut body = json!({});
+    let section = if short.kind.has_status() { "status" } else { "spec" };
+    body[section] = random_section(random, &target.gvr.resource);
     let stored = object_store::decode(&entry.value).unwrap();
     let metadata = json!([{}, {}, {}, {"uid": meta::uid(&stored)}, {"uid": "other"},
         {"resourceVersion": meta::resource_version(&stored)}, {"resourceVersion": "1"},
@@ -113,14 +121,14 @@ async fn compare_status_write(server: &Server, target: &Target, random: &mut Std
     let kinds = [Some(PatchKind::Merge), Some(PatchKind::Strategic), None];
     let kind = *kinds.choose(random).unwrap();
     if kind.is_none() {
-        let (call, merge) = (server.status_call(target), PatchKind::Merge);
+        let (call, merge) = (server.call(target), PatchKind::Merge);
         let object = patch::changed(&call, &call.kind.gvk, merge, &stored, &body, &options);
         body = object.unwrap_or(stored);
     }
-    let sent = kind.map_or(StatusBody::Object(&body), |kind| StatusBody::Patch(kind, &body));
-    let planned = match sent.is_supported(&short) {
-        true => plan_status(&short, &entry, sent, &options).await,
-        false => None,
+    let sent = kind.map_or(Body::Object(&body), |kind| Body::Patch(kind, &body));
+    let planned = match sent.section(&short) {
+        Some(section) => plan_section(&short, &entry, section, sent, &options).await,
+        None => None,
     };
     let result = match kind {
         Some(kind) => patch::patch_whole(&general, kind, &body, &options).await,
@@ -135,7 +143,7 @@ async fn compare_status_write(server: &Server, target: &Target, random: &mut Std
 }
 
 #[tokio::test]
-async fn status_writes_store_the_same_bytes_as_the_general_path() {
+async fn section_writes_store_the_same_bytes_as_the_general_path() {
     let (server, mut random) = (Server::start().await, StdRng::seed_from_u64(1));
     let workload = json!({"metadata": {"name": "w"}, "spec": {"selector": {"matchLabels": {"a": "b"}},
         "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod("", "Always")["spec"]}}});
@@ -144,6 +152,10 @@ async fn status_writes_store_the_same_bytes_as_the_general_path() {
         (pods(), pod("never", "Never")),
         (Gvr::new("apps", "v1", "replicasets"), workload.clone()),
         (Gvr::new("apps", "v1", "deployments"), workload),
+        (
+            Gvr::new("coordination.k8s.io", "v1", "leases"),
+            json!({"metadata": {"name": "l", "labels": {"a": "b"}}}),
+        ),
     ] {
         let target = server.create(&gvr, "a", object).await;
         let mut shortcuts = 0;
@@ -152,7 +164,7 @@ async fn status_writes_store_the_same_bytes_as_the_general_path() {
                 server.client.delete(&target, &DeleteOptions::default()).await.unwrap();
             }
             server.clock.advance(Duration::from_secs(random.random_range(0..2)));
-            shortcuts += usize::from(compare_status_write(&server, &target, &mut random).await);
+            shortcuts += usize::from(compare_write(&server, &target, &mut random).await);
         }
         assert!(shortcuts >= 15, "{target:?}: {shortcuts}");
     }
@@ -162,11 +174,11 @@ async fn status_writes_store_the_same_bytes_as_the_general_path() {
 #[tokio::test]
 async fn matching_webhooks_and_quotas_get_the_general_path() {
     let server = Server::start().await;
-    let call = server.status_call(&server.create(&pods(), "a", pod("p", "Always")).await);
+    let call = server.call(&server.create(&pods(), "a", pod("p", "Always")).await);
     let takes_shortcut = async |message: &str| {
         let patch = json!({"status": {"message": message}});
-        let body = StatusBody::Patch(PatchKind::Merge, &patch);
-        write_status(&call, body, &WriteOptions::default()).await.unwrap().is_some()
+        let body = Body::Patch(PatchKind::Merge, &patch);
+        write_section(&call, body, &WriteOptions::default()).await.unwrap().is_some()
     };
     assert!(takes_shortcut("first").await);
     assert!(!takes_shortcut("first").await, "a no-op");
