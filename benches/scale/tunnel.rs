@@ -1,5 +1,6 @@
 //! A simulated node's tunnel to one master. The node has no samples, logs or containers to serve.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +10,8 @@ use bytes::Bytes;
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::{Request, Response, StatusCode};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
 
 use crate::client::{Access, back_off, read_all};
@@ -16,11 +19,19 @@ use crate::scan;
 use crate::tally::Tally;
 
 const ALPN: &[u8] = b"clusterd-node/1";
+/// The protocol of `membership::tunnel::sessions`, and the kinds of its records.
+const SESSIONS_ALPN: &[u8] = b"clusterd-node/2";
+const OPEN: u8 = 0;
+const DATA: u8 = 1;
+const CLOSE: u8 = 2;
+const PING: u8 = 3;
+const PONG: u8 = 4;
+const SESSION_BUFFER_BYTES: usize = 32 * 1024;
 /// `monitoring`'s encoding of no series: the version, and a count of zero.
 const NO_SERIES: &[u8] = &[1, 0];
 
 pub async fn maintain(mut access: Access, master: SocketAddr, tally: Rc<Tally>) {
-    Arc::make_mut(&mut access.tls).alpn_protocols = vec![ALPN.to_vec()];
+    Arc::make_mut(&mut access.tls).alpn_protocols = vec![SESSIONS_ALPN.to_vec(), ALPN.to_vec()];
     let mut failures = 0;
     loop {
         if let Err(error) = serve(&access, master, &tally, &mut failures).await {
@@ -34,11 +45,80 @@ pub async fn maintain(mut access: Access, master: SocketAddr, tally: Rc<Tally>) 
 async fn serve(
     access: &Access,
     master: SocketAddr,
-    tally: &Tally,
+    tally: &Rc<Tally>,
     failures: &mut u32,
 ) -> Result<()> {
-    let mut connection = h2::server::handshake(access.connect(master).await?).await?;
+    let stream = access.connect(master).await?;
     *failures = 0;
+    match stream.get_ref().1.alpn_protocol() == Some(SESSIONS_ALPN) {
+        true => serve_sessions(stream, tally).await,
+        false => Box::pin(serve_http2(stream, tally.clone())).await,
+    }
+}
+
+fn record(kind: u8, id: u32, payload: &[u8]) -> Vec<u8> {
+    [&[kind][..], &id.to_be_bytes(), &(payload.len() as u16).to_be_bytes(), payload].concat()
+}
+
+async fn serve_sessions(stream: impl AsyncRead + AsyncWrite, tally: &Rc<Tally>) -> Result<()> {
+    let ((mut reader, mut writer), (sender, mut unsent)) =
+        (tokio::io::split(stream), unbounded_channel::<Vec<u8>>());
+    let send = async {
+        while let Some(mut records) = unsent.recv().await {
+            tokio::task::yield_now().await;
+            records.extend(std::iter::from_fn(|| unsent.try_recv().ok()).flatten());
+            writer.write_all(&records).await?;
+            writer.flush().await?;
+        }
+        Ok(())
+    };
+    let receive = async {
+        let mut sessions = HashMap::new();
+        while let Ok(kind) = reader.read_u8().await {
+            let id = reader.read_u32().await?;
+            let mut payload = vec![0; reader.read_u16().await?.into()];
+            reader.read_exact(&mut payload).await?;
+            match (kind, sessions.get_mut(&id)) {
+                (OPEN, _) => {
+                    let (near, far) = tokio::io::duplex(SESSION_BUFFER_BYTES);
+                    let (output, input) = tokio::io::split(near);
+                    sessions.insert(id, input);
+                    spawn_local(serve_http2(far, tally.clone()));
+                    spawn_local(forward(id, output, sender.clone()));
+                }
+                // The session may have ended on this side.
+                (DATA, Some(input)) => input.write_all(&payload).await.unwrap_or_default(),
+                (CLOSE, Some(input)) => {
+                    input.shutdown().await?;
+                    sessions.remove(&id);
+                }
+                (PING, _) => sender.send(record(PONG, 0, &[]))?,
+                _ => {}
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        end = send => end,
+        end = receive => end,
+    }
+}
+
+/// Sends what a session writes. The master closes the session.
+async fn forward(
+    id: u32,
+    mut output: ReadHalf<DuplexStream>,
+    sender: UnboundedSender<Vec<u8>>,
+) -> Result<()> {
+    let mut buffer = [0; 1024];
+    while let length @ 1.. = output.read(&mut buffer).await? {
+        sender.send(record(DATA, id, &buffer[..length]))?;
+    }
+    Ok(())
+}
+
+async fn serve_http2(stream: impl AsyncRead + AsyncWrite + Unpin, tally: Rc<Tally>) -> Result<()> {
+    let mut connection = h2::server::handshake(stream).await?;
     while let Some((request, response)) = connection.accept().await.transpose()? {
         tally.tunnel_requests.add(1);
         spawn_local(answer(request, response));

@@ -1,9 +1,12 @@
 //! The master's end of the tunnels: an HTTP/2 client on each connection that a node opens.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -12,9 +15,10 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
 use super::registry::NodeRegistry;
+use super::sessions::Sessions;
 use super::stream::NodeStream;
 use super::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::api::authz::node::node_of;
@@ -33,19 +37,42 @@ const ERROR_BYTES_MAX: usize = 1024 * 1024;
 pub struct TunnelAcceptor {
     nodes: Arc<NodeRegistry>,
     tasks: Tasks,
+    has_sessions: bool,
 }
 
 impl TunnelAcceptor {
     /// Creates the tunnel handler, which registers each connected node in `nodes`.
     pub fn new(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
-        Self { nodes, tasks }
+        Self { nodes, tasks, has_sessions: false }
     }
+
+    /// Like [`Self::new`], for version 2 of the protocol.
+    pub(crate) fn with_sessions(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
+        Self { nodes, tasks, has_sessions: true }
+    }
+}
+
+/// A future that passes requests to the connection, until it closes or all senders are dropped.
+type Dispatcher = BoxFuture<'static, hyper::Result<()>>;
+
+fn start_http2(
+    stream: Connection,
+) -> BoxFuture<'static, hyper::Result<(http2::SendRequest<NodeBody>, Dispatcher)>> {
+    let handshake = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .handshake(TokioIo::new(stream));
+    handshake.map(|result| result.map(|(sender, dispatcher)| (sender, dispatcher.boxed()))).boxed()
 }
 
 #[async_trait]
 impl Protocol for TunnelAcceptor {
     fn name(&self) -> &'static [u8] {
-        ALPN
+        if self.has_sessions { SESSIONS_ALPN } else { ALPN }
     }
 
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr) {
@@ -55,18 +82,18 @@ impl Protocol for TunnelAcceptor {
         let Some(node) = node.or(master) else {
             return tracing::warn!(%from, user = %user.name, "rejected tunnel without a node certificate");
         };
-        let handshake = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .handshake(TokioIo::new(stream))
-            .await;
-        let (requests, connection) = match handshake {
-            Ok(handshake) => handshake,
-            Err(error) => return tracing::debug!(node, %from, %error, "tunnel handshake failed"),
+        let (requests, connection) = if self.has_sessions {
+            let sessions = Arc::<Sessions>::default();
+            let requests = Requests::Sessions(sessions.clone());
+            (requests, async move { sessions.run(stream, None).await }.boxed())
+        } else {
+            let (sender, dispatcher) = match start_http2(stream).await {
+                Ok(started) => started,
+                Err(error) => {
+                    return tracing::debug!(node, %from, %error, "tunnel handshake failed");
+                }
+            };
+            (Requests::Shared(sender), dispatcher.map(|end| end.map_err(io::Error::other)).boxed())
         };
         let remote = Arc::new(TunnelledNode { requests, tasks: self.tasks.clone() });
         let id = self.nodes.register(node, remote);
@@ -85,8 +112,27 @@ impl Protocol for TunnelAcceptor {
 
 /// A node reached through a tunnel.
 struct TunnelledNode {
-    requests: http2::SendRequest<NodeBody>,
+    requests: Requests,
     tasks: Tasks,
+}
+
+enum Requests {
+    /// Protocol version 1.
+    Shared(http2::SendRequest<NodeBody>),
+    Sessions(Arc<Sessions>),
+}
+
+impl Requests {
+    async fn send(&self, request: Request<NodeBody>) -> anyhow::Result<Response<Incoming>> {
+        let session = match self {
+            Self::Shared(sender) => return Ok(sender.clone().send_request(request).await?),
+            Self::Sessions(sessions) => sessions.open()?,
+        };
+        let (mut sender, dispatcher) = start_http2(Box::new(session)).await?;
+        // Without its sender, the connection ends with the request's stream.
+        let response = async move { sender.send_request(request).await };
+        Ok(tokio::join!(biased; response, dispatcher).0?)
+    }
 }
 
 fn connection_failed(error: impl std::fmt::Display) -> Status {
@@ -108,7 +154,7 @@ impl TunnelledNode {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = to.parse().map_err(|error| format!("{to}: {error}"))?;
-        let sent = self.requests.clone().send_request(request).await;
+        let sent = self.requests.send(request).await;
         let mut response = sent.map_err(|error| error.to_string())?;
         if response.status().is_success() {
             let stream = hyper::upgrade::on(&mut response).await.map_err(|it| it.to_string())?;
@@ -128,7 +174,7 @@ impl TunnelledNode {
         *outgoing.method_mut() = parts.method;
         *outgoing.uri_mut() = uri;
         *outgoing.headers_mut() = parts.headers;
-        self.requests.clone().send_request(outgoing).await.map_err(connection_failed)
+        self.requests.send(outgoing).await.map_err(connection_failed)
     }
 
     /// Sends the request as HTTP/1.1 inside a CONNECT stream, so that it can be upgraded.
@@ -176,10 +222,10 @@ impl NodeStreams for TunnelledNode {
             let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
             return Err(status_from_response(code, &body.map_err(connection_failed)?.to_bytes()));
         }
-        Ok(response.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
+        Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
     }
 
-    async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        self.open_connect_stream(&to.to_string()).await.map_err(std::io::Error::other)
+    async fn connect(&self, _node: &str, to: SocketAddr) -> io::Result<Connection> {
+        self.open_connect_stream(&to.to_string()).await.map_err(io::Error::other)
     }
 }

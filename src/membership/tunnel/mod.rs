@@ -8,22 +8,28 @@
 //! An ordinary request is one stream. HTTP/2 has no upgrades, so exec and port-forward use a CONNECT to
 //! [`KUBELET`] and run HTTP/1.1 inside that stream. A CONNECT to an address opens a TCP connection from
 //! the node, usually to a pod. With HTTP/2 flow control, a slow reader stalls only its own stream.
+//!
+//! In version 1 of the protocol, all requests share one HTTP/2 connection. In version 2, each has its own in
+//! one of the tunnel's `sessions`. Both ends support both, and ALPN selects the newer one.
 
 pub mod directory;
 pub mod master;
 pub mod node;
 pub mod registry;
+mod sessions;
 mod stream;
 
 use std::time::Duration;
 
-/// The ALPN name of the tunnel protocol.
+/// The ALPN name of version 1 of the tunnel protocol.
 pub const ALPN: &[u8] = b"clusterd-node/1";
+/// The ALPN name of version 2.
+pub(crate) const SESSIONS_ALPN: &[u8] = b"clusterd-node/2";
 /// The HTTP/2 CONNECT target (`:authority`) that selects the kubelet's streaming server.
 pub const KUBELET: &str = "kubelet:10250";
 /// The media type of an error Status from the node, as opposed to streamed content.
 pub const STATUS_MEDIA_TYPE: &str = "application/vnd.clusterd.status+json";
-/// Interval of HTTP/2 pings on an idle connection, from both sides.
+/// Interval of pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The connection is closed if a ping is not acknowledged within this time.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);

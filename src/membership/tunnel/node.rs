@@ -22,11 +22,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::api::pki::{self, ClientTlsOptions};
-use crate::client::node::{ByteStream, NodeBody, SharedNodeStreams, full_body};
+use crate::client::node::{Connection, NodeBody, SharedNodeStreams, full_body};
 use crate::client::servers::Server;
 use crate::membership::outage::MasterOutageTracker;
+use crate::membership::tunnel::sessions::{Session, Sessions};
 use crate::membership::tunnel::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::object::Status;
@@ -147,11 +148,27 @@ async fn run(
             .await??;
     tracing::info!(master = url, "tunnel to master established");
     *connected_at = Some(Instant::now());
-    Ok(serve_http2(service, stream).await?)
+    if stream.get_ref().1.alpn_protocol() == Some(SESSIONS_ALPN) {
+        return Ok(serve_sessions(service, Box::new(stream)).await?);
+    }
+    Ok(serve_http2(service, Box::new(stream)).await?)
+}
+
+/// Serves HTTP/2 on each session until the connection closes.
+async fn serve_sessions(service: TunnelRequestHandler, stream: Connection) -> std::io::Result<()> {
+    let accept = |session: Session| {
+        let served = serve_http2(service.clone(), Box::new(session));
+        service.tasks.spawn_once("tunnel session", async move {
+            if let Err(error) = served.await {
+                tracing::debug!(%error, "tunnel session failed");
+            }
+        });
+    };
+    Arc::<Sessions>::default().run(stream, Some(&accept)).await
 }
 
 /// Serves HTTP/2 on the connection until it closes.
-async fn serve_http2(service: TunnelRequestHandler, stream: impl ByteStream) -> hyper::Result<()> {
+async fn serve_http2(service: TunnelRequestHandler, stream: Connection) -> hyper::Result<()> {
     let handler = service_fn(move |request| {
         let service = service.clone();
         async move { Ok::<_, Infallible>(service.handle(request).await) }
@@ -172,7 +189,7 @@ async fn connect_to_master(
     credentials: &ClientTlsOptions,
 ) -> anyhow::Result<TlsStream<TcpStream>> {
     let master = Server::parse(url, None)?;
-    let config = pki::client_config(credentials, &[ALPN])?;
+    let config = pki::client_config(credentials, &[SESSIONS_ALPN, ALPN])?;
     let tcp = master.connect().await?;
     Ok(TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp).await?)
 }
@@ -282,6 +299,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
+    const LARGE_BYTES: usize = 4 * STREAM_WINDOW_BYTES as usize;
+
     /// A node that echoes the request path or an upgraded stream, or returns an error.
     struct EchoNode(Tasks);
 
@@ -294,6 +313,7 @@ mod tests {
         ) -> Result<Response<NodeBody>> {
             match request.uri().path() {
                 "/refuse" => Err(Status::bad_request("not like this")),
+                "/large" => Ok(text_response(StatusCode::OK, "x".repeat(LARGE_BYTES))),
                 "/talk" => {
                     let upgrade = hyper::upgrade::on(&mut request);
                     self.0.spawn_once("parrot", async move {
@@ -316,16 +336,19 @@ mod tests {
     }
 
     /// Returns a master's registry with one node connected through a tunnel.
-    async fn registry_with_tunnelled_node(tasks: &Tasks) -> Arc<NodeRegistry> {
+    async fn registry_with_tunnelled_node(tasks: &Tasks, has_sessions: bool) -> Arc<NodeRegistry> {
         let nodes = Arc::new(NodeRegistry::default());
         let (local, remote) = tokio::io::duplex(64 * 1024);
         let streams = Arc::new(EchoNode(tasks.clone()));
         let service = TunnelRequestHandler { node: "a".into(), streams, tasks: tasks.clone() };
-        tasks.spawn_once(
-            "agent",
-            async move { serve_http2(service, remote).await.unwrap_or_default() },
-        );
-        let tunnels = TunnelAcceptor::new(nodes.clone(), tasks.clone());
+        tasks.spawn_once("agent", async move {
+            match has_sessions {
+                true => serve_sessions(service, Box::new(remote)).await.unwrap_or_default(),
+                false => serve_http2(service, Box::new(remote)).await.unwrap_or_default(),
+            }
+        });
+        let new = if has_sessions { TunnelAcceptor::with_sessions } else { TunnelAcceptor::new };
+        let tunnels = new(nodes.clone(), tasks.clone());
         let groups = vec!["system:nodes".to_owned()];
         let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
         let from = "192.0.2.1:1".parse().unwrap();
@@ -342,8 +365,13 @@ mod tests {
 
     #[tokio::test]
     async fn requests_errors_and_tcp_connections_are_forwarded() {
+        check_forwarding(false).await;
+        check_forwarding(true).await;
+    }
+
+    async fn check_forwarding(has_sessions: bool) {
         let tasks = Tasks::new();
-        let nodes = registry_with_tunnelled_node(&tasks).await;
+        let nodes = registry_with_tunnelled_node(&tasks, has_sessions).await;
         let response = nodes.call("a", get("/stats/summary")).await.unwrap();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, "a /stats/summary");
@@ -368,8 +396,13 @@ mod tests {
 
     #[tokio::test]
     async fn an_upgraded_connection_carries_more_than_any_window_both_ways() {
+        check_upgrade(false).await;
+        check_upgrade(true).await;
+    }
+
+    async fn check_upgrade(has_sessions: bool) {
         let tasks = Tasks::new();
-        let nodes = registry_with_tunnelled_node(&tasks).await;
+        let nodes = registry_with_tunnelled_node(&tasks, has_sessions).await;
         let (client, server) = tokio::io::duplex(64 * 1024);
         tasks.spawn_once("api", async move {
             let forward = service_fn(move |request: Request<Incoming>| {
@@ -405,21 +438,43 @@ mod tests {
         tasks.shutdown().await;
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_session_ends_with_its_request_and_a_stalled_one_blocks_no_other() {
+        let tasks = Tasks::new();
+        let nodes = registry_with_tunnelled_node(&tasks, true).await;
+        let count_tasks = async || {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::runtime::Handle::current().metrics().num_alive_tasks()
+        };
+        let idle = count_tasks().await;
+        let stalled = nodes.call("a", get("/large")).await.unwrap();
+        let abandoned = nodes.call("a", get("/large")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        for path in ["/x", "/large"] {
+            nodes.call("a", get(path)).await.unwrap().into_body().collect().await.unwrap();
+        }
+        assert_eq!(stalled.into_body().collect().await.unwrap().to_bytes().len(), LARGE_BYTES);
+        drop(abandoned);
+        assert_eq!(count_tasks().await, idle);
+        tasks.shutdown().await;
+    }
+
     /// Starts a master on loopback and returns its URL and node registry.
     async fn start_test_master(
         tls: &tokio_rustls::TlsAcceptor,
+        new: fn(Arc<NodeRegistry>, Tasks) -> TunnelAcceptor,
         tasks: &Tasks,
     ) -> (String, Arc<NodeRegistry>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let nodes = Arc::new(NodeRegistry::default());
-        let (tunnels, tls) = (TunnelAcceptor::new(nodes.clone(), tasks.clone()), tls.clone());
+        let (tunnels, tls) = (new(nodes.clone(), tasks.clone()), tls.clone());
         tasks.spawn_once("master", async move {
             let groups = vec!["system:nodes".to_owned()];
             let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
             while let Ok((tcp, from)) = listener.accept().await {
                 let stream = tls.accept(tcp).await.unwrap();
-                assert_eq!(stream.get_ref().1.alpn_protocol(), Some(ALPN));
+                assert_eq!(stream.get_ref().1.alpn_protocol(), Some(tunnels.name()));
                 tunnels.serve(user.clone(), Box::new(stream), from).await;
             }
         });
@@ -427,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnels_follow_the_list_of_masters() {
+    async fn tunnels_follow_the_list_of_masters_of_either_version() {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap();
@@ -439,11 +494,14 @@ mod tests {
             .with_single_cert(vec![certificate.der().clone()], key);
         let mut config = config.unwrap();
         config.alpn_protocols = vec![ALPN.to_vec()];
-        let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+        let released = tokio_rustls::TlsAcceptor::from(Arc::new(config.clone()));
+        config.alpn_protocols.insert(0, SESSIONS_ALPN.to_vec());
+        let current = tokio_rustls::TlsAcceptor::from(Arc::new(config));
 
         let tasks = Tasks::new();
-        let (first, of_first) = start_test_master(&tls, &tasks).await;
-        let (second, of_second) = start_test_master(&tls, &tasks).await;
+        let (first, of_first) = start_test_master(&released, TunnelAcceptor::new, &tasks).await;
+        let (second, of_second) =
+            start_test_master(&current, TunnelAcceptor::with_sessions, &tasks).await;
         let (sender, masters) =
             watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
         let credentials: Credentials =
@@ -457,8 +515,10 @@ mod tests {
         until(&of_first, true).await;
         sender.send_replace(vec![first, second.clone()]);
         until(&of_second, true).await;
-        let response = of_first.call("a", get("/x")).await.unwrap();
-        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "a /x");
+        for nodes in [&of_first, &of_second] {
+            let response = nodes.call("a", get("/x")).await.unwrap();
+            assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "a /x");
+        }
         sender.send_replace(vec![second]);
         until(&of_first, false).await;
         assert!(of_second.has("a"));

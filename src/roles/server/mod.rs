@@ -167,7 +167,8 @@ async fn start(
     // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
     let tunnels = Arc::new(TunnelAcceptor::new(master.nodes.clone(), tasks.clone()));
-    let protocols: Vec<Arc<dyn Protocol>> = vec![tunnels, peers.clone()];
+    let sessions = Arc::new(TunnelAcceptor::with_sessions(master.nodes.clone(), tasks.clone()));
+    let protocols: Vec<Arc<dyn Protocol>> = vec![sessions, tunnels, peers.clone()];
     server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
     if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
         peers.rediscover(url).await?;
