@@ -4,13 +4,21 @@
 //! over an upgraded connection. Client certificates are optional. The handshake proves possession of the
 //! key and the authenticators verify the issuer, so a bad certificate gets a 401 Status.
 
+use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -25,6 +33,8 @@ use super::drain::RequestBodyDrainer;
 use super::handshake::{Acceptor, connections_max};
 use crate::api::audit::AuditRecord;
 use crate::api::authn::Credentials;
+use crate::api::authz::node::node_of;
+use crate::api::body::Reply;
 use crate::api::chain::{self, Peer};
 use crate::client::node::Connection;
 use crate::client::{REVISION, User};
@@ -110,18 +120,62 @@ async fn serve_tls_connection(
     let certificates: Vec<_> = presented.iter().map(|one| one.clone().into_owned()).collect();
     let alpn = stream.get_ref().1.alpn_protocol();
     if let Some(protocol) = protocols.iter().find(|one| Some(one.name()) == alpn) {
-        let credentials = Credentials { certificates, bearer: None };
-        match api.authenticator.authenticate(&credentials).await {
-            Ok(Some(user)) => {
+        match certificate_user(&api, certificates).await {
+            Some(user) => {
                 let _peer = api.flow_control.register_peer();
                 protocol.serve(user, stream, from).await;
             }
-            _ => tracing::debug!(%from, "rejected connection without a valid client certificate"),
+            None => {
+                tracing::debug!(%from, "rejected connection without a valid client certificate")
+            }
         }
         return;
     }
-    // Boxed, so that the connections of other protocols do not reserve its memory.
-    Box::pin(connection(api, stream, Some(from.ip()), certificates)).await;
+    let (address, is_node) = (Some(from.ip()), |user: User| node_of(&user).is_some());
+    // Boxed, so that the connections of other protocols do not reserve their memory.
+    if alpn == Some(b"h2")
+        && certificate_user(&api, certificates.clone()).await.is_some_and(is_node)
+    {
+        node_connection(api, stream, Arc::new(Peer { address, certificates })).await;
+    } else {
+        Box::pin(connection(api, stream, address, certificates)).await;
+    }
+}
+
+async fn certificate_user(api: &Api, certificates: Vec<CertificateDer<'static>>) -> Option<User> {
+    let credentials = Credentials { certificates, bearer: None };
+    api.authenticator.authenticate(&credentials).await.ok().flatten()
+}
+
+/// Serves HTTP/2 to a node, with less memory than [`connection`]. Requests are authenticated as usual.
+fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+    // The token is polled whenever the connection wakes, and a child token has a lock of its own.
+    let mut stopped = Box::pin(api.tasks.stop_token().child_token().cancelled_owned()).fuse();
+    let address = peer.address;
+    let service = service_fn(move |request| respond(api.clone(), peer.clone(), None, request));
+    let mut running = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(RESETS_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(4 * WINDOW_BYTES)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
+        // Each entry of the table would keep alive the 4 KiB buffer that it was decoded into.
+        .header_table_size(0)
+        .serve_connection(TokioIo::new(stream), service);
+    Box::pin(poll_fn(move |context| {
+        if stopped.poll_unpin(context).is_ready() {
+            Pin::new(&mut running).graceful_shutdown();
+        }
+        if let Err(error) = ready!(running.poll_unpin(context)) {
+            tracing::debug!(?address, %error, "node connection failed");
+        }
+        Poll::Ready(())
+    }))
 }
 
 /// Serves HTTP on a connection that has completed its TLS handshake.
@@ -139,32 +193,41 @@ pub async fn connection(
     let stream = InspectReader::new(stream, move |_: &[u8]| {
         let _record = &owned_by_stream;
     });
-    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (api, peer, upgraded) = (api.clone(), peer.clone(), upgraded.clone());
-        async move {
-            let mut request =
-                request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            let drain = RequestBodyDrainer::track(&mut request);
-            let is_http2 = request.version() == http::Version::HTTP_2;
-            // Boxed, because a stream's task keeps the memory of this future for as long as a watch lasts.
-            let mut reply = Box::pin(chain::handle(api, peer, request)).await;
-            if is_http2 {
-                exclude_from_header_table(reply.headers_mut());
-            }
-            if let Some(record) = reply.extensions_mut().remove::<Arc<AuditRecord>>() {
-                upgraded.get_or_init(|| record);
-            }
-            if let Some(drain) = drain {
-                drain.discard_unread_body(&mut reply).await;
-            }
-            Ok::<_, std::convert::Infallible>(reply)
-        }
+    let service = service_fn(move |request| {
+        respond(api.clone(), peer.clone(), Some(upgraded.clone()), request)
     });
     let builder = http_server_builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     if let Err(error) = serve_until_shutdown(running, &stop).await {
         tracing::debug!(?address, %error, "client connection failed");
     }
+}
+
+/// Serves one request. The future is boxed, because a stream's task keeps its memory for as long as a watch
+/// lasts. `upgraded` receives the audit record of a request that upgrades the connection.
+fn respond(
+    api: Arc<Api>,
+    peer: Arc<Peer>,
+    upgraded: Option<Arc<OnceLock<Arc<AuditRecord>>>>,
+    request: http::Request<Incoming>,
+) -> Pin<Box<impl Future<Output = Result<Reply, Infallible>> + Send>> {
+    Box::pin(async move {
+        let mut request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
+        let drain = RequestBodyDrainer::track(&mut request);
+        let is_http2 = request.version() == http::Version::HTTP_2;
+        let mut reply = chain::handle(api, peer, request).await;
+        if is_http2 {
+            exclude_from_header_table(reply.headers_mut());
+        }
+        let record = reply.extensions_mut().remove::<Arc<AuditRecord>>();
+        if let Some((upgraded, record)) = upgraded.zip(record) {
+            upgraded.get_or_init(|| record);
+        }
+        if let Some(drain) = drain {
+            drain.discard_unread_body(&mut reply).await;
+        }
+        Ok(reply)
+    })
 }
 
 /// Keeps the headers that differ between responses out of HPACK's table, which they would fill on both ends
