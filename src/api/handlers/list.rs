@@ -35,7 +35,7 @@ struct ContinueToken {
 }
 
 /// A page holds copies of at most this many stored objects. Further ones are copied as they are sent.
-const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
+pub(super) const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
     result. You can start a new list without the continue parameter, or use the continue token in \
