@@ -81,6 +81,7 @@ impl<'a> Cluster<'a> {
             tally: Rc::default(),
             start: if is_ours { Start::StreamingList } else { Start::AnyVersion },
             has_cluster_watches: options.watches == Watches::All,
+            watches_root_certificates: !is_ours,
             tunnels: if is_ours { options.tunnels() } else { 0 },
             pods: RefCell::default(),
         });

@@ -18,6 +18,7 @@ use crate::{scan, tunnel};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// An unchanged status is written with every 30th heartbeat.
 const STATUS_HEARTBEATS: u32 = 30;
+const ROOT_CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 const IMAGES: usize = 10;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
@@ -45,6 +46,8 @@ pub struct Fleet {
     pub tally: Rc<Tally>,
     pub start: Start,
     pub has_cluster_watches: bool,
+    /// A kubelet watches `kube-root-ca.crt`, whereas an agent reads it.
+    pub watches_root_certificates: bool,
     /// To how many masters a node opens a tunnel.
     pub tunnels: usize,
     /// The pods that were started and that nobody has chosen for deletion.
@@ -64,9 +67,31 @@ pub struct Node {
     pub renewed: Cell<Instant>,
     /// By uid.
     pub pods: RefCell<HashMap<String, Rc<Pod>>>,
-    /// The watch of `kube-root-ca.crt` in each namespace that has a pod here.
-    root_certificates: RefCell<HashMap<String, Weak<Watch>>>,
+    /// By namespace.
+    root_certificates: RefCell<HashMap<String, Weak<RootCertificate>>>,
     watches: RefCell<Vec<Watch>>,
+}
+
+/// The ConfigMap `kube-root-ca.crt` of a namespace, which every pod mounts.
+pub enum RootCertificate {
+    Watched(Watch),
+    ReadAt(Cell<Option<Instant>>),
+}
+
+impl RootCertificate {
+    pub async fn read(&self, node: &Node, namespace: &str) {
+        match self {
+            Self::Watched(watch) => watch.current().await,
+            Self::ReadAt(at)
+                if at.get().is_none_or(|at| at.elapsed() > ROOT_CERTIFICATE_AGE_MAX) =>
+            {
+                let path = format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt");
+                node.call("root certificate", Verb::Get, &path, "").await;
+                at.set(Some(Instant::now()));
+            }
+            Self::ReadAt(_) => {}
+        }
+    }
 }
 
 /// Returns the current time in whole seconds.
@@ -133,13 +158,16 @@ impl Node {
         watches
     }
 
-    /// Returns the watch of the ConfigMap that every pod mounts. It ends with its last holder.
-    pub fn watch_root_certificate(&self, namespace: &str) -> Rc<Watch> {
+    /// The pods of a namespace share the result. Its watch ends with the last of them.
+    pub fn root_certificate(&self, namespace: &str) -> Rc<RootCertificate> {
         let mut watches = self.root_certificates.borrow_mut();
         watches.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
             let query = "fieldSelector=metadata.name%3Dkube-root-ca.crt";
             let path = format!("/api/v1/namespaces/{namespace}/configmaps?{query}");
-            let watch = Rc::new(self.watch(path, Handler::Ignore));
+            let watch = Rc::new(match self.fleet.watches_root_certificates {
+                true => RootCertificate::Watched(self.watch(path, Handler::Ignore)),
+                false => RootCertificate::ReadAt(Cell::new(None)),
+            });
             watches.insert(namespace.to_owned(), Rc::downgrade(&watch));
             watch
         })

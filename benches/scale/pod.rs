@@ -9,9 +9,9 @@ use serde::Deserialize;
 use tokio::task::spawn_local;
 
 use crate::client::Verb;
-use crate::node::{Node, now};
+use crate::node::{Node, RootCertificate, now};
 use crate::scan;
-use crate::watch::{Change, Watch};
+use crate::watch::Change;
 
 pub const IMAGE: &str = "registry.example/app:1.0";
 /// The time that the engine takes to start a sandbox, and to start or stop a container.
@@ -38,7 +38,7 @@ pub struct Pod {
     /// The name of the service account's volume.
     volume: String,
     state: Cell<State>,
-    root_certificate: Rc<Watch>,
+    root_certificate: Rc<RootCertificate>,
 }
 
 #[derive(Deserialize)]
@@ -84,7 +84,7 @@ pub fn handle_event(node: &Rc<Node>, change: Change, line: &[u8]) {
             ip: node.allocate_pod_ip(),
             volume: format!("kube-api-access-{suffix}"),
             state: Cell::new(State::Starting),
-            root_certificate: node.watch_root_certificate(namespace),
+            root_certificate: node.root_certificate(namespace),
         });
         node.pods.borrow_mut().insert(uid.to_owned(), pod.clone());
         tally.bound_pods.add(1);
@@ -179,7 +179,7 @@ impl Pod {
         );
         let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/default/token");
         node.call("token", Verb::Post, &path, &request).await;
-        self.root_certificate.current().await;
+        self.root_certificate.read(node, namespace).await;
         let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
         node.call("NetworkPolicy list", Verb::Get, &path, "").await;
     }

@@ -51,6 +51,8 @@ pub struct Options {
     /// Gets the output of the containers while it is started.
     pub logs: NodeLogs,
     pub cluster: ClusterSettings,
+    /// The cluster's CA certificate.
+    pub ca_pem: String,
     /// A client with the node's identity.
     pub client: SharedClient,
     pub informers: Informers,
@@ -105,6 +107,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let path = path.unwrap_or_else(|| options.data_dir.join(static_pods::DIRECTORY));
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
     node.set_options(flags);
+    node.set_cluster_ca(options.ca_pem);
     node.enable_graceful_shutdown();
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());

@@ -106,6 +106,7 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
         cluster,
+        ca_pem: identity.client_tls_options().ca_pem,
         logs: NodeLogs::new(&name, &options.data_dir, &flags.logging, clock.clone()),
         informers,
         client,

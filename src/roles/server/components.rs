@@ -305,6 +305,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         disable_network_policy: deps.additional.disable.contains(disable::NETWORK_POLICY),
         logs: deps.telemetry.logs.clone(),
         cluster: deps.settings.clone(),
+        ca_pem: deps.defaults.ca_pem.clone(),
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),

@@ -2,22 +2,34 @@
 //!
 //! Each object has its own watch, because the Node authorizer allows reading only referenced objects, and
 //! changes must reach volumes without polling. A watch stops when no pod refers to its object any more.
+//!
+//! Nearly every pod mounts `kube-root-ca.crt`, which would cost a master one watch per node and namespace.
+//! It is therefore read when a pod starts or renews its token, and watched only if it differs from the CA.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::model::PodModel;
-use crate::client::SharedClient;
-use crate::reconcile::Informer;
+use crate::client::error::is_retryable;
+use crate::client::{SharedClient, Target};
 use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::reflector::{self, Scope};
+use crate::reconcile::{Informer, Object};
+use crate::runtime::Node;
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for the initial sync of the watch on one ConfigMap or Secret.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+const ROOT_CA: &str = "kube-root-ca.crt";
+/// How long a read of [`ROOT_CA`] is reused. No token is renewed this often.
+const ROOT_CA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+/// Without an answer in this time, pods get the node's own copy of the CA.
+const ROOT_CA_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The kind of a cached object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +55,8 @@ struct Watch {
     tasks: Tasks,
     users: Arc<Mutex<BTreeSet<String>>>,
     _subscription: Subscription,
+    /// Set while the informer of [`ROOT_CA`] is not started: when to read the object again.
+    next_read: Option<Instant>,
 }
 
 /// The watched ConfigMaps and Secrets.
@@ -51,6 +65,8 @@ pub struct ConfigCache {
     tasks: Tasks,
     on_change: OnChange,
     watches: Mutex<BTreeMap<Key, Watch>>,
+    /// The expected content of [`ROOT_CA`].
+    root_ca: OnceLock<Arc<core::ConfigMap>>,
     /// The volume manager.
     pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
     /// The kubelet's node-wide managers other than the volume manager.
@@ -67,6 +83,7 @@ impl ConfigCache {
             tasks,
             on_change,
             watches: Mutex::default(),
+            root_ca: OnceLock::new(),
             volumes: Default::default(),
             managers: Default::default(),
             pods: Default::default(),
@@ -117,9 +134,14 @@ impl ConfigCache {
         };
         let field = format!("metadata.name={name}");
         let client = self.client.clone();
+        let is_deferred =
+            *kind == SourceKind::ConfigMap && name == ROOT_CA && self.root_ca.get().is_some();
         let (informer, subscription) = match kind {
             SourceKind::ConfigMap => {
-                let informer = Informer::start(&tasks, client, namespace, "", &field);
+                let informer = match is_deferred {
+                    true => Informer::detached(),
+                    false => Informer::start(&tasks, client, namespace, "", &field),
+                };
                 let subscription = informer.subscribe(move |_| notify());
                 (ObjectInformer::ConfigMap(informer), subscription)
             }
@@ -129,7 +151,36 @@ impl ConfigCache {
                 (ObjectInformer::Secret(informer), subscription)
             }
         };
-        Watch { informer, tasks, users, _subscription: subscription }
+        let next_read = is_deferred.then(Instant::now);
+        Watch { informer, tasks, users, _subscription: subscription, next_read }
+    }
+
+    /// Returns the cluster's CA if the object needs no watch. Otherwise its watch is running afterwards.
+    async fn read_root_ca(&self, key: &Key) -> Option<Arc<core::ConfigMap>> {
+        let next_read = self.watches.lock().get(key)?.next_read?;
+        let expected = self.root_ca.get()?.clone();
+        if Instant::now() < next_read {
+            return Some(expected);
+        }
+        let (gvr, (_, namespace, name)) = (core::ConfigMap::gvr(), key);
+        let target = Target::object(&gvr, namespace, name);
+        let is_usable = match tokio::time::timeout(ROOT_CA_TIMEOUT, self.client.get(&target)).await
+        {
+            Ok(Ok(found)) => {
+                found["data"] == serde_json::json!(expected.data) && found["binaryData"].is_null()
+            }
+            Ok(Err(status)) => is_retryable(&status),
+            Err(_) => true,
+        };
+        let mut watches = self.watches.lock();
+        let watch = watches.get_mut(key).filter(|watch| watch.next_read.is_some())?;
+        watch.next_read = is_usable.then(|| Instant::now() + ROOT_CA_AGE_MAX);
+        if !is_usable && let ObjectInformer::ConfigMap(informer) = &watch.informer {
+            let field_selector = format!("metadata.name={name}");
+            let scope = Scope { field_selector, ..Scope::all(Target::all(&gvr, namespace)) };
+            reflector::start(&watch.tasks, self.client.clone(), scope, Arc::new(informer.clone()));
+        }
+        is_usable.then_some(expected)
     }
 
     /// Returns the given ConfigMaps and Secrets from the cache, waiting for their watches to sync. They
@@ -142,6 +193,10 @@ impl ConfigCache {
         let mut found = ConfigMapsAndSecrets::default();
         for (kind, name) in wanted {
             let key = (*kind, namespace.to_owned(), name.clone());
+            if let Some(root_ca) = self.read_root_ca(&key).await {
+                found.config_maps.insert(name.clone(), root_ca);
+                continue;
+            }
             let informer = match self.watches.lock().get(&key).map(|watch| &watch.informer) {
                 Some(ObjectInformer::ConfigMap(informer)) => {
                     ObjectInformer::ConfigMap(informer.clone())
@@ -167,6 +222,18 @@ impl ConfigCache {
         }
         Ok(found)
     }
+}
+
+impl Node {
+    /// Sets the certificate that `kube-root-ca.crt` normally has. Call it before [`Node::start`].
+    pub(crate) fn set_cluster_ca(&self, pem: String) {
+        self.host.sources.root_ca.get_or_init(|| root_ca_config_map(pem));
+    }
+}
+
+fn root_ca_config_map(pem: String) -> Arc<core::ConfigMap> {
+    let data = Some([("ca.crt".to_owned(), pem)].into());
+    Arc::new(core::ConfigMap { data, ..Default::default() })
 }
 
 async fn wait_for_sync(informer: &impl CacheSync) -> Option<()> {
@@ -231,5 +298,48 @@ impl ConfigCache {
     #[doc(hidden)]
     pub fn hold(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
         self.register(uid, namespace, wanted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::client::fake::FakeServer;
+    use crate::client::fake::flaky::FlakyClient;
+    use crate::stdx::clock::SystemClock;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_root_ca_is_watched_only_once_it_differs() {
+        let server = FakeServer::new(SystemClock::shared());
+        let publish = |pem: &str| {
+            let metadata = json!({"namespace": "shop", "name": ROOT_CA});
+            let object = json!({"metadata": metadata, "data": {"ca.crt": pem}});
+            server.put(&core::ConfigMap::gvr(), object);
+        };
+        let client = FlakyClient::new(server.client());
+        let cache = ConfigCache::new(client.clone(), Tasks::new(), Arc::new(|_| {}));
+        cache.root_ca.get_or_init(|| root_ca_config_map("own".to_owned()));
+        let wanted = BTreeSet::from([(SourceKind::ConfigMap, ROOT_CA.to_owned())]);
+        cache.register("uid", "shop", &wanted);
+        let read_after = async |delay| {
+            tokio::time::sleep(delay).await;
+            let found = cache.read("shop", &wanted).await.unwrap();
+            let pem = found.config_maps[ROOT_CA].data.as_ref().unwrap()["ca.crt"].clone();
+            let is_watched = cache.watches.lock().values().all(|watch| watch.next_read.is_none());
+            if is_watched { pem + " watched" } else { pem }
+        };
+        let second = Duration::from_secs(1);
+        client.set_offline(true);
+        assert_eq!(read_after(second).await, "own");
+        client.set_offline(false);
+        publish("own");
+        assert_eq!(read_after(ROOT_CA_AGE_MAX).await, "own");
+        publish("new");
+        assert_eq!(read_after(second).await, "own");
+        assert_eq!(read_after(ROOT_CA_AGE_MAX).await, "new watched");
+        publish("newer");
+        assert_eq!(read_after(second).await, "newer watched");
     }
 }
