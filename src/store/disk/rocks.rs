@@ -106,6 +106,8 @@ fn db_options() -> Options {
     options.set_paranoid_checks(true);
     options.set_max_background_jobs(BACKGROUND_JOBS);
     options.set_max_open_files(OPEN_FILES_MAX);
+    // Files are read sequentially, so the kernel should read ahead.
+    options.set_advise_random_on_open(false);
     options.set_max_file_opening_threads(1);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);

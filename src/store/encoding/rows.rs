@@ -5,11 +5,12 @@
 //! previous value of the key's next event or the current value, so each value is written once. Loading
 //! walks history backwards to reconstruct the events.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use foldhash::{HashMap, HashMapExt, HashSet, HashSetExt};
 
 use super::codec::{Reader, Writer, encode_with_checksum, verify_envelope};
 use crate::stdx::format;
@@ -390,7 +391,8 @@ impl StateLoader {
             Table::History => {
                 let mut row = Reader(key);
                 let keyspace = read_keyspace(&mut row)?;
-                self.events.push((keyspace, parse_event_id(row.0)?, read_raw_event(reader)?));
+                let event = read_raw_event(reader, &self.state.keyspace_state(keyspace).map)?;
+                self.events.push((keyspace, parse_event_id(row.0)?, event));
             }
             Table::Meta if key == POSITION_KEY => self.load_applied_position(reader)?,
             Table::Meta if key.len() == REQUEST_KEY_BYTES && key[0] == REQUEST_PREFIX => {
@@ -452,7 +454,8 @@ impl StateLoader {
         }
         self.events
             .sort_by_key(|(keyspace, event_id, _)| std::cmp::Reverse((*keyspace, *event_id)));
-        let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> = HashMap::new();
+        let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> =
+            HashMap::with_capacity(self.events.len());
         for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
             let space = self.state.keyspace_state_mut(keyspace);
             let slot = (keyspace, raw.key.clone());
@@ -484,9 +487,12 @@ fn parse_event_id(row: &[u8]) -> Result<EventId, Error> {
     Ok((revision, sub))
 }
 
-fn read_raw_event(reader: &mut Reader) -> Result<RawEvent, Error> {
+fn read_raw_event(reader: &mut Reader, current: &stored::Entries) -> Result<RawEvent, Error> {
     let kind = if reader.read_byte()? == 0 { EventKind::Put } else { EventKind::Delete };
-    let key = reader.read_owned_bytes()?;
+    let key = reader.read_byte_slice()?;
+    // All versions of a key share one key buffer.
+    let shared = current.get_key_value(key).map(|(key, _)| key.clone());
+    let key = shared.unwrap_or_else(|| Bytes::copy_from_slice(key));
     let prev = match reader.read_byte()? {
         0 => None,
         _ => Some(Arc::new(read_entry(key.clone(), reader)?)),
