@@ -119,6 +119,7 @@ fn connection_builder(streams: InlineExecutor) -> auto::Builder<InlineExecutor> 
         .max_buf_size(HEADER_BYTES_MAX as usize);
     builder
         .http2()
+        .auto_date_header(false)
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)
