@@ -16,6 +16,9 @@ const SAMPLES: u32 = 30;
 /// The maximum number of bytes by which a size-based compaction goes below the history limit. It is small
 /// because writes wait while the memory is freed.
 const STEP_BYTES_MAX: usize = 512 * 1024;
+/// The number of events that one compaction by age removes, for the same reason. The next write or Raft
+/// tick continues it.
+const STEP_EVENTS_MAX: usize = 1000;
 /// Above this many keys, the history limit of the Kubernetes keyspace grows in proportion to them. A larger
 /// cluster writes more, and its clients must still be able to resume their watches after a restart.
 const GROWTH_KEYS: usize = 32 * 1024;
@@ -92,6 +95,12 @@ impl Retention {
         let retained = u64::from(keyspace == Keyspace::Etcd);
         let last = space.revision.saturating_sub(retained);
         let mut revision = self.aged[keyspace.index()].saturating_sub(retained);
+        if revision > compacted_to
+            && let Some(((step_end, _), _)) =
+                space.history.range((compacted_to + 1, 0)..).nth(STEP_EVENTS_MAX - 1)
+        {
+            revision = revision.min(*step_end);
+        }
         // Compact by size only if no proposed compaction is in flight, because `history_bytes` still
         // includes what that one will free.
         let limit = self.limit(keyspace, space.map.len());
@@ -141,6 +150,16 @@ mod tests {
         let limits = [0, 30_000, 100_000, 5_000_000].map(|keys| mib(Keyspace::Kubernetes, keys));
         assert_eq!(limits, [32, 32, 97, 128]);
         assert_eq!(mib(Keyspace::Etcd, 5_000_000), 32);
+    }
+
+    #[test]
+    fn a_burst_of_old_events_is_compacted_in_steps() {
+        let (mut retention, mut state) = (Retention::new(AGE, usize::MAX), State::default());
+        run(&mut state, Vec::new(), 2500);
+        retention.record_revision_sample(Duration::ZERO, &state);
+        retention.record_revision_sample(AGE, &state);
+        let steps = std::iter::from_fn(|| retention.take_due_compactions(&state).first().copied());
+        assert_eq!(steps.map(|(_, revision)| revision).collect::<Vec<_>>(), [1001, 2001, 2501]);
     }
 
     #[test]
