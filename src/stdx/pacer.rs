@@ -31,6 +31,13 @@ const BURST_NANOS: u64 = 10_000_000 * BUDGET_DIVISOR;
 const BACKGROUND_DIVISOR: u64 = 4;
 /// The pieces of background work that share a turn. Their responses then share packets.
 const BACKGROUND_BATCH: usize = 16;
+/// An account whose requests are rejected gets this fraction of all workers' time. The other threads of a
+/// request, and the kernel's work for it, then find an idle core.
+const FLOOD_DIVISOR: u64 = 6;
+/// How long an account is limited to that after a rejection.
+const FLOOD_NANOS: u64 = 1_000_000_000;
+/// The resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
 
 thread_local! {
     /// Set during a poll by [`without_turns`], if the next poll must not wait.
@@ -42,6 +49,7 @@ thread_local! {
 /// Hands out turns to the accounts that are over their budget, to the one that has used least first.
 pub(crate) struct Pacer {
     clock: SharedClock,
+    workers: AtomicU64,
     backlog: Mutex<Backlog>,
     has_waiters: Notify,
     has_internal_waiters: Notify,
@@ -63,6 +71,10 @@ pub(crate) struct Account {
     /// The monotonic time at which the budget will have paid for all usage so far.
     paid_at_nanos: AtomicU64,
     used_nanos: AtomicU64,
+    /// The monotonic time until which the account counts as a flood.
+    floods_until_nanos: AtomicU64,
+    /// The monotonic time before which a flood gets no turn.
+    rests_until_nanos: AtomicU64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,13 +100,15 @@ impl Pacer {
     /// Creates a pacer, which delays nothing until it is started.
     pub(crate) fn new(clock: SharedClock) -> Arc<Self> {
         let (has_waiters, has_internal_waiters) = (Notify::new(), Notify::new());
-        Arc::new(Self { clock, backlog: Mutex::default(), has_waiters, has_internal_waiters })
+        let (workers, backlog) = (AtomicU64::new(1), Mutex::default());
+        Arc::new(Self { clock, workers, backlog, has_waiters, has_internal_waiters })
     }
 
     /// Starts a dispatcher for each worker thread. One serves only internal accounts, so that a flood
     /// leaves a core to Raft and to other clients.
     pub(crate) fn start(self: &Arc<Self>, tasks: &Tasks) {
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
+        self.workers.store(workers as u64, Ordering::Relaxed);
         for worker in 0..workers.max(2) {
             let pacer = self.clone();
             tasks.spawn_loop("pacer", RESTART, move || {
@@ -119,8 +133,15 @@ impl Pacer {
     }
 
     fn account(self: &Arc<Self>, class: Class) -> Arc<Account> {
-        let (paid_at_nanos, used_nanos) = Default::default();
-        Arc::new(Account { pacer: self.clone(), class, paid_at_nanos, used_nanos })
+        let (paid_at_nanos, used_nanos, floods_until_nanos, rests_until_nanos) = Default::default();
+        Arc::new(Account {
+            pacer: self.clone(),
+            class,
+            paid_at_nanos,
+            used_nanos,
+            floods_until_nanos,
+            rests_until_nanos,
+        })
     }
 
     fn now_nanos(&self) -> u64 {
@@ -129,11 +150,15 @@ impl Pacer {
 
     /// Wakes the next waiter, and returns whether there was one.
     fn grant_turn(&self, only_internal: bool) -> bool {
+        let next_tick = self.now_nanos() + TICK.as_nanos() as u64;
         let mut backlog = self.backlog.lock();
         loop {
             let accounts = backlog.accounts.iter().map(|(account, _)| account).enumerate();
             let least_used = accounts
                 .filter(|(_, account)| account.class == Class::Internal || !only_internal)
+                .filter(|(_, account)| {
+                    account.rests_until_nanos.load(Ordering::Relaxed) <= next_tick
+                })
                 .map(|(position, account)| (account.used_nanos.load(Ordering::Relaxed), position))
                 .min();
             let Some((used, position)) = least_used else { return false };
@@ -166,7 +191,12 @@ impl Dispatcher {
         let wake = if only_internal { &self.0.has_internal_waiters } else { &self.0.has_waiters };
         loop {
             if !self.0.grant_turn(only_internal) {
-                wake.notified().await;
+                let has_resting = !only_internal && !self.0.backlog.lock().accounts.is_empty();
+                if has_resting {
+                    let _notified_or_due = tokio::time::timeout(TICK, wake.notified()).await;
+                } else {
+                    wake.notified().await;
+                }
             }
             tokio::task::yield_now().await;
         }
@@ -190,9 +220,31 @@ impl Account {
         self.charge_at(self.pacer.now_nanos(), used.as_nanos() as u64);
     }
 
+    /// Charges the budget for a rejected request. Returns whether the account is over it, and so a flood.
+    pub(crate) fn charge_rejection(&self, used: Duration) -> bool {
+        let now = self.pacer.now_nanos();
+        self.charge_budget(now, used.as_nanos() as u64);
+        let is_flooding = self.is_over_budget();
+        if is_flooding {
+            self.floods_until_nanos.store(now + FLOOD_NANOS, Ordering::Relaxed);
+        }
+        is_flooding
+    }
+
     fn charge_at(&self, now: u64, used: u64) {
+        if self.floods_until_nanos.load(Ordering::Relaxed) > now {
+            let began =
+                self.rests_until_nanos.load(Ordering::Relaxed).max(now.saturating_sub(used));
+            let period = used * FLOOD_DIVISOR / self.pacer.workers.load(Ordering::Relaxed);
+            let rests_until = (began + period).min(now + FLOOD_NANOS);
+            self.rests_until_nanos.store(rests_until, Ordering::Relaxed);
+        }
         let weight = if self.class == Class::Background { BACKGROUND_DIVISOR } else { 1 };
         self.used_nanos.fetch_add(used * weight, Ordering::Relaxed);
+        self.charge_budget(now, used);
+    }
+
+    fn charge_budget(&self, now: u64, used: u64) {
         // The debt is capped, so that a client is within its budget again soon after it has slowed down.
         // A charge that is lost to a concurrent one does no harm.
         let paid_at = self.paid_at_nanos.load(Ordering::Relaxed).max(now) + used * BUDGET_DIVISOR;
@@ -389,6 +441,21 @@ mod tests {
             assert_eq!(steps.load(Ordering::Relaxed), expected);
         }
         assert!(!is_heavy());
+    }
+
+    #[tokio::test]
+    async fn a_flood_rests_between_turns_while_others_run() {
+        let fixture = Fixture::start().await;
+        let (flood, other) = (fixture.heavy_account(), fixture.heavy_account());
+        assert!(flood.charge_rejection(Duration::ZERO));
+        fixture.clock.advance(Duration::from_millis(10));
+        flood.charge(Duration::from_millis(10));
+        let _turns = (flood.turn().unwrap(), other.turn().unwrap());
+        assert!(fixture.pacer.grant_turn(false));
+        fixture.clock.advance(Duration::from_millis(45));
+        assert!(!fixture.pacer.grant_turn(false));
+        fixture.clock.advance(Duration::from_millis(5));
+        assert!(fixture.pacer.grant_turn(false));
     }
 
     #[tokio::test]

@@ -38,7 +38,7 @@ use super::authorize::authorize_and_audit;
 use super::body::{self, Body, Reply};
 pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext, request_span};
-use super::flow_control::{self, Permit, Schema, work};
+use super::flow_control::{self, Permit, RejectionDelay, Schema, work};
 use super::negotiate::{self, Format, Shape};
 use super::query::Query;
 use super::router::{self, Route};
@@ -82,7 +82,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     let long_running =
         service.map_or_else(|| is_long_running(&route, &query), ServiceRoute::is_long_running);
     let record = audit::begin(&api, &peer, &request, &id, &route, long_running);
-    let mut flow_schema = None;
+    let (mut flow_schema, mut rejection_delay) = (None, None);
     let info = RequestInfo {
         query,
         route: route.clone(),
@@ -90,6 +90,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
         long_running,
         record: record.as_deref(),
         flow_schema: &mut flow_schema,
+        rejection_delay: &mut rejection_delay,
     };
     let needs_protobuf = negotiate::needs_protobuf(request.headers());
     let needs_sandbox = service.is_none() && service::needs_sandbox(&peer, &request);
@@ -125,8 +126,21 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     let known = known.map(|_| request_metrics::subresource(&api.registry.load(), &route));
     api.request_metrics.count(&route, known, reply.status().as_u16(), latency);
     tracing::trace!(parent: &span, code = reply.status().as_u16(), ?latency, "sending response");
-    let headers = reply.headers_mut();
-    if let Ok(id) = HeaderValue::from_str(&id) {
+    if let Some(delay) = rejection_delay {
+        reply.extensions_mut().insert(delay);
+    }
+    add_headers(reply.headers_mut(), &api, &id, flow_schema.as_deref(), needs_sandbox);
+    reply
+}
+
+fn add_headers(
+    headers: &mut http::HeaderMap,
+    api: &Api,
+    id: &str,
+    flow_schema: Option<&Schema>,
+    needs_sandbox: bool,
+) {
+    if let Ok(id) = HeaderValue::from_str(id) {
         headers.insert(audit::AUDIT_ID, id);
     }
     if let Some(schema) = flow_schema {
@@ -138,7 +152,6 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     headers.insert(REVISION, HeaderValue::from(api.data.cached().revision()));
     let cache = HeaderValue::from_static("no-cache, private");
     headers.entry(header::CACHE_CONTROL).or_insert(cache);
-    reply
 }
 
 /// The parsed method, path and query, and the audit record.
@@ -150,6 +163,8 @@ struct RequestInfo<'a> {
     record: Option<&'a AuditRecord>,
     /// Set once flow control has classified the request.
     flow_schema: &'a mut Option<Arc<Schema>>,
+    /// Set if the request is rejected as part of a flood.
+    rejection_delay: &'a mut Option<RejectionDelay>,
 }
 
 async fn run_filters(
@@ -160,9 +175,14 @@ async fn run_filters(
     id: &str,
     span: &Span,
 ) -> Result<Reply> {
-    let RequestInfo { query, route, service, long_running, record, flow_schema } = info;
+    let RequestInfo { query, route, service, long_running, record, flow_schema, rejection_delay } =
+        info;
     let (mut parts, body) = request.into_parts();
-    let user = effective_user(api, peer, &parts, record).await?;
+    let user = effective_user(api, peer, &parts, record).await.inspect_err(|status| {
+        if status.code == 401 {
+            *rejection_delay = api.flow_control.unauthenticated_delay();
+        }
+    })?;
     span.record("user", user.name.as_str());
     if let Some(service) = service {
         let credential = identity::presented_credential(peer, &parts.headers);
@@ -182,7 +202,9 @@ async fn run_filters(
         let request = flow_control::RequestInfo { schema, user, route: route.clone(), uri };
         let wait_max = *limit.as_ref().unwrap_or(&REQUEST_TIMEOUT) / 4;
         seats = estimate_seats(api, &route, &query);
-        permit = Some(api.flow_control.admit(request, seats, wait_max).await?);
+        let admitted = api.flow_control.admit(request, seats, wait_max).await;
+        *rejection_delay = admitted.as_ref().err().and_then(|rejected| rejected.delay);
+        permit = Some(admitted.map_err(|rejected| rejected.status)?);
     }
 
     let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
@@ -276,9 +298,6 @@ async fn effective_user(
     };
     if let Some(record) = record {
         record.record_authentication(user.as_ref().ok());
-    }
-    if user.as_ref().is_err_and(|status| status.code == 401) {
-        api.flow_control.delay_unauthenticated().await;
     }
     let mut user = user?;
     if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {

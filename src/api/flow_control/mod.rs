@@ -18,6 +18,7 @@ mod rules;
 mod seat;
 #[cfg(test)]
 mod tests;
+mod throttle;
 pub(crate) mod work;
 
 use std::future::poll_fn;
@@ -37,12 +38,13 @@ use self::config::Config;
 pub(crate) use self::config::Schema;
 pub(crate) use self::seat::Permit;
 use self::seat::Seat;
+pub(crate) use self::throttle::{RejectionDelay, Throttle};
 use super::object_store::{self, ObjectStore};
 use super::router::Route;
 use super::storage;
 use crate::client::User;
 use crate::object::Value;
-use crate::object::status::{Result, Status};
+use crate::object::status::Status;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::pacer::{Account, Paced, Pacer};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -59,11 +61,18 @@ const PRESENCE: Duration = Duration::from_secs(15);
 /// The CPU time of a request that is rejected at once.
 const REJECTION_COST: Duration = Duration::from_micros(100);
 /// How long a rejection is held back from a client that is over its CPU budget. A client that ignores
-/// `Retry-After` then runs out of streams instead of keeping the server busy with rejections.
+/// `Retry-After` then runs out of streams, and is throttled if it opens more connections.
 const REJECTION_DELAY: Duration = Duration::from_secs(1);
 /// The CPU time to receive a watch request and to send the head of its response, which is spent on the
 /// connection's task.
 const WATCH_START_COST: Duration = Duration::from_micros(30);
+
+/// A 429, and how long to hold it back.
+#[derive(Debug)]
+pub(crate) struct Rejected {
+    pub status: Status,
+    pub delay: Option<RejectionDelay>,
+}
 
 /// A classified request.
 pub(crate) struct RequestInfo {
@@ -99,6 +108,7 @@ pub(crate) struct FlowControl {
     unauthenticated: Arc<Account>,
     /// The account for starting the watches of all nodes.
     node_watches: Arc<Account>,
+    throttle_paid_at: Arc<Mutex<tokio::time::Instant>>,
     /// The hash of the last request's user.
     last_user: AtomicU64,
     /// The monotonic second until which there is a network client, and until which there are several.
@@ -124,6 +134,7 @@ impl FlowControl {
         let this = Self {
             unauthenticated: pacer.new_account(),
             node_watches: pacer.new_background_account(),
+            throttle_paid_at: Arc::new(Mutex::new(tokio::time::Instant::now())),
             pacer,
             config: ArcSwap::from_pointee(Config::compile(&[], &[], None, &clock)),
             clock,
@@ -239,7 +250,7 @@ impl FlowControl {
         info: RequestInfo,
         seats: u32,
         wait_max: Duration,
-    ) -> Result<Permit> {
+    ) -> Result<Permit, Rejected> {
         let (schema, now) = (info.schema.clone(), self.clock.monotonic());
         let hasher = FixedState::default();
         let flow = hasher.hash_one((&schema.name, schema.distinguisher(&info.user, &info.route)));
@@ -259,6 +270,7 @@ impl FlowControl {
             self.needs_maintenance.notify_one();
         }
         let is_paced = self.record_client(user, now);
+        let mut delay = None;
         match added {
             Ok((id, has_started)) => {
                 let seat = Seat { level: schema.level.clone(), id };
@@ -269,11 +281,13 @@ impl FlowControl {
             }
             Err(rejection) => {
                 schema.stats.count_rejection(rejection);
-                delay_rejection(&account, wait_max).await;
+                delay = rejection_delay(&account, wait_max);
             }
         }
         let seconds = schema.level.state.lock().retry_after.reject(self.clock.monotonic());
-        Err(Status::too_many_requests("Too many requests, please try again later.", seconds))
+        let status =
+            Status::too_many_requests("Too many requests, please try again later.", seconds);
+        Err(Rejected { status, delay })
     }
 
     /// Runs the start of a node's watch. When all nodes reconnect, each is within its own budget, so they
@@ -287,9 +301,9 @@ impl FlowControl {
         started
     }
 
-    /// Delays a 401 while there is a flood of them. Those requests have no flow.
-    pub(crate) async fn delay_unauthenticated(&self) {
-        delay_rejection(&self.unauthenticated, REJECTION_DELAY).await;
+    /// Returns the delay of a 401, which it has while there is a flood of them. Those requests have no flow.
+    pub(crate) fn unauthenticated_delay(&self) -> Option<RejectionDelay> {
+        rejection_delay(&self.unauthenticated, REJECTION_DELAY)
     }
 
     /// Records a request, and returns whether its user shares the server. Pacing a client that is alone
@@ -319,9 +333,7 @@ impl FlowControl {
     }
 }
 
-async fn delay_rejection(account: &Account, wait_max: Duration) {
-    account.charge(REJECTION_COST);
-    if account.is_over_budget() {
-        tokio::time::sleep(REJECTION_DELAY.min(wait_max)).await;
-    }
+fn rejection_delay(account: &Account, wait_max: Duration) -> Option<RejectionDelay> {
+    let is_flooding = account.charge_rejection(REJECTION_COST);
+    is_flooding.then(|| RejectionDelay(REJECTION_DELAY.min(wait_max)))
 }

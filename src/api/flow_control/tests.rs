@@ -20,7 +20,7 @@ struct Server {
 }
 
 /// A request that waits in a queue.
-type Waiting = BoxFuture<'static, Result<Permit>>;
+type Waiting = BoxFuture<'static, Result<Permit, Rejected>>;
 
 fn user(name: &str, groups: &[&str]) -> User {
     let groups = groups.iter().chain(&["system:authenticated"]).map(|it| (*it).to_owned());
@@ -111,7 +111,7 @@ fn queued(mut request: Waiting) -> Waiting {
 }
 
 async fn rejection(request: Waiting) -> Status {
-    request.await.err().unwrap()
+    request.await.err().unwrap().status
 }
 
 #[test]
@@ -354,7 +354,8 @@ async fn a_client_is_paced_unless_it_is_alone() {
 async fn a_flood_of_rejections_is_slowed_down() {
     let server = Server::with_level(1, json!({"type": "Reject"}));
     let _running = server.run("alice", 1);
-    let is_immediate = |name: &str| server.send(name).now_or_never().is_some();
+    let is_immediate =
+        |name: &str| server.send(name).now_or_never().unwrap().err().unwrap().delay.is_none();
     assert_eq!((0..1000).filter(|_| is_immediate("flood")).count(), 100);
     assert!(is_immediate("bob"));
 }

@@ -36,6 +36,7 @@ use crate::api::authn::Credentials;
 use crate::api::authz::node::node_of;
 use crate::api::body::Reply;
 use crate::api::chain::{self, Peer};
+use crate::api::flow_control::{RejectionDelay, Throttle};
 use crate::client::node::Connection;
 use crate::client::{REVISION, User};
 use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, serve_until_shutdown};
@@ -152,7 +153,8 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
     // The token is polled whenever the connection wakes, and a child token has a lock of its own.
     let mut stopped = Box::pin(api.tasks.stop_token().child_token().cancelled_owned()).fuse();
     let address = peer.address;
-    let service = service_fn(move |request| respond(api.clone(), peer.clone(), None, request));
+    let service =
+        service_fn(move |request| respond(api.clone(), peer.clone(), None, None, request));
     let mut running = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
@@ -193,8 +195,10 @@ pub async fn connection(
     let stream = InspectReader::new(stream, move |_: &[u8]| {
         let _record = &owned_by_stream;
     });
+    let (stream, throttle) = api.flow_control.throttle(stream);
     let service = service_fn(move |request| {
-        respond(api.clone(), peer.clone(), Some(upgraded.clone()), request)
+        throttle.count_request();
+        respond(api.clone(), peer.clone(), Some(upgraded.clone()), Some(throttle.clone()), request)
     });
     let builder = http_server_builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
@@ -209,6 +213,7 @@ fn respond(
     api: Arc<Api>,
     peer: Arc<Peer>,
     upgraded: Option<Arc<OnceLock<Arc<AuditRecord>>>>,
+    throttle: Option<Arc<Throttle>>,
     request: http::Request<Incoming>,
 ) -> Pin<Box<impl Future<Output = Result<Reply, Infallible>> + Send>> {
     Box::pin(async move {
@@ -216,6 +221,12 @@ fn respond(
         let drain = RequestBodyDrainer::track(&mut request);
         let is_http2 = request.version() == http::Version::HTTP_2;
         let mut reply = chain::handle(api, peer, request).await;
+        if let Some(RejectionDelay(delay)) = reply.extensions_mut().remove() {
+            if let Some(throttle) = throttle {
+                throttle.record_rejection();
+            }
+            tokio::time::sleep(delay).await;
+        }
         if is_http2 {
             exclude_from_header_table(reply.headers_mut());
         }

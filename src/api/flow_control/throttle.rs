@@ -1,0 +1,170 @@
+//! Slows down reading from the connections of a flood.
+//!
+//! Even a rejection costs CPU time, which is spent before its user is known and so cannot wait for a turn.
+//! The connections that get delayed rejections therefore share a fixed rate of requests. They are read in
+//! small pieces, so that the run queue stays short. The rest of a flood waits in the client's socket.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
+
+use super::FlowControl;
+
+/// The interval between the requests of all throttled connections together.
+const REQUEST_INTERVAL: Duration = Duration::from_micros(150);
+/// The most bytes that a throttled connection reads at once: about ten small requests.
+const READ_BYTES: usize = 512;
+const READ_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a connection stays throttled after a rejection, at least.
+const THROTTLE_TIME: Duration = Duration::from_secs(2);
+
+/// A response extension: the response is a rejection, and must be held back for this long.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RejectionDelay(pub Duration);
+
+/// What the requests of a connection tell its [`Throttled`] stream.
+#[derive(Default)]
+pub(crate) struct Throttle {
+    requests: AtomicU32,
+    has_rejection: AtomicBool,
+}
+
+impl Throttle {
+    pub(crate) fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_rejection(&self) {
+        self.has_rejection.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A connection's stream.
+pub(crate) struct Throttled<S> {
+    stream: S,
+    throttle: Arc<Throttle>,
+    /// When the requests that throttled connections have read so far are paid for.
+    paid_at: Arc<Mutex<Instant>>,
+    /// While throttled: the earliest end, and the time of the next read.
+    pause: Option<(Instant, Pin<Box<Sleep>>)>,
+}
+
+impl FlowControl {
+    /// Wraps the stream of a new connection.
+    pub(crate) fn throttle<S>(&self, stream: S) -> (Throttled<S>, Arc<Throttle>) {
+        let (throttle, paid_at) = (Arc::<Throttle>::default(), self.throttle_paid_at.clone());
+        (Throttled { stream, throttle: throttle.clone(), paid_at, pause: None }, throttle)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { stream, throttle, paid_at, pause } = self.get_mut();
+        if throttle.has_rejection.swap(false, Ordering::Relaxed) {
+            let now = Instant::now();
+            let start = || {
+                throttle.requests.store(0, Ordering::Relaxed);
+                (now, Box::pin(tokio::time::sleep_until(now)))
+            };
+            pause.get_or_insert_with(start).0 = now + THROTTLE_TIME;
+        }
+        let Some((end, next_read)) = pause else {
+            return Pin::new(stream).poll_read(context, buffer);
+        };
+        ready!(next_read.as_mut().poll(context));
+        let mut bytes = [0; READ_BYTES];
+        let mut piece = ReadBuf::new(&mut bytes[..READ_BYTES.min(buffer.remaining())]);
+        let (polled, now) = (Pin::new(stream).poll_read(context, &mut piece), Instant::now());
+        if polled.is_ready() {
+            buffer.put_slice(piece.filled());
+            // These are the requests of the previous piece, which have been parsed by now.
+            let cost = REQUEST_INTERVAL * throttle.requests.swap(0, Ordering::Relaxed);
+            let mut next = now + READ_INTERVAL;
+            if !cost.is_zero() {
+                let mut paid_at = paid_at.lock();
+                *paid_at = now.max(*paid_at) + cost;
+                next = next.max(*paid_at);
+            }
+            next_read.as_mut().reset(next);
+        } else if now >= *end {
+            *pause = None;
+        }
+        polled
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::stdx::clock::SystemClock;
+
+    #[tokio::test(start_paused = true)]
+    async fn rejected_connections_share_a_rate_until_their_floods_end() {
+        let flow_control = FlowControl::new(SystemClock::shared());
+        let flood = async || {
+            let (mut client, server) = tokio::io::duplex(1 << 20);
+            let (mut stream, throttle) = flow_control.throttle(server);
+            let mut buffer = vec![0; 100 * READ_BYTES];
+            client.write_all(&buffer).await.unwrap();
+            throttle.record_rejection();
+            let began = Instant::now();
+            for _ in 0..100 {
+                assert_eq!(stream.read(&mut buffer).await.unwrap(), READ_BYTES);
+                (0..20).for_each(|_| throttle.count_request());
+            }
+            let elapsed = began.elapsed();
+            tokio::time::sleep(THROTTLE_TIME).await;
+            assert!(stream.read(&mut buffer).now_or_never().is_none());
+            client.write_all(&buffer).await.unwrap();
+            assert_eq!(stream.read(&mut buffer).await.unwrap(), buffer.len());
+            elapsed
+        };
+        let (first, second) = tokio::join!(flood(), flood());
+        let requests = first.max(second).as_micros() / REQUEST_INTERVAL.as_micros();
+        assert!((3800..4400).contains(&requests), "{first:?} {second:?}");
+    }
+}
