@@ -35,7 +35,7 @@ struct ContinueToken {
 }
 
 /// A page holds copies of at most this many stored objects. Further ones are copied as they are sent.
-pub(super) const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
+const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
     result. You can start a new list without the continue parameter, or use the continue token in \
@@ -67,7 +67,6 @@ pub(super) async fn list_lazily(
         remaining: None,
         items: Vec::new(),
     };
-    let is_served_as_stored = call.kind.is_stored() && call.kind.crd_version().is_none();
     let mut further = Vec::new();
     let mut last: Option<Bytes> = None;
     let Candidates { mut entries, all_match } =
@@ -90,13 +89,18 @@ pub(super) async fn list_lazily(
                 page.continue_token = encode_continue_token(page.revision as i64, &filter, &last);
                 return Ok((page, further));
             }
-            match is_served_as_stored && page.items.len() == COPIED_OBJECTS_MAX {
+            match has_copied_enough(call, &page.items) {
                 true => further.extend(view.get_stored(&entry.key)),
                 false => page.items.push(bytes),
             }
             last = Some(entry.key.clone());
         }
     }
+}
+
+/// Returns whether the objects after these are to be kept as stored until they are sent.
+pub(super) fn has_copied_enough(call: &Call, copied: &[Bytes]) -> bool {
+    copied.len() == COPIED_OBJECTS_MAX && call.kind.is_stored() && call.kind.crd_version().is_none()
 }
 
 /// Returns a store snapshot at `resource_version` or newer: "" is a linearizable read, and "0" accepts

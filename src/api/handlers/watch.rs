@@ -32,10 +32,12 @@ use crate::api::state::{Api, Call};
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
-use crate::store::{Entry, Event, EventKind, View};
+use crate::store::{Entry, Event, EventKind, StoredEntry, View};
 
 /// How long before its timeout a watch sends a final bookmark.
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
+
+type InitialObjects = Box<dyn Iterator<Item = Bytes> + Send + Sync>;
 
 struct WatchState {
     api: Arc<Api>,
@@ -43,7 +45,7 @@ struct WatchState {
     filter: Filter,
     source: Source,
     /// The objects to send as ADDED before any other event.
-    initial: std::vec::IntoIter<Bytes>,
+    initial: Option<InitialObjects>,
     ready: VecDeque<WatchEvent>,
     /// The error to send after the ready events.
     error: Option<Box<Status>>,
@@ -73,8 +75,8 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         };
     let source = Source::open(call, &filter, after).await?;
     let initial = match &view {
-        Some(view) => matching_objects(&call.api, &filter, view).await?,
-        None => Vec::new(),
+        Some(view) => Some(matching_objects(call, &filter, view).await?),
+        None => None,
     };
     let mut ready = VecDeque::new();
     if options.send_initial_events && options.allow_bookmarks {
@@ -91,7 +93,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         fan_out: FanOut::of(call),
         filter,
         source,
-        initial: initial.into_iter(),
+        initial,
         ready,
         error: None,
         last_revision: after,
@@ -110,21 +112,31 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     Ok(futures::stream::unfold(state, step).boxed())
 }
 
-async fn matching_objects(api: &Api, filter: &Filter, view: &View) -> Result<Vec<Bytes>> {
+/// Of many objects, only the first are copied now, and the further ones as they are sent.
+async fn matching_objects(call: &Call, filter: &Filter, view: &View) -> Result<InitialObjects> {
+    let api = &call.api;
     let Candidates { mut entries, all_match } = filter.candidates(api, view, None).await;
-    let mut objects = Vec::new();
+    let (mut objects, mut further) = (Vec::new(), Vec::new());
     loop {
         let batch: Vec<_> = entries.by_ref().take(filter.batch(usize::MAX)).collect();
         if batch.is_empty() {
-            return Ok(objects);
+            let further = further.into_iter().map(|entry: StoredEntry| entry.value());
+            return Ok(Box::new(objects.into_iter().chain(further)) as InitialObjects);
         }
-        objects.extend(filter.filter_entries(api, &batch, all_match).await?.into_iter().flatten());
+        let matching = filter.filter_entries(api, &batch, all_match).await?;
+        for (entry, bytes) in batch.iter().zip(matching) {
+            let Some(bytes) = bytes else { continue };
+            match list::has_copied_enough(call, &objects) {
+                true => further.extend(view.get_stored(&entry.key)),
+                false => objects.push(bytes),
+            }
+        }
     }
 }
 
 impl WatchState {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
-        if let Some(object) = self.initial.next() {
+        if let Some(object) = self.initial.as_mut().and_then(|objects| objects.next()) {
             return Some(Ok(WatchEvent::Added(object)));
         }
         loop {
