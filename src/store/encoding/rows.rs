@@ -383,7 +383,7 @@ impl StateLoader {
                 let entry = read_entry(Bytes::copy_from_slice(row.0), reader)?;
                 self.state.leases.attach_key(entry.lease, &entry.key);
                 let map = &mut self.state.keyspace_state_mut(keyspace).map;
-                stored::insert_loaded(map, entry);
+                stored::insert_loaded(keyspace, map, entry);
                 if keyspace == Keyspace::Internal {
                     version::check_version_supported(&self.state, format::SUPPORTED)?;
                 }

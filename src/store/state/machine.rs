@@ -169,7 +169,7 @@ impl KeyspaceState {
     }
 
     /// Compacts history up to and including `revision`. Returns false if it was already compacted.
-    fn compact(&mut self, revision: u64) -> bool {
+    fn compact(&mut self, keyspace: Keyspace, revision: u64) -> bool {
         let revision = revision.min(self.revision);
         self.logical_compacted = self.logical_compacted.max(revision);
         if revision <= self.compacted {
@@ -181,7 +181,7 @@ impl KeyspaceState {
                 break;
             }
             self.history_bytes -= event.estimated_size();
-            stored::pack_if_current(&mut self.map, &event.entry);
+            stored::pack_if_current(keyspace, &mut self.map, &event.entry);
             let event_id = *event_id;
             self.history.remove(&event_id);
         }
@@ -329,7 +329,7 @@ pub(crate) fn apply(
     let Some(command) = command else { return };
     for (keyspace, revision) in command.compact {
         let space = state.keyspace_state_mut(keyspace);
-        if space.compact(revision) {
+        if space.compact(keyspace, revision) {
             let compacted = space.compacted;
             applied.compacted.push((keyspace, compacted));
         }
@@ -468,7 +468,7 @@ impl TxnExecutor<'_> {
                 OpResult::Look(View { revision, map })
             }
             Op::Compact { revision } => {
-                if self.space.compact(revision) {
+                if self.space.compact(self.keyspace, revision) {
                     self.applied.compacted.push((self.keyspace, revision));
                 }
                 OpResult::Compact

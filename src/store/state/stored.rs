@@ -1,6 +1,6 @@
 //! The form in which the state holds its entries.
 //!
-//! In a large keyspace, an entry whose write has left the history is *packed*: it keeps only its value's
+//! In a large cluster, an API object whose write has left the history is *packed*: it keeps only its value's
 //! differences from that of a nearby key, such as another replica of a Deployment. Readers get whole
 //! entries, and disk and snapshots hold whole values, so members need not pack the same entries.
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 use crate::stdx::delta;
-use crate::store::txn::Entry;
+use crate::store::txn::{Entry, Keyspace};
 
 /// A keyspace with fewer keys is not packed.
 const KEYS_MIN: usize = if cfg!(test) { 4 } else { 16 * 1024 };
@@ -70,8 +70,10 @@ impl StoredEntry {
     }
 }
 
-fn is_worth_packing(map: &Entries, entry: &Entry) -> bool {
-    map.len() >= KEYS_MIN && delta::has_encodable_length(&entry.value)
+fn is_worth_packing(keyspace: Keyspace, map: &Entries, entry: &Entry) -> bool {
+    keyspace == Keyspace::Kubernetes
+        && map.len() >= KEYS_MIN
+        && delta::has_encodable_length(&entry.value)
 }
 
 /// Packs an entry against a base that its neighbours use, or else against the nearest entry.
@@ -97,8 +99,8 @@ fn packed(map: &Entries, entry: &Arc<Entry>) -> Option<StoredEntry> {
 }
 
 /// Packs `entry` if it is still its key's current one. Call this when its write leaves the history.
-pub(super) fn pack_if_current(map: &mut Entries, entry: &Arc<Entry>) {
-    if is_worth_packing(map, entry)
+pub(super) fn pack_if_current(keyspace: Keyspace, map: &mut Entries, entry: &Arc<Entry>) {
+    if is_worth_packing(keyspace, map, entry)
         && map.get(&entry.key).is_some_and(|current| Arc::ptr_eq(&current.entry, entry))
         && let Some(packed) = packed(map, entry)
     {
@@ -107,9 +109,9 @@ pub(super) fn pack_if_current(map: &mut Entries, entry: &Arc<Entry>) {
 }
 
 /// Adds an entry that was read from disk or from a snapshot.
-pub(in crate::store) fn insert_loaded(map: &mut Entries, entry: Entry) {
+pub(in crate::store) fn insert_loaded(keyspace: Keyspace, map: &mut Entries, entry: Entry) {
     let entry = Arc::new(entry);
-    let packed = is_worth_packing(map, &entry).then(|| packed(map, &entry)).flatten();
+    let packed = is_worth_packing(keyspace, map, &entry).then(|| packed(map, &entry)).flatten();
     map.insert(entry.key.clone(), packed.unwrap_or_else(|| entry.into()));
 }
 
@@ -121,7 +123,7 @@ mod tests {
     use crate::store::encoding::command::Command;
     use crate::store::encoding::rows::{self, RowChange, StateLoader};
     use crate::store::state::machine::{AppliedEffects, State, apply};
-    use crate::store::txn::{Compare, Keyspace, Op, OpResult, Txn, TxnReply};
+    use crate::store::txn::{Compare, Op, OpResult, Txn, TxnReply};
 
     const SPACE: Keyspace = Keyspace::Kubernetes;
 
