@@ -13,6 +13,9 @@ use crate::object::{Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, InformerEvent, Object};
 
+/// An update adds as much to the load as its event would, which is as much as reading this many objects.
+const OBJECTS_PER_UPDATE: usize = 100;
+
 /// The uid and the previous resourceVersion of each update that is under way. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct OwnUpdates(Arc<Mutex<BTreeSet<(String, u64)>>>);
@@ -24,6 +27,7 @@ impl OwnUpdates {
         let revision = meta::resource_version(object).parse().unwrap_or(0);
         let replaced = (meta::uid(object).to_owned(), revision);
         self.0.lock().insert(replaced.clone());
+        pass.record_objects(OBJECTS_PER_UPDATE);
         let result = pass.apply(change).await;
         pass.wait_for_caches().await;
         self.0.lock().remove(&replaced);
