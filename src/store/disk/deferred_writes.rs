@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn replay_from_any_written_state_converges() {
-        let large = Bytes::from("x".repeat(CHUNK_BYTES));
+        // Each Raft entry fills one batch, so the store never counts as busy.
+        let large = Bytes::from("x".repeat(CHUNK_BYTES / Keyspace::ALL.len()));
         let put = |keyspace| Txn::new(keyspace).then(Op::put("k", large.clone()));
         let (mut state, mut deferred_writes) = (State::default(), DeferredWrites::default());
         let (mut log, mut disk, mut disk_states) = (Vec::new(), Rows::new(), Vec::new());
