@@ -121,7 +121,8 @@ impl Cluster<'_> {
         quiet.finish().await
     }
 
-    async fn flood_with(&self, load: Load, alone: &Outcome) -> Result<()> {
+    /// Returns the quiet client's p99 during the flood.
+    async fn flood_with(&self, load: Load) -> Result<f64> {
         load.prepare(&self.admin).await?;
         let flood = User::flood(self.user("flood")?, load, None);
         sleep(CAPACITY_DURATION).await;
@@ -134,24 +135,35 @@ impl Cluster<'_> {
         let Outcome { latencies, served, rejected, failed, seconds, .. } = flood.finish().await?;
         let offered = latencies.len() as f64 / seconds;
         let figures = format!(
-            "{calls}, {:.1}x its p99 alone; capacity {capacity:.0}/s, offered {offered:.0}/s, {:.1}x \
+            "{calls}; capacity {capacity:.0}/s, offered {offered:.0}/s, {:.1}x \
              that: {served} served, {rejected} rejected, {failed} failed; {} nodes marked NotReady",
-            calls.percentile(0.99) / alone.percentile(0.99),
             offered / capacity,
             self.tally().not_ready.get() - not_ready,
         );
         let what = format!("quiet client in a flood of {}", load.name());
         self.report(&what, format_args!("{figures}"));
-        Ok(())
+        Ok(calls.percentile(0.99))
+    }
+
+    async fn quiet_alone(&self, when: &str) -> Result<f64> {
+        let name = format!("quiet-{when}");
+        let alone = self.phase(&name, self.flood_duration(), self.quiet_calls()).await?;
+        self.report(&format!("quiet client alone, {when} the floods"), format_args!("{alone}"));
+        Ok(alone.percentile(0.99))
     }
 
     pub async fn flood(&self) -> Result<()> {
-        let alone = self.phase("quiet", self.flood_duration(), self.quiet_calls()).await?;
-        self.report("quiet client alone", format_args!("{alone}"));
+        let (before, mut tails) = (self.quiet_alone("before").await?, Vec::new());
         for load in self.options.floods.iter().copied() {
             let name = format!("flood-{}", load.name());
             let planned = CAPACITY_DURATION + FLOOD_LEAD + self.flood_duration();
-            self.phase(&name, planned, self.flood_with(load, &alone)).await?;
+            tails.push((load, self.phase(&name, planned, self.flood_with(load)).await?));
+        }
+        // The lower one, because a disturbed baseline would flatter the server.
+        let alone = before.min(self.quiet_alone("after").await?);
+        for (load, tail) in tails {
+            let what = format!("p99 in a flood of {}", load.name());
+            self.report(&what, format_args!("{:.1}x the {alone:.1} ms alone", tail / alone));
         }
         Ok(())
     }
