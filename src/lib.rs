@@ -118,6 +118,10 @@
 //!   differences, which a master encodes once for all (`client::node_feed`).
 //! - **Controllers and the scheduler** cache `reconcile::CachedPod`, in which replicas share their spec. They
 //!   find pods through indexes, and batch their writes under load (`reconcile::batching`).
+//! - **Memory**: objects that no longer change are held as differences from a similar one
+//!   (`store::state::stored`). An idle tunnel has no HTTP/2 state (`membership::tunnel::sessions`).
+//! - **Frequent writes** of statuses, Leases and bindings decode only the fields that they change
+//!   (`api::handlers::write::partial`).
 //! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `stdx::pacer` shares the CPU.
 //!
 //! # Where to add things

@@ -24,9 +24,9 @@ const METHOD: &str = "\
 A threshold is the minimum that upstream's own test accepts, with its API server and etcd on other
 hardware; upstream's scheduler may be much faster than that. Nothing of upstream runs here.
 decisions/s: scheduling cycles alone, without decoding, an API server, a store or volumes.
-durable bindings/s: from the scheduler's start until a watch has seen the last binding, with Events and
-a store that syncs its writes. Unlike upstream's test, it leaves out the creation of the pods, HTTP,
-authentication, authorization and admission.
+durable bindings/s: from the scheduler's start until a watch has seen the last binding, with a store that
+syncs its writes. At these rates the recorder drops most Events. Unlike upstream's test, it leaves out the
+creation of the pods, HTTP, authentication, authorization and admission.
 Churn follows the measured pods, in at most the proportion that upstream has at its threshold.
 Not covered: in-tree volumes and dynamic resource allocation.";
 
