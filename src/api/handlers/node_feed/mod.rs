@@ -187,6 +187,8 @@ impl Subscriber {
             if let Some(frame) = self.initial.next() {
                 return Ok(Some(frame));
             }
+            // An idle watch holds no buffer.
+            self.initial = Vec::new().into_iter();
             let cursor = match self.position {
                 None => return Ok(None),
                 Some(Start::After(cursor)) => cursor,
