@@ -132,6 +132,8 @@ impl Filter {
         } else {
             KeyRange::prefix(storage::namespace_prefix(resource, group, &namespace))
         };
+        // A watch keeps its filter.
+        fields.shrink_to_fit();
         Ok(Self { range, kind, labels, fields, is_single_key })
     }
 

@@ -79,9 +79,11 @@ impl Protocol for TunnelAcceptor {
         // A master without a node is registered under its user name, which is not a valid node name.
         let master = member::of_user(&user).map(|_| user.name.as_str());
         let node = node_of(&user).filter(|name| !name.is_empty() && !name.contains(':'));
-        let Some(node) = node.or(master) else {
+        let Some(node) = node.or(master).map(str::to_owned) else {
             return tracing::warn!(%from, user = %user.name, "rejected tunnel without a node certificate");
         };
+        drop(user);
+        let node = node.as_str();
         let (requests, connection) = if self.has_sessions {
             let sessions = Arc::<Sessions>::default();
             let requests = Requests::Sessions(sessions.clone());
