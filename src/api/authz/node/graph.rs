@@ -73,11 +73,22 @@ impl Graph {
         let text = if kind == ReferenceKind::Claim { "" } else { name };
         let refers = |pod: &Value| granted_references(pod).contains(&key);
         let mounts = |pod: &Value| self.volumes_use_secret(node, pod, namespace, name);
-        let paths = ["metadata.annotations", "spec.nodeName", "spec.serviceAccountName"];
-        let paths = (kind == ReferenceKind::ServiceAccount).then_some(paths.as_slice());
+        // Nearly every pod names its service account and mounts the cluster's CA from a ConfigMap. A part of
+        // a pod grants no more than the whole, because it includes the mirror annotation.
+        let refers_in = |field: &str| {
+            let paths = ["metadata.annotations", "spec.nodeName", field];
+            self.any_pod(node, namespace, text, Some(paths.as_slice()), &refers)
+        };
+        let refers_anywhere = || self.any_pod(node, namespace, text, None, &refers);
         !namespace.is_empty()
-            && (self.any_pod(node, namespace, text, paths, &refers)
-                || (kind == ReferenceKind::Secret && self.any_pod(node, "", "", None, &mounts)))
+            && match kind {
+                ReferenceKind::ServiceAccount => refers_in("spec.serviceAccountName"),
+                ReferenceKind::ConfigMap => refers_in("spec.volumes") || refers_anywhere(),
+                ReferenceKind::Secret => {
+                    refers_anywhere() || self.any_pod(node, "", "", None, &mounts)
+                }
+                ReferenceKind::Claim | ReferenceKind::ResourceClaim => refers_anywhere(),
+            }
     }
 
     /// Returns whether `predicate` holds for a pod on `node` in `namespace`, or in any (""). Pods whose JSON

@@ -113,6 +113,10 @@ impl Strategy for Event {
         false
     }
 
+    fn may_allocate(&self) -> bool {
+        false
+    }
+
     fn counts_generation(&self) -> bool {
         false
     }
