@@ -199,7 +199,8 @@ impl Cluster<'_> {
         };
         let (controllers, watches, leases) = tokio::try_join!(controllers, watches, leases)?;
         let calls = quiet.finish().await?;
-        self.report(&format!("single-object calls during the {what}"), format_args!("{calls}"));
+        let figures = format!("connected in {:.1} s, then {calls}", calls.connecting.as_secs_f64());
+        self.report(&format!("single-object calls during the {what}"), format_args!("{figures}"));
         sleep(OUTAGE_OBSERVATION.saturating_sub(serving_since.elapsed())).await;
         let still = scan::count(&client.get("/api/v1/nodes").await?, "NodeStatusUnknown");
         let figures = format!(

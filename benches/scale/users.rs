@@ -97,6 +97,8 @@ pub struct Outcome {
     pub latencies: Vec<Duration>,
     /// How long after its time each request was sent. The timer's resolution is 1 ms.
     lateness: Vec<Duration>,
+    /// The time to connect, before the first request.
+    pub connecting: Duration,
     pub served: usize,
     /// The number of 429 responses.
     pub rejected: usize,
@@ -186,10 +188,12 @@ async fn send(
     stop: CancellationToken,
 ) -> Result<Outcome> {
     let clients: Vec<_> = (0..connections).map(|_| Client::new(access.clone())).collect();
+    let created = Instant::now();
     for client in &clients {
         client.get("/version").await?;
     }
     let (mut outcome, mut calls, began) = (Outcome::default(), JoinSet::new(), Instant::now());
+    outcome.connecting = began - created;
     let in_flight_max = match rate {
         None => CAPACITY_IN_FLIGHT,
         Some(_) if load == Load::Quiet => usize::MAX,

@@ -31,6 +31,8 @@ const BURST_NANOS: u64 = 10_000_000 * BUDGET_DIVISOR;
 const BACKGROUND_DIVISOR: u64 = 4;
 /// The pieces of background work that share a turn. Their responses then share packets.
 const BACKGROUND_BATCH: usize = 16;
+/// The handshakes that share a turn. Turns are rare while the workers are busy, as they are after a start.
+const HANDSHAKE_BATCH: usize = 8;
 /// An account whose requests are rejected gets this fraction of all workers' time. The other threads of a
 /// request, and the kernel's work for it, then find an idle core.
 const FLOOD_DIVISOR: u64 = 6;
@@ -83,6 +85,7 @@ enum Class {
     /// The server's own work, which may also use the last worker.
     Internal,
     Background,
+    Handshakes,
 }
 
 /// Completes when the work may run.
@@ -132,6 +135,11 @@ impl Pacer {
         self.account(Class::Background)
     }
 
+    /// Creates the account for the TLS handshakes of clients, which precede their heartbeats.
+    pub(crate) fn new_handshake_account(self: &Arc<Self>) -> Arc<Account> {
+        self.account(Class::Handshakes)
+    }
+
     fn account(self: &Arc<Self>, class: Class) -> Arc<Account> {
         let (paid_at_nanos, used_nanos, floods_until_nanos, rests_until_nanos) = Default::default();
         Arc::new(Account {
@@ -166,7 +174,11 @@ impl Pacer {
                 backlog.usage_floor = used;
             }
             let (account, waiters) = &mut backlog.accounts[position];
-            let batch = if account.class == Class::Background { BACKGROUND_BATCH } else { 1 };
+            let batch = match account.class {
+                Class::Background => BACKGROUND_BATCH,
+                Class::Handshakes => HANDSHAKE_BATCH,
+                Class::Client | Class::Internal => 1,
+            };
             let next = waiters.drain(..batch.min(waiters.len()));
             let woken = next.filter_map(|waiter| waiter.send(()).ok()).count();
             if waiters.is_empty() {
@@ -456,6 +468,16 @@ mod tests {
         assert!(!fixture.pacer.grant_turn(false));
         fixture.clock.advance(Duration::from_millis(5));
         assert!(fixture.pacer.grant_turn(false));
+    }
+
+    #[tokio::test]
+    async fn handshakes_share_a_turn() {
+        let fixture = Fixture::start().await;
+        let account = fixture.pacer.new_handshake_account();
+        account.charge(Duration::from_secs(1));
+        let mut turns: Vec<_> = (0..20).map(|_| account.turn().unwrap()).collect();
+        assert!(fixture.pacer.grant_turn(false));
+        assert_eq!(turns.iter_mut().filter_map(|turn| turn.try_recv().ok()).count(), 8);
     }
 
     #[tokio::test]

@@ -61,15 +61,17 @@ impl Acceptor {
         connections_max: usize,
         pacer: &Arc<Pacer>,
     ) -> Self {
-        let class = |reserved| Class {
-            account: pacer.new_account(),
+        let class = |account: Arc<Account>, reserved: usize| Class {
+            account,
             reserved: Arc::new(Semaphore::new(reserved)),
         };
+        // Tunnels are less urgent than heartbeats. The few Raft peers stay within their budget.
+        let other = || class(pacer.new_background_account(), RESERVED_CONNECTIONS);
         Self {
             tls,
             connections: Arc::new(Semaphore::new(connections_max)),
-            http: class(0),
-            protocols: protocols.iter().map(|name| (*name, class(RESERVED_CONNECTIONS))).collect(),
+            http: class(pacer.new_handshake_account(), 0),
+            protocols: protocols.iter().map(|name| (*name, other())).collect(),
             created: tokio::time::Instant::now(),
             next_warning_second: AtomicU64::new(0),
         }
