@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::process::{Child, Command};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -21,6 +22,8 @@ use crate::workload::{REPLICAS, USERS, Workload};
 use crate::{Kind, Options, Watches, meter};
 
 const FIRST_NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 0);
+/// What an agent offers beside HTTP/2.
+const AGENT_ALPN: &[u8] = b"clusterd-agent";
 const CONCURRENT_JOINS: usize = 32;
 const CONCURRENT_DEPLOYMENTS: usize = 4;
 /// New Deployments wait while this many pods are not yet running.
@@ -205,7 +208,8 @@ impl<'a> Cluster<'a> {
 
     async fn join_node(&self, index: usize) -> Result<()> {
         let name = format!("node-{index}");
-        let tls = self.plane.authority.user(&format!("system:node:{name}"), "system:nodes")?;
+        let mut tls = self.plane.authority.user(&format!("system:node:{name}"), "system:nodes")?;
+        Arc::make_mut(&mut tls).alpn_protocols.push(AGENT_ALPN.to_vec());
         let mut masters = self.plane.masters.clone();
         masters.rotate_left(index % self.plane.masters.len());
         let source = Ipv4Addr::from_bits(FIRST_NODE_IP.to_bits() + u32::try_from(index)?);

@@ -54,6 +54,9 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response header in which an API server reports its current revision.
 pub const REVISION: &str = "clusterd-revision";
+/// An ALPN name that agents offer beside HTTP and that no server selects. It tells a master before the
+/// handshake that a node is connecting, so that users do not wait behind thousands of them.
+pub(crate) const AGENT_ALPN: &[u8] = b"clusterd-agent";
 /// A master whose revision is this far behind the highest revision seen is superseded: it predates a
 /// restore or quorum-loss recovery. Masters of one cluster never diverge this much, and a recovery
 /// advances the revision by at least twice as much.
@@ -470,6 +473,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         let mut protocols = connector.config().alpn_protocols.clone();
         if http2 {
             protocols.insert(0, HTTP2.to_vec());
+            protocols.push(AGENT_ALPN.to_vec());
         }
         let connecting = async {
             let tcp = server.connect().await?;

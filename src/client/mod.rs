@@ -26,6 +26,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+pub(crate) use connections::AGENT_ALPN;
 pub use connections::REVISION;
 
 use crate::object::status::{Result, Status};

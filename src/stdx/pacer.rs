@@ -191,6 +191,18 @@ impl Pacer {
     }
 }
 
+#[cfg(test)]
+impl Pacer {
+    /// Makes work beyond its budget wait until the result is dropped.
+    pub(crate) fn stall(self: &Arc<Self>) -> Box<dyn Send> {
+        Box::new(Dispatcher::new(self.clone()))
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.lock().accounts.is_empty()
+    }
+}
+
 struct Dispatcher(Arc<Pacer>);
 
 impl Dispatcher {

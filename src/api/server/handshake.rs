@@ -1,7 +1,8 @@
 //! Limits the number of connections, and paces their TLS handshakes.
 //!
 //! When thousands of nodes reconnect, their handshakes take seconds of CPU time. Each protocol has its own
-//! CPU account and a few reserved connections, so that a Raft peer never waits behind them.
+//! CPU account and a few reserved connections, so that a Raft peer never waits behind them. Agents
+//! have an account too, so that a user does not wait either.
 
 use std::io;
 use std::pin::pin;
@@ -15,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use crate::client::AGENT_ALPN;
 use crate::stdx::pacer::{Account, Paced, Pacer};
 
 /// The limit of connections if that of open files is higher.
@@ -30,6 +32,8 @@ pub(super) struct Acceptor {
     tls: Arc<rustls::ServerConfig>,
     connections: Arc<Semaphore>,
     http: Class,
+    /// The HTTP connections that offer [`AGENT_ALPN`].
+    agents: Class,
     /// By ALPN name.
     protocols: Vec<(&'static [u8], Class)>,
     created: tokio::time::Instant,
@@ -71,6 +75,7 @@ impl Acceptor {
             tls,
             connections: Arc::new(Semaphore::new(connections_max)),
             http: class(pacer.new_handshake_account(), 0),
+            agents: class(pacer.new_handshake_account(), 0),
             protocols: protocols.iter().map(|name| (*name, other())).collect(),
             created: tokio::time::Instant::now(),
             next_warning_second: AtomicU64::new(0),
@@ -88,7 +93,8 @@ impl Acceptor {
             start.client_hello().alpn().is_some_and(|mut all| all.any(|offered| offered == name))
         };
         let class = self.protocols.iter().find(|(name, _)| is_offered(name));
-        let class = class.map_or(&self.http, |(_, class)| class);
+        let http = if is_offered(AGENT_ALPN) { &self.agents } else { &self.http };
+        let class = class.map_or(http, |(_, class)| class);
         let mut reserved = None;
         if self.connections.available_permits() < RESERVED_CONNECTIONS * self.protocols.len() {
             let permit = class.reserved.clone().try_acquire_owned();
@@ -121,7 +127,36 @@ mod tests {
     use super::*;
     use crate::api::pki::tests::pki_valid_now;
     use crate::api::pki::{ClientTlsOptions, client_config, server_config};
-    use crate::stdx::clock::SystemClock;
+    use crate::stdx::clock::{ManualClock, SystemClock};
+
+    #[tokio::test]
+    async fn only_agents_wait_behind_the_handshakes_of_agents() {
+        let (_dir, pki) = pki_valid_now();
+        let tls = server_config(pki.serving(), &[pki.ca()], &[b"h2"]).unwrap();
+        let pacer = Pacer::new(ManualClock::at(jiff::Timestamp::UNIX_EPOCH));
+        let acceptor = Acceptor::new(Arc::new(tls), &[], 10, &pacer);
+        let stalled = pacer.stall();
+        acceptor.agents.account.charge(Duration::from_secs(1));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let options = ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity: None };
+        let connect = async |alpn: &[&[u8]]| {
+            let connector = TlsConnector::from(Arc::new(client_config(&options, alpn).unwrap()));
+            let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let client = connector.connect(ServerName::try_from("localhost").unwrap(), socket);
+            let server = acceptor.accept(listener.accept().await.unwrap().0);
+            let (server, _client) = tokio::join!(server, client);
+            assert_eq!(server.unwrap().0.get_ref().1.alpn_protocol(), Some(b"h2".as_slice()));
+        };
+        let (agent, user): ([&[u8]; 2], [&[u8]; 1]) = ([b"h2", AGENT_ALPN], [b"h2"]);
+        let release = async {
+            while !pacer.has_backlog() {
+                tokio::task::yield_now().await;
+            }
+            connect(&user).await;
+            drop(stalled);
+        };
+        tokio::join!(connect(&agent), release);
+    }
 
     #[tokio::test]
     async fn peers_can_connect_when_http_has_reached_the_limit() {
