@@ -62,6 +62,8 @@ enum Step {
     Failover,
     /// Memory after all pods are deleted
     Delete,
+    /// Memory until the watch history has expired
+    Expire,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -139,7 +141,11 @@ impl Options {
     fn check(&self) -> Result<()> {
         let position = |step| self.steps.iter().position(|it| *it == step);
         let is_last = |step| position(step).is_none_or(|at| at + 1 == self.steps.len());
-        ensure!(is_last(Step::Delete), "delete must be the last step");
+        let after_delete = self.steps.iter().skip_while(|it| **it != Step::Delete).skip(1);
+        ensure!(
+            after_delete.copied().all(|it| it == Step::Expire),
+            "only expire can follow delete"
+        );
         ensure!(is_last(Step::Failover), "failover must be the last step");
         ensure!(
             position(Step::Restart).is_none() || self.masters() == 1,
@@ -191,6 +197,7 @@ async fn measure(kind: Kind, nodes: usize, options: &Options) -> Result<Cost> {
             Step::Restart => cluster.restart().await,
             Step::Failover => cluster.failover().await,
             Step::Delete => cluster.delete().await,
+            Step::Expire => cluster.expire().await,
         }?;
     }
     let not_ready = cluster.tally().not_ready.get();

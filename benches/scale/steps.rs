@@ -27,6 +27,9 @@ const FLOOD_LEAD: Duration = Duration::from_secs(1);
 const CAPACITY_DURATION: Duration = Duration::from_secs(3);
 /// Longer than the 50 s after which a silent node is marked NotReady, plus the time to notice it.
 const OUTAGE_OBSERVATION: Duration = Duration::from_secs(70);
+/// Longer than the five minutes for which the watch history keeps a change.
+const HISTORY_EXPIRY: Duration = Duration::from_secs(330);
+const EXPIRY_SAMPLES: u32 = 11;
 
 impl Cluster<'_> {
     fn duration(&self) -> Duration {
@@ -237,5 +240,18 @@ impl Cluster<'_> {
         };
         self.phase("delete", Duration::ZERO, delete).await?;
         self.rest("idle after deletion").await.map(drop)
+    }
+
+    pub async fn expire(&self) -> Result<()> {
+        let wait = async {
+            for sample in 1..=EXPIRY_SAMPLES {
+                let period = HISTORY_EXPIRY / EXPIRY_SAMPLES;
+                sleep(period).await;
+                let what = format!("history expiry, after {} s", (period * sample).as_secs());
+                self.report(&what, format_args!("{:.0} MB", self.plane.resident_mb()));
+            }
+            Ok(())
+        };
+        self.phase("expire", HISTORY_EXPIRY, wait).await
     }
 }
