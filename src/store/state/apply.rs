@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, Sender};
 use bytes::Bytes;
 
 use super::machine::{self, AppliedEffects, State};
+use super::spare_map;
 use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::command::{self, TxnBatchId};
@@ -141,8 +142,10 @@ impl Applier {
                 replies.push((origin.group, outcomes));
             }
         }
+        let previous = self.shared.state.load_full();
         self.publish_applied_state(&applied);
         self.send_txn_replies(replies);
+        spare_map::switch(&mut self.state, previous, &mut applied);
         let changed = before != (self.state.term, self.state.members.clone());
         if changed {
             self.publish_members()?;

@@ -103,6 +103,8 @@ pub(crate) struct AppliedEffects {
     pub(crate) events: Vec<(Keyspace, EventId, Event)>,
     /// History was compacted up to and including these revisions.
     pub(crate) compacted: Vec<(Keyspace, u64)>,
+    /// The keys whose entries a compaction packed. Only [`super::spare_map`] needs them.
+    pub(crate) packed: Vec<(Keyspace, Bytes)>,
     /// Request ids added to the deduplication table, or evicted from it (`None`).
     pub(crate) requests: Vec<(u128, Option<RequestOutcome>)>,
     /// The members whose [`AppliedTxnBatches`] changed.
@@ -169,7 +171,7 @@ impl KeyspaceState {
     }
 
     /// Compacts history up to and including `revision`. Returns false if it was already compacted.
-    fn compact(&mut self, keyspace: Keyspace, revision: u64) -> bool {
+    fn compact(&mut self, keyspace: Keyspace, revision: u64, applied: &mut AppliedEffects) -> bool {
         let revision = revision.min(self.revision);
         self.logical_compacted = self.logical_compacted.max(revision);
         if revision <= self.compacted {
@@ -181,7 +183,9 @@ impl KeyspaceState {
                 break;
             }
             self.history_bytes -= event.estimated_size();
-            stored::pack_if_current(keyspace, &mut self.map, &event.entry);
+            if stored::pack_if_current(keyspace, &mut self.map, &event.entry) {
+                applied.packed.push((keyspace, event.entry.key.clone()));
+            }
             let event_id = *event_id;
             self.history.remove(&event_id);
         }
@@ -329,7 +333,7 @@ pub(crate) fn apply(
     let Some(command) = command else { return };
     for (keyspace, revision) in command.compact {
         let space = state.keyspace_state_mut(keyspace);
-        if space.compact(keyspace, revision) {
+        if space.compact(keyspace, revision, applied) {
             let compacted = space.compacted;
             applied.compacted.push((keyspace, compacted));
         }
@@ -468,7 +472,7 @@ impl TxnExecutor<'_> {
                 OpResult::Look(View { revision, map })
             }
             Op::Compact { revision } => {
-                if self.space.compact(self.keyspace, revision) {
+                if self.space.compact(self.keyspace, revision, self.applied) {
                     self.applied.compacted.push((self.keyspace, revision));
                 }
                 OpResult::Compact
@@ -515,20 +519,24 @@ impl TxnExecutor<'_> {
                 (value, Some(Slot { offset, digits }))
             }
         };
-        let prev = self.space.get(&key);
+        let stored = self.space.map.get_mut(&key);
+        let prev = stored.as_deref().map(StoredEntry::entry);
         // All versions of a key share one key buffer.
         let key = prev.as_ref().map_or(key, |prev| prev.key.clone());
         let entry = Arc::new(Entry {
             create_revision: prev.as_ref().map_or(revision, |prev| prev.create_revision),
             mod_revision: revision,
             version: prev.as_ref().map_or(1, |prev| prev.version + 1),
-            key: key.clone(),
+            key,
             value,
             slot,
             expires_at_ms,
             lease,
         });
-        self.space.map.insert(key, entry.clone().into());
+        match stored {
+            Some(stored) => *stored = entry.clone().into(),
+            None => drop(self.space.map.insert(entry.key.clone(), entry.clone().into())),
+        }
         self.record_event(event_id, EventKind::Put, entry.clone(), prev.clone());
         (entry, prev)
     }

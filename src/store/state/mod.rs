@@ -7,4 +7,5 @@ pub(super) mod expiry;
 pub(super) mod lease;
 pub(super) mod machine;
 pub(super) mod retention;
+mod spare_map;
 pub(super) mod stored;

@@ -99,13 +99,16 @@ fn packed(map: &Entries, entry: &Arc<Entry>) -> Option<StoredEntry> {
 }
 
 /// Packs `entry` if it is still its key's current one. Call this when its write leaves the history.
-pub(super) fn pack_if_current(keyspace: Keyspace, map: &mut Entries, entry: &Arc<Entry>) {
+/// Returns false if the map is unchanged.
+pub(super) fn pack_if_current(keyspace: Keyspace, map: &mut Entries, entry: &Arc<Entry>) -> bool {
     if is_worth_packing(keyspace, map, entry)
         && map.get(&entry.key).is_some_and(|current| Arc::ptr_eq(&current.entry, entry))
         && let Some(packed) = packed(map, entry)
     {
         map.insert(entry.key.clone(), packed);
+        return true;
     }
+    false
 }
 
 /// Adds an entry that was read from disk or from a snapshot.
