@@ -66,6 +66,23 @@ const BACKLOG: i32 = 4096;
 /// The interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
+/// Sets the HTTP/2 limits. The builders of hyper and hyper-util have the same methods, but share no trait.
+macro_rules! with_http2_limits {
+    ($builder:expr) => {
+        $builder
+            .timer(TokioTimer::new())
+            .max_header_list_size(HEADER_BYTES_MAX)
+            .max_concurrent_streams(STREAMS_MAX)
+            .max_pending_accept_reset_streams(RESETS_MAX)
+            .max_local_error_reset_streams(RESETS_MAX)
+            .max_send_buf_size(SEND_BUFFER_BYTES)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(4 * WINDOW_BYTES)
+            .keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+    };
+}
+
 /// A socket to serve on, with its TLS configuration.
 pub struct Listener {
     /// The listening socket. The caller binds it, so that port 0 works and a port in use fails early.
@@ -155,17 +172,7 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
     let address = peer.address;
     let service =
         service_fn(move |request| respond(api.clone(), peer.clone(), None, None, request));
-    let mut running = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        .max_local_error_reset_streams(RESETS_MAX)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(4 * WINDOW_BYTES)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+    let mut running = with_http2_limits!(http2::Builder::new(TokioExecutor::new()))
         // Each entry of the table would keep alive the 4 KiB buffer that it was decoded into.
         .header_table_size(0)
         .serve_connection(TokioIo::new(stream), service);
@@ -264,17 +271,6 @@ fn http_server_builder() -> auto::Builder<TokioExecutor> {
         .max_headers(HEADERS_MAX)
         .max_buf_size(HTTP1_HEAD_BYTES_MAX)
         .keep_alive(true);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(RESETS_MAX)
-        .max_local_error_reset_streams(RESETS_MAX)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(4 * WINDOW_BYTES)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE);
+    with_http2_limits!(builder.http2());
     builder
 }
