@@ -279,6 +279,11 @@ impl Account {
         self.paid_at_nanos.load(Ordering::Relaxed) > self.pacer.now_nanos() + BURST_NANOS
     }
 
+    /// Returns whether the account had a rejection a moment ago, while it was over its budget.
+    pub(crate) fn is_flooding(&self) -> bool {
+        self.floods_until_nanos.load(Ordering::Relaxed) > self.pacer.now_nanos()
+    }
+
     /// Returns whether the budget has paid for all usage, so that the account can be forgotten.
     pub(crate) fn is_settled(&self) -> bool {
         self.paid_at_nanos.load(Ordering::Relaxed) <= self.pacer.now_nanos()

@@ -71,8 +71,13 @@ impl Permit {
 
     /// Ends the request. A streamed body keeps one seat until it first has to wait, which a watch does
     /// after its initial events. It needs no more, because it copies only one chunk at a time.
-    pub(crate) fn finish(self, reply: Reply) -> Reply {
+    ///
+    /// The reply carries the account to the connection's [`super::Throttle`].
+    pub(crate) fn finish(self, mut reply: Reply) -> Reply {
         let Self { seat, account } = self;
+        if let Some(account) = &account {
+            reply.extensions_mut().insert(account.clone());
+        }
         if let Some(length) = reply.body().size_hint().exact() {
             if let Some(account) = account {
                 account.charge(Duration::from_nanos(length * NANOS_PER_BYTE));

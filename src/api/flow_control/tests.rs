@@ -348,6 +348,8 @@ async fn a_client_is_paced_unless_it_is_alone() {
     assert!(!is_paced("alice"));
     let _peer = server.flow_control.register_peer();
     assert!(is_paced("alice"));
+    let reply = server.run("alice", 1).remove(0).finish(Reply::new(body::full("")));
+    assert!(reply.extensions().get::<Arc<Account>>().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,9 @@
 //! Even a rejection costs CPU time, which is spent before its user is known and so cannot wait for a turn.
 //! The connections that get delayed rejections therefore share a fixed rate of requests. They are read in
 //! small pieces, so that the run queue stays short. The rest of a flood waits in the client's socket.
+//!
+//! The other connections of a flooding client are throttled with the first one. Otherwise each of them
+//! would put a burst of requests into the run queue before its own first rejection.
 
 use std::io;
 use std::pin::Pin;
@@ -16,6 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 use super::FlowControl;
+use crate::api::body::Reply;
+use crate::stdx::pacer::Account;
 
 /// The interval between the requests of all throttled connections together.
 const REQUEST_INTERVAL: Duration = Duration::from_micros(150);
@@ -34,6 +39,8 @@ pub(crate) struct RejectionDelay(pub Duration);
 pub(crate) struct Throttle {
     requests: AtomicU32,
     has_rejection: AtomicBool,
+    /// The account of the last request that was served and paced.
+    account: Mutex<Option<Arc<Account>>>,
 }
 
 impl Throttle {
@@ -41,8 +48,20 @@ impl Throttle {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn record_rejection(&self) {
-        self.has_rejection.store(true, Ordering::Relaxed);
+    /// Learns from a response whether it is a delayed rejection, and whose connection this is.
+    pub(crate) fn record_reply(&self, reply: &mut Reply) {
+        if reply.extensions().get::<RejectionDelay>().is_some() {
+            self.has_rejection.store(true, Ordering::Relaxed);
+        }
+        if let Some(account) = reply.extensions_mut().remove::<Arc<Account>>() {
+            *self.account.lock() = Some(account);
+        }
+    }
+
+    /// Returns whether there was a rejection since the last call, or the connection's client is a flood.
+    fn take_flooding(&self) -> bool {
+        self.has_rejection.swap(false, Ordering::Relaxed)
+            || self.account.lock().as_ref().is_some_and(|account| account.is_flooding())
     }
 }
 
@@ -71,7 +90,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { stream, throttle, paid_at, pause } = self.get_mut();
-        if throttle.has_rejection.swap(false, Ordering::Relaxed) {
+        if throttle.take_flooding() {
             let now = Instant::now();
             let start = || {
                 throttle.requests.store(0, Ordering::Relaxed);
@@ -140,7 +159,35 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::stdx::clock::SystemClock;
+    use crate::api::body;
+    use crate::stdx::clock::{ManualClock, SystemClock};
+
+    fn reply_with(extension: impl Clone + Send + Sync + 'static) -> Reply {
+        let mut reply = Reply::new(body::full(""));
+        reply.extensions_mut().insert(extension);
+        reply
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_is_throttled_on_connections_that_had_no_rejection() {
+        let clock = ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
+        let flow_control = FlowControl::new(clock.clone());
+        let first_read = async |account: &Arc<Account>| {
+            let (mut client, server) = tokio::io::duplex(1 << 20);
+            let (mut stream, throttle) = flow_control.throttle(server);
+            throttle.record_reply(&mut reply_with(account.clone()));
+            let mut buffer = vec![0; 10 * READ_BYTES];
+            client.write_all(&buffer).await.unwrap();
+            stream.read(&mut buffer).await.unwrap()
+        };
+        let (flood, busy) = (flow_control.pacer.new_account(), flow_control.pacer.new_account());
+        busy.charge(Duration::from_secs(1));
+        assert!(flood.charge_rejection(Duration::from_secs(1)));
+        assert_eq!(first_read(&flood).await, READ_BYTES);
+        assert_eq!(first_read(&busy).await, 10 * READ_BYTES);
+        clock.advance(Duration::from_secs(1));
+        assert_eq!(first_read(&flood).await, 10 * READ_BYTES);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn rejected_connections_share_a_rate_until_their_floods_end() {
@@ -150,7 +197,7 @@ mod tests {
             let (mut stream, throttle) = flow_control.throttle(server);
             let mut buffer = vec![0; 100 * READ_BYTES];
             client.write_all(&buffer).await.unwrap();
-            throttle.record_rejection();
+            throttle.record_reply(&mut reply_with(RejectionDelay(Duration::ZERO)));
             let began = Instant::now();
             for _ in 0..100 {
                 assert_eq!(stream.read(&mut buffer).await.unwrap(), READ_BYTES);

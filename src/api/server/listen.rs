@@ -228,12 +228,11 @@ fn respond(
         let drain = RequestBodyDrainer::track(&mut request);
         let is_http2 = request.version() == http::Version::HTTP_2;
         let mut reply = chain::handle(api, peer, request).await;
-        if let Some(RejectionDelay(delay)) = reply.extensions_mut().remove() {
-            if let Some(throttle) = throttle {
-                throttle.record_rejection();
-            }
-            tokio::time::sleep(delay).await;
+        if let Some(throttle) = throttle {
+            throttle.record_reply(&mut reply);
         }
+        let delay = reply.extensions().get::<RejectionDelay>();
+        let due = delay.map(|delay| tokio::time::Instant::now() + delay.0);
         if is_http2 {
             exclude_from_header_table(reply.headers_mut());
         }
@@ -243,6 +242,9 @@ fn respond(
         }
         if let Some(drain) = drain {
             drain.discard_unread_body(&mut reply).await;
+        }
+        if let Some(due) = due {
+            tokio::time::sleep_until(due).await;
         }
         Ok(reply)
     })
