@@ -54,8 +54,10 @@ fn revision_hash(data: &Value, collisions: Option<i32>) -> String {
 /// Extracts the pod template from a revision.
 pub fn extract_pod_template(revision: &ControllerRevision) -> PodTemplateSpec {
     let data = revision.data.as_ref().map(|data| &data.0);
-    let template = data.and_then(|data| data.get("spec")?.get("template")).cloned();
-    serde_json::from_value(template.unwrap_or_default()).unwrap_or_default()
+    let template = data.and_then(|data| data.get("spec")?.get("template"));
+    // Through text, because decoding from a `Value` would compile a second decoder for the whole pod.
+    let json = serde_json::to_vec(&template).unwrap_or_default();
+    serde_json::from_slice(&json).unwrap_or_default()
 }
 
 /// Builds a ControllerRevision for `owner`, with its hash as the value of the label `label`.

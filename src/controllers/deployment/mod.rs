@@ -96,7 +96,7 @@ impl DeploymentController {
         let mut changed = deployment.clone();
         let now = self.clock.now();
         if status.is_already_exists() {
-            let set: ReplicaSet = serde_json::from_value(set.clone()).map_err(Status::internal)?;
+            let set = ReplicaSet::from_value(set.clone()).map_err(Status::internal)?;
             let existing = pass.client().get(&set.target()).await?;
             let existing = ReplicaSet::from_value(existing).map_err(Status::internal)?;
             let ours = existing.controller().is_some_and(|owner| owner.uid == deployment.uid());

@@ -227,7 +227,7 @@ fn restart_rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {
 /// Converts an ephemeral container, which has a container's fields plus a target.
 fn from_ephemeral_container(container: &core::EphemeralContainer) -> Option<PodContainer> {
     let value: Value = serde_json::to_value(container).ok()?;
-    let spec = serde_json::from_value(value).ok()?;
+    let spec = serde_json::from_slice(value.to_string().as_bytes()).ok()?;
     let target = container.target_container_name.clone().filter(|name| !name.is_empty());
     Some(PodContainer { kind: ContainerKind::Ephemeral, spec, target })
 }
