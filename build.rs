@@ -1,9 +1,10 @@
-//! Compiles the embedded programs (`embedded/`) into static executables, and generates the protobuf
-//! messages of the etcd endpoint.
+//! Compiles the embedded programs (`embedded/`) into static executables, generates the protobuf
+//! messages of the etcd endpoint, extracts the API's field descriptions and chooses link options.
 //!
 //! Building the embedded images from source avoids a registry, a download and binaries in the repository.
 
-use std::path::Path;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn main() {
@@ -19,6 +20,107 @@ fn main() {
     let sample = ["-Cpanic=abort", "-Ctarget-feature=+crt-static", "-Crelocation-model=static"];
     compile("sample", &[&base[..], &sample].concat());
     compile_messages("src/etcd/rpc.proto", "src/etcd");
+    extract_descriptions();
+    fold_identical_code();
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"))
+}
+
+/// Returns the compiler, set up to link for the target.
+fn rustc() -> Command {
+    let mut command = Command::new(variable("RUSTC"));
+    // Cargo sets this if a linker is configured for the target, as in a cross build.
+    command.args(std::env::var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}")));
+    command.args(["--target", &variable("TARGET")]);
+    command
+}
+
+/// Makes identical functions of an optimized executable share their code, if the linker can: lld
+/// can, GNU ld cannot. Two functions may then have the same address, which Rust allows anyway.
+fn fold_identical_code() {
+    const OPTION: &str = "-Wl,--icf=all";
+    if variable("PROFILE") != "release" {
+        return;
+    }
+    let out = PathBuf::from(variable("OUT_DIR"));
+    let probe = out.join("link_probe.rs");
+    std::fs::write(&probe, "fn main() {}").expect("writing the link probe");
+    let flags = variable("CARGO_ENCODED_RUSTFLAGS");
+    let linked = rustc()
+        .args(flags.split('\x1f').filter(|flag| !flag.is_empty()))
+        .arg(format!("-Clink-arg={OPTION}"))
+        .arg("--out-dir")
+        .args([&out, &probe])
+        .output();
+    if linked.is_ok_and(|output| output.status.success()) {
+        println!("cargo::rustc-link-arg-bins={OPTION}");
+    }
+}
+
+/// Writes the table that `src/object/schema/docs.rs` reads. It is empty if the source of k8s-openapi
+/// is not in Cargo's registry directory, as in a vendored build.
+fn extract_descriptions() {
+    let mut table = String::new();
+    match k8s_openapi_source() {
+        Some(source) => extract_directory(&source, &mut table),
+        None => println!("cargo::warning=no source of k8s-openapi: the executable grows by 3 MB"),
+    }
+    let file = Path::new(&variable("OUT_DIR")).join("descriptions.tsv");
+    std::fs::write(file, table).expect("writing the descriptions");
+}
+
+/// Returns the directory with the API types of the k8s-openapi version in `Cargo.lock`.
+fn k8s_openapi_source() -> Option<PathBuf> {
+    println!("cargo::rerun-if-changed=Cargo.lock");
+    let lock = std::fs::read_to_string("Cargo.lock").ok()?;
+    let version = lock.split("name = \"k8s-openapi\"\nversion = \"").nth(1)?.split('"').next()?;
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(std::env::home_dir()?.join(".cargo")))?;
+    let registries = home.join("registry/src").read_dir().ok()?.flatten();
+    registries
+        .map(|registry| registry.path().join(format!("k8s-openapi-{version}/src/v1_36")))
+        .find(|source| source.is_dir())
+}
+
+/// Extracts the types of the stable API versions under `directory`, in a reproducible order.
+fn extract_directory(directory: &Path, table: &mut String) {
+    let entries = directory.read_dir().expect("listing the source of k8s-openapi");
+    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    paths.sort();
+    for path in paths {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if path.is_file() {
+            extract_type(&std::fs::read_to_string(&path).expect("reading k8s-openapi"), table);
+        } else if !name.contains("alpha") && !name.contains("beta") {
+            extract_directory(&path, table);
+        }
+    }
+}
+
+/// Extracts the descriptions from a generated `JsonSchema` implementation. Indentation tells what a
+/// line belongs to, and the string literals are also valid JSON.
+fn extract_type(source: &str, table: &mut String) {
+    let Some((_, implementation)) = source.split_once("JsonSchema for ") else { return };
+    let (mut name, mut field) = ("", "");
+    for line in implementation.lines() {
+        let code = line.trim_start();
+        let quoted = code.strip_prefix('"').and_then(|rest| rest.split('"').next());
+        let text = code.strip_prefix("\"description\": ").and_then(|rest| rest.strip_suffix(','));
+        let text = text.or_else(|| {
+            code.split_once(".insert(\"description\".into(), ")?.1.strip_suffix(".into());")
+        });
+        match (line.len() - code.len(), text) {
+            (8, _) => name = quoted.unwrap_or(name),
+            (16, _) => field = quoted.unwrap_or(""),
+            (12, Some(text)) if !name.is_empty() => _ = writeln!(table, "{name}\t\t{text}"),
+            (20, Some(text)) if !name.is_empty() && !field.is_empty() => {
+                _ = writeln!(table, "{name}\t{field}\t{text}");
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Uses `Bytes` instead of `Vec<u8>`, so that values are not copied to or from the store.
@@ -32,19 +134,11 @@ fn compile_messages(file: &str, folder: &str) {
 
 /// Compiles `embedded/NAME/main.rs` for the target architecture into `OUT_DIR`.
 fn compile(name: &str, options: &[&str]) {
-    let variable = |name: &str| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
     let source = format!("embedded/{name}/main.rs");
     println!("cargo::rerun-if-changed={source}");
     let output = Path::new(&variable("OUT_DIR")).join(name);
-    // Cargo sets this if a linker is configured for the target, as in a cross build.
-    let linker = std::env::var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}"));
-    let status = Command::new(variable("RUSTC"))
-        .args(options)
-        .args(linker)
-        .args(["--target", &variable("TARGET"), "--crate-name", name, "-o"])
-        .arg(&output)
-        .arg(&source)
-        .status();
+    let status =
+        rustc().args(options).args(["--crate-name", name, "-o"]).arg(&output).arg(&source).status();
     match status {
         Ok(status) if status.success() => {}
         other => panic!("compiling {source}: {other:?}"),

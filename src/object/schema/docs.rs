@@ -1,7 +1,8 @@
 //! Field descriptions for OpenAPI and `kubectl explain`.
 //!
-//! They are upstream's text, read at run time from the k8s-openapi crate so that this repository does not
-//! copy them. They are collected per document and then dropped.
+//! They are upstream's text, which `build.rs` extracts from the source of the k8s-openapi crate so that this
+//! repository does not copy them. The crate's schemas have the same text, but take 3 MB of code, and are
+//! only the fallback. The descriptions are collected per document and then dropped.
 
 use k8s_openapi::schemars::generate::{SchemaGenerator, SchemaSettings};
 use k8s_openapi::{api, apiextensions_apiserver, apimachinery, kube_aggregator};
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use crate::object::Value;
 
 /// The OpenAPI descriptions of one API type and its fields.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct TypeDescriptions {
     /// The description of the type itself.
     pub text: Option<String>,
@@ -18,11 +19,34 @@ pub(super) struct TypeDescriptions {
     pub fields: BTreeMap<String, String>,
 }
 
-/// Returns the descriptions of all types reachable from `groups`, such as `apps/v1`. An empty slice means
-/// all groups.
-pub(super) fn descriptions_for_groups(groups: &[String]) -> BTreeMap<String, TypeDescriptions> {
+/// One description per line, in columns: the definition name, the field (empty for the type itself) and
+/// the text as a JSON string. Empty if `build.rs` did not find the source of k8s-openapi.
+const TABLE: &str = include_str!(concat!(env!("OUT_DIR"), "/descriptions.tsv"));
+
+/// Returns the descriptions of the built-in types by OpenAPI definition name.
+pub(super) fn descriptions() -> BTreeMap<String, TypeDescriptions> {
+    // A constant condition, so that the code that builds the schemas is not linked.
+    if const { TABLE.is_empty() } {
+        return descriptions_from_schemas();
+    }
+    let mut all: BTreeMap<String, TypeDescriptions> = BTreeMap::new();
+    for line in TABLE.lines() {
+        let Some((name, rest)) = line.split_once('\t') else { continue };
+        let Some((field, text)) = rest.split_once('\t') else { continue };
+        let Ok(text) = serde_json::from_str::<String>(text) else { continue };
+        let entry = all.entry(name.to_owned()).or_default();
+        if field.is_empty() {
+            entry.text = Some(text);
+        } else {
+            entry.fields.insert(field.to_owned(), text);
+        }
+    }
+    all
+}
+
+fn descriptions_from_schemas() -> BTreeMap<String, TypeDescriptions> {
     let mut all = BTreeMap::new();
-    for (name, schema) in openapi_definitions(groups) {
+    for (name, schema) in openapi_definitions() {
         let text = |schema: &Value| schema["description"].as_str().map(str::to_owned);
         let properties = schema["properties"].as_object().into_iter().flatten();
         let fields =
@@ -33,13 +57,11 @@ pub(super) fn descriptions_for_groups(groups: &[String]) -> BTreeMap<String, Typ
 }
 
 /// Returns the k8s-openapi schemas by OpenAPI definition name.
-pub(super) fn openapi_definitions(groups: &[String]) -> BTreeMap<String, Value> {
+pub(super) fn openapi_definitions() -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::openapi3());
     register_meta_types(&mut generator);
-    for (name, register) in GROUPS {
-        if groups.is_empty() || groups.iter().any(|group| group == name) {
-            register(&mut generator);
-        }
+    for (_, register) in GROUPS {
+        register(&mut generator);
     }
     generator.take_definitions(false).into_iter().collect()
 }
@@ -115,3 +137,18 @@ const GROUPS: &[Group] = groups! {
     ],
     "apiregistration.k8s.io/v1" kube_aggregator::pkg::apis::apiregistration::v1 [APIService],
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extracted_descriptions_equal_those_of_the_schemas() {
+        let (extracted, expected) = (descriptions(), descriptions_from_schemas());
+        assert!(expected.len() > 500, "only {} types", expected.len());
+        let none = TypeDescriptions::default();
+        for (name, expected) in &expected {
+            assert_eq!(extracted.get(name).unwrap_or(&none), expected, "{name}");
+        }
+    }
+}

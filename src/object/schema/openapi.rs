@@ -64,16 +64,7 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
     let is_included =
         |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
     let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| is_included(gvk)).collect();
-    let mut groups: Vec<String> = kinds.iter().map(|gvk| gvk.api_version()).collect();
-    // Always add this group version: an empty list would load the descriptions of all groups.
-    groups.push(format!("{group}/{version}"));
-    groups.sort();
-    groups.dedup();
-    let writer = SchemaWriter {
-        schemas,
-        docs: docs::descriptions_for_groups(&groups),
-        style: OpenApiVersion::V3,
-    };
+    let writer = SchemaWriter { schemas, docs: docs::descriptions(), style: OpenApiVersion::V3 };
     let roots = kinds.into_iter().filter_map(|gvk| schemas.root(gvk));
     let common = COMMON.iter().filter_map(|name| schemas.root_by_name(name));
     let mut out =
@@ -85,11 +76,7 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
 /// Builds the `definitions` of `/openapi/v2`, which cover every built-in type.
 pub fn v2_definitions() -> Value {
     let schemas = builtin();
-    let writer = SchemaWriter {
-        schemas,
-        docs: docs::descriptions_for_groups(&[]),
-        style: OpenApiVersion::V2,
-    };
+    let writer = SchemaWriter { schemas, docs: docs::descriptions(), style: OpenApiVersion::V2 };
     let all = schemas.names().filter_map(|name| schemas.root_by_name(name));
     let mut out = writer.reachable_schemas(all.map(|root| root.id).collect(), &|_| true);
     out.insert(PATCH.to_owned(), writer.primitive_schema(PATCH));

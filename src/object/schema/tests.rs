@@ -95,7 +95,7 @@ fn malformed_protobuf_is_rejected() {
 #[test]
 fn the_table_agrees_with_k8s_openapi_on_names() {
     let mut compared = 0;
-    for (name, schema) in docs::openapi_definitions(&[]) {
+    for (name, schema) in docs::openapi_definitions() {
         let Some(root) = builtin().root_by_name(&name) else { continue };
         let theirs: Vec<&String> =
             schema["properties"].as_object().into_iter().flat_map(|map| map.keys()).collect();
