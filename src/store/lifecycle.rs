@@ -20,6 +20,7 @@ use super::disk::deferred_writes::DeferredWrites;
 use super::disk::{Batch, Disk};
 use super::encoding::rows;
 use super::error::{Error, IoContext};
+use super::raft::inline_apply::SharedApplier;
 use super::raft::node::{Node, NodeArgs};
 use super::raft::storage::{
     INITIAL_POSITION, LogStore, MemberIdentity, add_identity_to_batch, add_log_start,
@@ -29,7 +30,7 @@ use super::raft::storage::{
 use super::raft::{ConfState, HelperThreads, RaftThreadInput};
 use super::recovery::corruption;
 use super::shared::{Leadership, SessionInfo, SharedStoreState};
-use super::state::apply::{Applier, ApplyRequest};
+use super::state::apply::{Applier, ApplyRequest, CommittedEntry};
 use super::state::machine::State;
 use super::version;
 use crate::stdx::tasks::{Policy, Tasks};
@@ -130,13 +131,14 @@ impl RaftThreadArgs {
             }
         };
         let (work, work_rx) = channel();
-        let applier = Applier {
+        let applier = SharedApplier::new(Applier {
             disk: disk.clone(),
             shared: shared.clone(),
             inputs: self.inputs.clone(),
             state,
             deferred_writes: DeferredWrites::default(),
-        };
+        });
+        let helpers = Box::new(OsThreads(applier.clone()));
         let apply = spawn_thread("store-apply", &self.tasks, move || applier.run(&work_rx))?;
         let args = NodeArgs {
             config: self.config,
@@ -145,7 +147,7 @@ impl RaftThreadArgs {
             shared: shared.clone(),
             work: work.clone(),
             inputs: self.inputs,
-            helpers: Box::new(OsThreads),
+            helpers,
         };
         let _close_guard = CloseGuard(shared.clone());
         let end = Node::new(args).and_then(|node| {
@@ -253,7 +255,7 @@ pub(super) fn recover(
 }
 
 /// Runs the Raft thread's background jobs, such as state hashing, on operating system threads.
-struct OsThreads;
+struct OsThreads(SharedApplier);
 
 impl HelperThreads for OsThreads {
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error> {
@@ -266,6 +268,10 @@ impl HelperThreads for OsThreads {
 
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error> {
         done.recv().map_err(|_| Error::Closed)
+    }
+
+    fn try_apply(&self, entries: &mut Vec<CommittedEntry>) -> Result<bool, Error> {
+        self.0.try_apply(entries)
     }
 }
 

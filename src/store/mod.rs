@@ -4,8 +4,9 @@
 //!
 //! The applied Raft state doubles as the watch cache, and its bytes are sent as responses, so the process
 //! holds each object once. A write goes from [`Store::txn`] to the Raft thread (`raft::node`: one batch,
-//! one fsync) and then to the apply thread (`state::apply`: apply, publish, reply, write rows). A read
-//! loads one pointer ([`View`]). A watch reads history from its own cursor ([`Watcher`]).
+//! one fsync) and then to the apply thread (`state::apply`: apply, publish, reply, write rows). While
+//! that is idle, the Raft thread applies small writes itself (`raft::inline_apply`). A read loads one
+//! pointer ([`View`]). A watch reads history from its own cursor ([`Watcher`]).
 //!
 //! The *state* is the state machine's data: keys, history, leases and membership. *History* is the list
 //! of events since the last compaction. A *row* is one key-value record on disk.

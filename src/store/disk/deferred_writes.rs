@@ -60,6 +60,16 @@ impl DeferredWrites {
         }
     }
 
+    /// Returns whether [`Self::take_oldest_changes`] has work to do without `all`.
+    pub(crate) fn has_due_changes(&self, now: &State) -> bool {
+        let buffered = self.later.iter().map(|chunk| chunk.bytes).sum::<usize>();
+        let is_due =
+            |batch: &ChangeBatch| batch.bytes >= COMPACTED_BYTES_MAX || buffered < BUSY_BYTES;
+        buffered > BUFFER_BYTES_MAX
+            || self.compacted.as_ref().is_some_and(is_due)
+            || self.later.front().is_some_and(|next| next.is_compacted(now))
+    }
+
     /// Takes the oldest buffered changes, up to about [`WRITE_BYTES_MAX`], and returns them with the
     /// resulting state. Unless `all` is set, changes are taken only if their history is compacted or the
     /// buffer is over its limit.

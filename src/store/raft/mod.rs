@@ -5,6 +5,7 @@
 //! | `node` | the Raft thread: takes inputs, syncs the log, passes on committed entries |
 //! | `writes`, `reads` | proposing and forwarding transactions; ReadIndex requests |
 //! | `group_commit` | how long a write waits for concurrent ones |
+//! | `inline_apply` | which entries the Raft thread applies itself |
 //! | `conf_change`, `snapshot` | membership changes; snapshot transfer |
 //! | `consistency` | comparison of the members' state hashes |
 //! | `storage`, `maintenance` | log storage and truncation |
@@ -18,6 +19,7 @@ mod conf_change;
 mod consistency;
 mod election_timeout;
 mod group_commit;
+pub(super) mod inline_apply;
 pub(super) mod logger;
 mod maintenance;
 pub(super) mod node;
@@ -35,6 +37,7 @@ use tokio::sync::oneshot;
 use super::error::Error;
 use super::members::{ChangeStatus, MembershipGoal};
 use super::shared::TxnWaiter;
+use super::state::apply::CommittedEntry;
 use super::state::machine::State;
 use wire::PeerMessage;
 
@@ -75,13 +78,15 @@ pub(super) enum RaftThreadInput {
     Stop,
 }
 
-/// Lets the Raft thread start background jobs and wait for the apply thread. The simulation implements
+/// Lets the Raft thread start background jobs and work with the apply thread. The simulation implements
 /// this on a single thread.
 pub(super) trait HelperThreads {
     /// Runs `job` on a new thread.
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error>;
     /// Blocks until the apply thread signals `done`.
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error>;
+    /// Calls [`inline_apply::apply_if_cheap`] if the apply thread is idle. Returns false otherwise.
+    fn try_apply(&self, entries: &mut Vec<CommittedEntry>) -> Result<bool, Error>;
 }
 
 /// Carries encoded messages to peers. The receiving side passes them to [`super::Store::deliver`].

@@ -1,9 +1,9 @@
 //! The Raft thread's main loop.
 //!
 //! Each round takes all pending inputs, proposes them in a few entries, persists Raft's `Ready` with one
-//! fsync, and passes committed entries to the apply thread. Only the leader proposes, because raft-rs
-//! would forward a follower's proposal without an id. The sibling modules hold further `impl Node`
-//! blocks.
+//! fsync, and applies committed entries or passes them to the apply thread. Only the leader proposes,
+//! because raft-rs would forward a follower's proposal without an id. The sibling modules hold further
+//! `impl Node` blocks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -491,7 +491,7 @@ impl Node {
             committed.push(to_committed_entry(entry, members));
         }
         self.raw.mut_store().trim_cache(last);
-        self.work.send(ApplyRequest::Entries(committed)).map_err(|_| Error::Closed)
+        self.apply(committed)
     }
 
     /// Applies a membership change to Raft. Returns the encoded membership for the state machine.

@@ -55,6 +55,8 @@ pub(super) struct ChaosRun {
     replacement: Option<MemberReplacement>,
     removed: Vec<u64>,
     injecting: bool,
+    /// Whether the Raft threads apply small entries themselves.
+    applies_inline: bool,
 }
 
 /// The replacement of one member by a new one.
@@ -106,6 +108,7 @@ impl ChaosRun {
         let one = WatchClient::new(KeyRange::key(KEYS[0]));
         let mut chaos = Self {
             keyspace,
+            applies_inline: seed.is_multiple_of(2),
             clients: (0..4).map(|_| Client { pending: None, member: None }).collect(),
             watch_clients: vec![everything, one],
             records: Vec::new(),
@@ -136,6 +139,10 @@ impl ChaosRun {
     }
 
     fn step(&mut self) {
+        if self.applies_inline {
+            let running = self.world.members.values().filter_map(|member| member.process.as_ref());
+            running.for_each(|process| process.allow_inline_apply());
+        }
         let next_notification = self.world.next_notification();
         match next_notification {
             TestNotification::Timer(Timer::Client(client)) if self.injecting => {

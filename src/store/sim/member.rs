@@ -21,9 +21,10 @@ use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::memory::SimDisk;
 use crate::store::error::Error;
 use crate::store::lifecycle::{RecoveredStore, recover};
+use crate::store::raft::inline_apply::apply_if_cheap;
 use crate::store::raft::node::{Node, NodeArgs};
 use crate::store::raft::{HelperThreads, RaftThreadInput, Transport};
-use crate::store::state::apply::{Applier, ApplyRequest};
+use crate::store::state::apply::{Applier, ApplyRequest, CommittedEntry};
 use crate::store::{Config, Store};
 
 /// The Unix time in milliseconds at which every run starts.
@@ -88,6 +89,8 @@ struct ApplyThread {
     oracle: Rc<RefCell<Oracle>>,
     /// The last log index at startup. Until replay reaches it, the state may lack some event history.
     replay_end: u64,
+    /// Whether the Raft thread may apply entries. If not, the apply thread always counts as busy.
+    allows_inline: bool,
 }
 
 impl ApplyThread {
@@ -107,10 +110,28 @@ impl ApplyThread {
             self.oracle.borrow_mut().record_committed_entries(entries);
         }
         self.applier.handle_request(work)?;
+        self.sample_state();
+        Ok(true)
+    }
+
+    fn sample_state(&self) {
         if self.applier.state.index >= self.replay_end {
             self.oracle.borrow_mut().sample_applied_state(&self.applier.state);
         }
-        Ok(true)
+    }
+
+    fn try_apply(&mut self, entries: &mut Vec<CommittedEntry>) -> Result<bool, Error> {
+        if !self.allows_inline {
+            return Ok(false);
+        }
+        if entries.first().is_some_and(|first| first.index == self.applier.state.index + 1) {
+            self.oracle.borrow_mut().record_committed_entries(entries);
+        }
+        let is_done = apply_if_cheap(&mut self.applier, entries)?;
+        if entries.is_empty() {
+            self.sample_state();
+        }
+        Ok(is_done)
     }
 }
 
@@ -131,6 +152,10 @@ impl HelperThreads for SimThreads {
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error> {
         while self.apply_thread.borrow_mut().step()? {}
         done.try_recv().map_err(|_| Error::Closed)
+    }
+
+    fn try_apply(&self, entries: &mut Vec<CommittedEntry>) -> Result<bool, Error> {
+        self.apply_thread.borrow_mut().try_apply(entries)
     }
 }
 
@@ -170,7 +195,8 @@ impl Process {
             deferred_writes: DeferredWrites::default(),
         };
         let replay_end = log.last_log_index();
-        let apply_thread = ApplyThread { applier, work, next: None, oracle, replay_end };
+        let apply_thread =
+            ApplyThread { applier, work, next: None, oracle, replay_end, allows_inline: false };
         let apply_thread = Rc::new(RefCell::new(apply_thread));
         let jobs = Jobs::default();
         let helpers =
@@ -178,6 +204,11 @@ impl Process {
         let args = NodeArgs { config, disk, log, shared, work: to_apply, inputs: to_raft, helpers };
         let node = Node::new(args)?;
         Ok(Self { store, outbox, node, inputs, next: None, apply_thread, jobs })
+    }
+
+    /// Lets the Raft thread apply small entries itself.
+    pub(super) fn allow_inline_apply(&self) {
+        self.apply_thread.borrow_mut().allows_inline = true;
     }
 
     /// Returns whether the Raft thread has pending input.

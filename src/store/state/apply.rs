@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 
@@ -43,7 +43,7 @@ pub(crate) struct CommittedEntry {
 
 /// A request from the Raft thread to the apply thread.
 pub(crate) enum ApplyRequest {
-    /// Apply these committed Raft log entries.
+    /// Apply these committed Raft log entries, if any, then write the state changes that are due.
     Entries(Vec<CommittedEntry>),
     /// Replace the state with a snapshot, and signal `done` once it is durable.
     Install { state: Box<State>, done: Sender<()> },
@@ -53,7 +53,7 @@ pub(crate) enum ApplyRequest {
     Stop,
 }
 
-/// The state of the apply thread.
+/// The state of the apply thread. The Raft thread borrows it for small entries (`raft::inline_apply`).
 pub(crate) struct Applier {
     pub(crate) disk: Arc<Disk>,
     pub(crate) shared: Arc<SharedStoreState>,
@@ -65,13 +65,8 @@ pub(crate) struct Applier {
 type Replies = Vec<(u64, Vec<Result<TxnReply, Error>>)>;
 
 impl Applier {
-    /// Runs until it receives [`ApplyRequest::Stop`].
-    pub(crate) fn run(mut self, work: &Receiver<ApplyRequest>) -> Result<(), Error> {
-        while let Ok(next) = work.recv() {
-            if !self.handle_request(next)? {
-                break;
-            }
-        }
+    /// Writes and flushes all deferred state changes at shutdown.
+    pub(crate) fn close(mut self) -> Result<(), Error> {
         // Ignore the error: the Raft thread reports I/O failures of the Raft log.
         let _ = self.disk.mark_log_synced();
         if self.shared.is_disk_critical() {
@@ -104,7 +99,8 @@ impl Applier {
         Ok(true)
     }
 
-    fn apply_entries(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
+    /// Applies entries, publishes the state and replies. Writes no rows.
+    pub(crate) fn apply_entries(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
         let mut applied = AppliedEffects::default();
         let mut replies: Replies = Vec::new();
         let before = (self.state.term, self.state.members.clone());
