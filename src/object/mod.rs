@@ -21,6 +21,7 @@ pub(crate) mod pod_resources;
 pub mod quantity;
 pub mod quota;
 pub(crate) mod raw_json;
+pub(crate) mod rollout;
 pub mod schedule;
 pub mod schema;
 pub mod selector;

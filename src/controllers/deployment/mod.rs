@@ -6,6 +6,7 @@
 
 mod plan;
 mod progress;
+mod rollback;
 mod scale;
 mod sets;
 #[cfg(test)]
@@ -184,10 +185,18 @@ impl Controller for DeploymentController {
         let selector = selector_of(&spec.selector);
         let candidates = self.sets.claimable(&key.namespace, deployment.uid(), &selector);
         let owned = claim_objects(pass, &*deployment, &selector, candidates, None).await?;
+        let propagated = self.deployments.get_by_key(key).filter(|it| rollback::is_propagated(it));
+        let rollback =
+            rollback::plan(propagated.as_ref().unwrap_or(&deployment), &owned, self.clock.now());
+        let is_replaced = rollback.write.is_some();
+        pass.apply_all(rollback.write.into_iter().chain(rollback.event)).await?;
+        if is_replaced {
+            return Ok(Action::Await);
+        }
         let newest = sets::newest(&deployment, &owned).map(|set| set.uid().to_owned());
         let old_pods_run = is_recreate(&deployment) && self.old_pods_run(&owned, newest.as_deref());
         let plan = plan::plan(&deployment, &owned, old_pods_run, self.clock.now());
-        let requeue_after = plan.requeue_after;
+        let requeue_after = rollback.due_in.or(plan.requeue_after);
         self.apply_plan(pass, &deployment, plan).await?;
         Ok(requeue_after.map_or(Action::Await, Action::After))
     }

@@ -136,6 +136,10 @@ impl<'a> Planner<'a> {
         let Some(index) = self.newest else { return };
         let revision = self.next_revision();
         let set = &mut self.sets[index].set;
+        // Upstream keeps the previous rollout's condition when an old ReplicaSet is used again. Automatic
+        // rollback needs the deadline to start anew.
+        let restarts =
+            super::rollback::is_enabled(self.deployment) && sets::revision(set) < revision;
         sets::annotate_new_replica_set(self.deployment, set, revision, false);
         if let (Some(set), Some(spec)) = (&mut set.spec, &self.deployment.spec) {
             set.min_ready_seconds = spec.min_ready_seconds;
@@ -143,7 +147,7 @@ impl<'a> Planner<'a> {
         let (name, revision) = (set.name().to_owned(), set.annotation(REVISION).map(str::to_owned));
         self.set_revision(revision);
         let unknown = find(&self.status, "Progressing").is_none();
-        if progress::deadline(self.deployment).is_some() && unknown {
+        if progress::deadline(self.deployment).is_some() && (unknown || restarts) {
             self.set_progressing("FoundNewReplicaSet", &format!("Found new replica set {name:?}"));
         }
     }

@@ -174,6 +174,14 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
     }
 }
 
+/// The start of the Progressing condition's message.
+pub(super) fn subject(deployment: &Deployment, newest: Option<&ReplicaSet>) -> String {
+    match newest {
+        Some(set) => format!("ReplicaSet {:?}", set.name()),
+        None => format!("Deployment {:?}", deployment.name()),
+    }
+}
+
 /// Computes the full status during a rollout. `base` has the conditions that this reconcile has already
 /// set.
 pub fn rollout_status(
@@ -191,10 +199,7 @@ pub fn rollout_status(
     let is_rolled_out = status.replicas == status.updated_replicas
         && condition_reason(present.as_ref()) == "NewReplicaSetAvailable";
     if deadline(deployment).is_some() && !is_rolled_out {
-        let subject = match newest {
-            Some(set) => format!("ReplicaSet {:?}", set.name()),
-            None => format!("Deployment {:?}", deployment.name()),
-        };
+        let subject = subject(deployment, newest);
         let new = |condition_status: &str, reason: &str, tail: &str| {
             new_condition(
                 "Progressing",

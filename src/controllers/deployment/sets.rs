@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::scale::max_surge;
-use crate::object::schema;
+use crate::object::{rollout, schema};
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
@@ -29,6 +29,8 @@ const REVISION_HISTORY_BYTES_MAX: usize = 2000;
 /// Deployment annotations that are not copied to its ReplicaSets.
 const NOT_COPIED: &[&str] = &[
     "kubectl.kubernetes.io/last-applied-configuration",
+    rollout::COMPLETED_REVISION,
+    rollout::ROLLED_BACK,
     REVISION,
     REVISION_HISTORY,
     DESIRED_REPLICAS,
@@ -46,7 +48,7 @@ pub fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
 
-fn template_without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
+pub(super) fn template_without_hash_label(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     let metadata = template.metadata.get_or_insert_default();
     if let Some(labels) = &mut metadata.labels {

@@ -18,6 +18,7 @@ use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
+use crate::object::rollout::ROLLED_BACK;
 use crate::object::{Gvr, Map, Value, meta, time};
 use crate::stdx::duration;
 
@@ -227,6 +228,10 @@ async fn report_rollout_status(
     let mut last_line = String::new();
     let handler = |event: WatcherEvent| match event {
         WatcherEvent::Applied(object) => {
+            let rolled_back = meta::text(&object, &["metadata", "annotations", ROLLED_BACK]);
+            if last_line.is_empty() && !rolled_back.is_empty() {
+                eprintln!("Warning: {rolled_back}");
+            }
             let (line, done) = rollout_status(&workload.kind.kind, &object)?;
             if line != last_line {
                 output::print(&format!("{line}\n"))?;

@@ -64,7 +64,9 @@ impl Strategy for Deployment {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload_warnings(new, old, &["spec", "template"])
+        let mut all = warnings::workload_warnings(new, old, &["spec", "template"]);
+        all.extend(crate::object::rollout::warnings(new));
+        all
     }
 
     fn columns(&self) -> &'static [Column] {
