@@ -36,6 +36,7 @@ pub mod plugins;
 pub mod pod;
 pub mod preemption;
 pub mod queue;
+pub(crate) mod rebalance;
 pub mod run;
 #[cfg(test)]
 mod testing;

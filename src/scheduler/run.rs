@@ -23,6 +23,7 @@ use super::metrics::{self, Attempt};
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
+use super::rebalance::SchedulerSlot;
 use super::volumes::VolumePluginState;
 use crate::client::SharedClient;
 use crate::reconcile::Object;
@@ -77,6 +78,10 @@ enum PostCycleAction {
 
 /// Runs the scheduler until `tasks` shut down.
 pub fn start(context: Context, tasks: &Tasks) {
+    start_in_slot(context, SchedulerSlot::default(), tasks);
+}
+
+pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks) {
     let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
     tasks.spawn("scheduler", RESTART, move |stop| {
         let volumes = VolumePluginState::new(&context.informers);
@@ -92,18 +97,20 @@ pub fn start(context: Context, tasks: &Tasks) {
             recorder: recorder.clone(),
         });
         metrics::set_running(&scheduler);
+        let slot = slot.clone();
         async move {
-            scheduler.run(stop).await;
+            scheduler.run(slot, stop).await;
             Ok(())
         }
     });
 }
 
 impl Scheduler {
-    async fn run(self: Arc<Self>, stop: CancellationToken) {
+    async fn run(self: Arc<Self>, slot: SchedulerSlot, stop: CancellationToken) {
         let handlers = self.add_event_handlers();
         // Scheduling before the caches have synced would overcommit nodes.
         handlers.wait_for_cache_sync().await;
+        *slot.lock() = Arc::downgrade(&self);
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;

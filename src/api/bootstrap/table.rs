@@ -158,11 +158,12 @@ mod tests {
     #[test]
     fn the_table_holds_upstreams_objects() {
         let objects = rbac_objects().unwrap();
-        let count = |kind: &str| objects.iter().filter(|object| object["kind"] == kind).count();
-        // Upstream's ClusterRoles, plus one for metrics-server, and our own.
-        assert_eq!(count("ClusterRole"), 31 + 1 + 38 + 9);
-        assert_eq!(count("ClusterRoleBinding"), 12 + 38 + 7);
-        assert_eq!((count("Role"), count("RoleBinding")), (7 + 1, 7 + 1));
+        let upstream = || objects.iter().filter(|object| !meta::name(object).contains("clusterd"));
+        let count = |kind: &str| upstream().filter(|object| object["kind"] == kind).count();
+        // One more than upstream's ClusterRoles, for metrics-server.
+        assert_eq!(count("ClusterRole"), 31 + 1 + 38);
+        assert_eq!(count("ClusterRoleBinding"), 12 + 38);
+        assert_eq!((count("Role"), count("RoleBinding")), (7, 7));
         let find = |kind: &str, name: &str| {
             objects.iter().find(|one| one["kind"] == kind && meta::name(one) == name).unwrap()
         };

@@ -228,7 +228,8 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),
     };
-    scheduler::run::start(context, tasks);
+    let evictor = deps.client(scheduler::rebalance::USER);
+    scheduler::rebalance::start_with_scheduler(context, evictor, tasks);
     Ok(())
 }
 

@@ -40,6 +40,11 @@ impl AssignedPod {
         self.object.as_ref().map_or(self.info.key.1.as_str(), |object| object.name())
     }
 
+    /// The informer's object, once the pod's binding has been observed.
+    pub(crate) fn object(&self) -> Option<&Arc<CachedPod>> {
+        self.object.as_ref()
+    }
+
     /// Whether the pod's binding has not been observed yet.
     pub(crate) fn is_assumed(&self) -> bool {
         self.object.is_none() && self.info.node().is_empty()
