@@ -16,6 +16,13 @@ export function ctl(line: string, input?: string): string {
   }).trim();
 }
 
+/** Runs `ctl` on the cluster's host, which alone can reach the member cluster. */
+export function ctlOnHost(line: string): void {
+  const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "", CLUSTERD_BIN = "clusterd" } = process.env;
+  const command = ["--name", DEV_CLUSTER_NAME, "exec", "host1", CLUSTERD_BIN, "ctl"];
+  execFileSync(DEV_CLUSTER, [...command, ...line.split(" ")], { stdio: "pipe" });
+}
+
 /** The browser can resolve no name, so it can reach only the cluster's port on loopback. */
 export function launch(): Promise<Browser> {
   return chromium.launch({

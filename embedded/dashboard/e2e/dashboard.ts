@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
 import { ctl, launch, newPage, screenshot } from "./browser";
+import { CLUSTER_STEPS } from "./clusters";
 import { OBJECT_STEPS } from "./objects";
 
 /** If the dashboard rendered this as markup, the page would have an element with this ID. */
@@ -177,6 +178,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 
   ...OBJECT_STEPS,
+  ...CLUSTER_STEPS,
 
   "switch to Chinese and the dark theme": async (page) => {
     await page.evaluate(() => {

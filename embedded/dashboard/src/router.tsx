@@ -1,5 +1,6 @@
 // Navigation. The URL holds the whole state of a view, so that every view can be shared.
 import { type ComponentProps, type MouseEvent, useCallback, useSyncExternalStore } from "react";
+import { member } from "./api/cluster";
 import { type Resource, findKind, resourceId } from "./api/resources";
 import { defineMessages } from "./i18n";
 import { Store } from "./store";
@@ -30,8 +31,10 @@ export function confirmLeaving(): boolean {
   return !hasUnsavedChanges || confirm(m.discard);
 }
 
-function href(to: string, namespace: string): string {
+/** Returns the address of a path below /ui in a member of the federation, or for "" in the hub. */
+export function clusterHref(cluster: string, to: string, namespace: string): string {
   const url = new URL(BASE + to, location.origin);
+  if (cluster) url.searchParams.set("cluster", cluster);
   if (namespace && !url.searchParams.has("namespace")) url.searchParams.set("namespace", namespace);
   if (url.searchParams.get("namespace") === "") url.searchParams.delete("namespace");
   return url.pathname + url.search;
@@ -40,7 +43,7 @@ function href(to: string, namespace: string): string {
 /** Opens a path below /ui. The selected namespace is kept unless `to` names one. */
 export function navigate(to: string, { replace = false } = {}): void {
   if (!confirmLeaving()) return;
-  const target = href(to, currentUrl.get().searchParams.get("namespace") ?? "");
+  const target = clusterHref(member, to, currentUrl.get().searchParams.get("namespace") ?? "");
   history[replace ? "replaceState" : "pushState"](null, "", target);
   publish();
 }
@@ -84,7 +87,7 @@ export function Link({ to, onClick, ...rest }: { to: string } & ComponentProps<"
     event.preventDefault();
     navigate(to);
   };
-  return <a {...rest} href={href(to, namespace)} onClick={open} />;
+  return <a {...rest} href={clusterHref(member, to, namespace)} onClick={open} />;
 }
 
 export interface ObjectRef {

@@ -1,6 +1,7 @@
 // HTTP requests to the API server, with the session's token.
 import { defineMessages } from "@/i18n";
 import { Store, savedStore } from "@/store";
+import { clusterPath } from "./cluster";
 
 const m = defineMessages({
   unreachable: ["The server cannot be reached.", "无法连接到服务器。"],
@@ -39,6 +40,8 @@ export interface RequestOptions {
   signal?: AbortSignal;
   /** Replaces the session's token. "" sends none. */
   token?: string;
+  /** Asks the cluster that serves the dashboard, even if a member is selected. */
+  onHub?: boolean;
 }
 
 export function withQuery(path: string, query: Query = {}): string {
@@ -75,7 +78,8 @@ export async function request(path: string, options: RequestOptions = {}): Promi
     headers.set("content-type", options.contentType ?? "application/json");
   }
   const init = { method, headers, body, signal, cache: "no-store", redirect: "error" } as const;
-  const response = await fetch(withQuery(path, options.query), init).catch(() => {
+  const url = withQuery(options.onHub ? path : clusterPath(path), options.query);
+  const response = await fetch(url, init).catch(() => {
     throw new ApiError(0, m.unreachable);
   });
   if (response.ok) return response;

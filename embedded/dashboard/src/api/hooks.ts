@@ -1,6 +1,7 @@
 // React hooks that load data from the API server.
 import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
 import { type ApiError, requestJson, sleep, toApiError } from "./client";
+import { member } from "./cluster";
 import type { Resource } from "./resources";
 import {
   LOADING,
@@ -128,13 +129,19 @@ export async function can(
   scope: Scope = {},
   signal?: AbortSignal,
 ): Promise<boolean> {
+  // The hub lets only its administrators change objects in a member.
+  const isChange = !["get", "list", "watch"].includes(verb) && scope.subresource !== "exec";
+  const resourceAttributes =
+    member && isChange
+      ? { verb: "*", group: "*", resource: "*" }
+      : { verb, group, resource: plural, ...scope };
   const body = {
     apiVersion: "authorization.k8s.io/v1",
     kind: "SelfSubjectAccessReview",
-    spec: { resourceAttributes: { verb, group, resource: plural, ...scope } },
+    spec: { resourceAttributes },
   };
   const path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-  const options = { method: "POST", body, signal };
+  const options = { method: "POST", body, signal, onHub: true };
   return (await requestJson<{ status: { allowed: boolean } }>(path, options)).status.allowed;
 }
 

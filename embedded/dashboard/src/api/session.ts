@@ -4,7 +4,12 @@ import { request, requestJson, sessionExpired, sessionToken } from "./client";
 const SESSION_PATH = "/ui/auth/session";
 
 async function startSession(path: string, body: object, token: string): Promise<void> {
-  const session = await requestJson<{ token: string }>(path, { method: "POST", body, token });
+  const session = await requestJson<{ token: string }>(path, {
+    method: "POST",
+    body,
+    token,
+    onHub: true,
+  });
   sessionExpired.set(false);
   sessionToken.set(session.token);
 }
@@ -29,7 +34,7 @@ export function takeLoginCode(): string | undefined {
 /** Ends the session. This browser forgets it even if the server cannot be told. */
 export async function signOut(): Promise<void> {
   try {
-    await request(SESSION_PATH, { method: "DELETE" });
+    await request(SESSION_PATH, { method: "DELETE", onHub: true });
   } finally {
     sessionExpired.set(false);
     sessionToken.set("");
@@ -43,6 +48,7 @@ export async function fetchUserName(signal: AbortSignal): Promise<string> {
       method: "POST",
       body: { apiVersion: "authentication.k8s.io/v1", kind: "SelfSubjectReview" },
       signal,
+      onHub: true,
     },
   );
   return review.status.userInfo.username;

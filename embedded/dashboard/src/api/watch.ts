@@ -23,6 +23,8 @@ export interface Selection {
   namespace?: string;
   labelSelector?: string;
   fieldSelector?: string;
+  /** See `RequestOptions`. */
+  onHub?: boolean;
 }
 
 export interface Source extends Selection {
@@ -101,12 +103,13 @@ class Collection {
   }
 
   private requestOptions(query: Record<string, string | number | boolean>) {
-    const { name, labelSelector, fieldSelector, asTable } = this.source;
+    const { name, labelSelector, fieldSelector, asTable, onHub } = this.source;
     const fields = name ? `metadata.name=${name.replace(/[\\,=]/g, "\\$&")}` : fieldSelector;
     return {
       query: { labelSelector, fieldSelector: fields, ...query },
       accept: asTable ? TABLE : undefined,
       signal: this.stop.signal,
+      onHub,
     };
   }
 
@@ -211,8 +214,8 @@ const collections = new Map<string, Collection>();
 
 /** Returns a key that is equal for sources that select the same items. */
 export function sourceKey(source: Source): string {
-  const { resource, namespace, name, labelSelector, fieldSelector, asTable } = source;
-  const selection = [name, labelSelector, fieldSelector, asTable].map((part) => part || "");
+  const { resource, namespace, name, labelSelector, fieldSelector, asTable, onHub } = source;
+  const selection = [name, labelSelector, fieldSelector, asTable, onHub].map((part) => part || "");
   return JSON.stringify([resourceUrl(resource, namespace), ...selection]);
 }
 

@@ -3,6 +3,7 @@ import "./app.css";
 import { FileQuestion } from "lucide-react";
 import { Component, type ReactNode, useEffect } from "react";
 import { type ApiError, sessionToken, toApiError } from "@/api/client";
+import { member } from "@/api/cluster";
 import { can, useAsync } from "@/api/hooks";
 import { NAMESPACES, PODS, discover, findResource, servedResources } from "@/api/resources";
 import { fetchUserName, signInWithCode, takeLoginCode } from "@/api/session";
@@ -12,7 +13,7 @@ import { CreatePage } from "@/objects/editor/CreatePage";
 import { KindsPage } from "@/objects/KindsPage";
 import { ListPage } from "@/objects/ListPage";
 import { ObjectPage } from "@/objects/ObjectPage";
-import { Link, setParams, usePath } from "@/router";
+import { Link, clusterHref, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
 import { theme } from "@/theme";
 import { Empty, ErrorNotice, Notice, Page, Spinner, Toasts, toast } from "@/ui";
@@ -32,6 +33,11 @@ const m = defineMessages({
     "The dashboard needs more than half of the masters. It keeps trying to connect.",
     "控制台需要半数以上的主节点正常运行。正在持续尝试连接。",
   ],
+  memberUnavailable: [
+    (name: string) => `The cluster ${name} cannot be opened`,
+    (name: string) => `无法打开集群 ${name}`,
+  ],
+  toHub: ["Back to the hub", "返回中心集群"],
   crashed: ["This page could not be displayed", "无法显示此页面"],
 });
 
@@ -122,9 +128,13 @@ function Unavailable({ error }: { error: ApiError }) {
     <main className="login">
       <div className="card stack">
         <Brand />
-        <h1>{m.unavailable}</h1>
+        <h1>{member ? m.memberUnavailable(member) : m.unavailable}</h1>
         <ErrorNotice error={error} />
-        <p className="muted">{m.unavailableHint}</p>
+        {member ? (
+          <a href={clusterHref("", "/", "")}>{m.toHub}</a>
+        ) : (
+          <p className="muted">{m.unavailableHint}</p>
+        )}
       </div>
     </main>
   );

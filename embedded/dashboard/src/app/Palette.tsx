@@ -14,7 +14,7 @@ import { defineMessages } from "@/i18n";
 import { kindTitle } from "@/objects/names";
 import { listPath, navigate, objectPath, useNamespace } from "@/router";
 import { Dialog, Empty } from "@/ui";
-import { PAGES, names } from "./navigation";
+import { names, usePages } from "./navigation";
 
 const RESULTS_MAX = 12;
 const m = defineMessages({
@@ -42,9 +42,10 @@ function useEntries(withObjects: boolean): Entry[] {
     useTable(withObjects ? NODES : undefined),
     useTable(withObjects ? PODS : undefined, selection),
   ].flatMap(({ data }) => data ?? []);
+  const pages = usePages();
   const listable = servedResources.get().filter(({ verbs }) => verbs.includes("list"));
   return [
-    ...PAGES.map(({ name, path }) => ({
+    ...pages.map(({ name, path }) => ({
       title: names[name],
       detail: m.page,
       aliases: [name],

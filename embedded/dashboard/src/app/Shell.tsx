@@ -9,8 +9,9 @@ import { kindTitle } from "@/objects/names";
 import { Link, confirmLeaving, usePath } from "@/router";
 import { useStore } from "@/store";
 import { Button, toast } from "@/ui";
+import { ClusterSelect } from "./ClusterSelect";
 import { NamespaceSelect } from "./NamespaceSelect";
-import { PAGES, SECTIONS, names } from "./navigation";
+import { SECTIONS, names, usePages } from "./navigation";
 import { Palette } from "./Palette";
 import { Brand, Preferences } from "./Preferences";
 
@@ -25,6 +26,7 @@ const m = defineMessages({
 
 function Sidebar({ onNavigate }: { onNavigate: () => void }) {
   const path = usePath();
+  const pages = usePages();
   useStore(servedResources);
   const isBelow = (to: string) => path === to || path.startsWith(`${to}/`);
   const entry = (to: string, content: ReactNode, isCurrent = isBelow(to)) => (
@@ -38,7 +40,7 @@ function Sidebar({ onNavigate }: { onNavigate: () => void }) {
   return (
     <nav className="sidebar" aria-label={m.menu}>
       <Brand />
-      {PAGES.map(({ path: to, name, icon: Icon }) =>
+      {pages.map(({ path: to, name, icon: Icon }) =>
         entry(
           to,
           <>
@@ -112,6 +114,7 @@ export function Shell({ user, children }: { user: string; children: ReactNode })
           aria-expanded={isMenuOpen}
           onClick={() => setMenuOpen(!isMenuOpen)}
         />
+        <ClusterSelect />
         <NamespaceSelect />
         <Button className="palette-button" icon={Search} onClick={() => setPaletteOpen(true)}>
           <span className="grow">{m.goTo}</span>

@@ -1,10 +1,12 @@
 // The entries of the sidebar.
 import {
   Bell,
+  Boxes,
   ChartLine,
   Crosshair,
   Database,
   LayoutDashboard,
+  ListOrdered,
   type LucideIcon,
   Network,
   TextSearch,
@@ -21,6 +23,8 @@ export const names = defineMessages({
   alerts: ["Alerts", "告警"],
   targets: ["Targets", "采集目标"],
   masters: ["Masters", "主节点"],
+  clusters: ["Clusters", "集群"],
+  queues: ["Queues", "队列"],
   workloads: ["Workloads", "工作负载"],
   network: ["Network", "网络"],
   configuration: ["Config and storage", "配置与存储"],
@@ -38,7 +42,19 @@ export const PAGES: { path: string; name: Name; icon: LucideIcon; component: Com
   { path: "/alerts", name: "alerts", icon: Bell, component: pages.AlertsPage },
   { path: "/targets", name: "targets", icon: Crosshair, component: pages.TargetsPage },
   { path: "/masters", name: "masters", icon: Database, component: pages.MastersPage },
+  { path: "/clusters", name: "clusters", icon: Boxes, component: pages.ClustersPage },
+  { path: "/queues", name: "queues", icon: ListOrdered, component: pages.QueuesPage },
 ];
+
+/** Returns the pages to offer: those of Clusters and Queues only while there are any. */
+export function usePages(): typeof PAGES {
+  const [clusters, queues] = [pages.useClusters().data, pages.useQueues().data];
+  return PAGES.filter(
+    ({ name }) =>
+      (name !== "clusters" || Boolean(clusters?.length)) &&
+      (name !== "queues" || Boolean(queues?.length)),
+  );
+}
 
 /** Resources by section. Those that the server does not have are not shown. */
 export const SECTIONS: { name: Name; resources: string[] }[] = [

@@ -5,6 +5,7 @@ import { Terminal } from "@xterm/xterm";
 import { Lock, RotateCw, SquareTerminal } from "lucide-react";
 import { useEffect, useRef, useState } from "react";
 import { sessionToken, withQuery } from "@/api/client";
+import { clusterPath } from "@/api/cluster";
 import { useCan } from "@/api/hooks";
 import { PODS, resourceUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
@@ -52,7 +53,10 @@ function openSocket(path: string): WebSocket {
     .replaceAll("/", "_")
     .replaceAll("=", "");
   const protocols = ["v4.channel.k8s.io", `base64url.bearer.authorization.k8s.io.${token}`];
-  const socket = new WebSocket(location.origin.replace(/^http/, "ws") + path, protocols);
+  const socket = new WebSocket(
+    location.origin.replace(/^http/, "ws") + clusterPath(path),
+    protocols,
+  );
   socket.binaryType = "arraybuffer";
   return socket;
 }

@@ -4,6 +4,7 @@ import { useList, useNow } from "@/api/hooks";
 import { EVENTS, NODES, SERVICES } from "@/api/resources";
 import type { KubeObject, Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
+import { QueueNotice } from "../queues/QueueNotice";
 import { hasCondition, isFinished, refKey, refOf } from "../shared/pods";
 import { CauseList } from "./CauseList";
 import { gatherEvidence } from "./model";
@@ -37,7 +38,7 @@ export function Problems({ object, pods }: { object: KubeObject; pods: Pod[] }) 
         : problemOf(object, pods, gatherEvidence(warnings ?? [], nodes ?? [], now)),
     [object, pods, warnings, nodes, services, now],
   );
-  if (!problem) return null;
+  if (!problem) return object.kind === "Job" ? <QueueNotice job={object} /> : null;
   return (
     <section className={`problem problem-panel tone-${problem.tone}`} aria-label={m.label}>
       {problem.summary && <strong>{problem.summary}</strong>}

@@ -1,6 +1,7 @@
 // Explains results that are partial, or missing because a feature is disabled.
 import { PowerOff } from "lucide-react";
 import type { ReactNode } from "react";
+import { member } from "@/api/cluster";
 import type { Loaded } from "@/api/hooks";
 import { defineMessages } from "@/i18n";
 import { Async, Badge, Empty, Notice } from "@/ui";
@@ -11,6 +12,10 @@ const m = defineMessages({
   enable: [
     (feature: string) => `To use it, remove "${feature}" from --disable on the masters.`,
     (feature: string) => `如需使用，请从主节点的 --disable 中移除“${feature}”。`,
+  ],
+  inMember: [
+    "This member does not run clusterd, or has the feature disabled.",
+    "此成员集群未运行 clusterd，或已停用该功能。",
   ],
   partialBadge: ["Partial", "不完整"],
   partial: ["This result may be incomplete", "结果可能不完整"],
@@ -27,7 +32,7 @@ export function FeatureAsync<T>({ feature, state, children }: FeatureProps<T>) {
   if (state.error?.code !== 404) return <Async state={state}>{children}</Async>;
   return (
     <Empty title={m[feature]} icon={PowerOff}>
-      {m.enable(feature)}
+      {member ? m.inMember : m.enable(feature)}
     </Empty>
   );
 }
