@@ -13,6 +13,7 @@ use super::file::{Entry, Form};
 use super::flags::{self, Flags};
 use super::{DEFAULT_CLUSTER_DNS, Error, k3s};
 use crate::stdx::cidr::Cidr;
+use crate::stdx::text::closest_name;
 
 /// The name under which [`Settings`] holds the number of `-v` flags.
 pub(crate) const VERBOSITY: &str = "verbose";
@@ -293,31 +294,4 @@ impl Merged {
         message += &notes;
         Error::Value(message)
     }
-}
-
-/// Returns the name that `key` most likely misspells, if any is close.
-pub(super) fn closest_name<'a>(key: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let letters = |text: &str| -> Vec<char> {
-        text.to_lowercase().chars().filter(|letter| letter.is_alphanumeric()).collect()
-    };
-    let key = letters(key);
-    let distances = names.map(|name| (edit_distance(&key, &letters(name)), name));
-    distances
-        .filter(|(distance, _)| *distance <= (key.len() / 2).min(2))
-        .min()
-        .map(|(_, name)| name)
-}
-
-/// Returns the Levenshtein distance.
-fn edit_distance(left: &[char], right: &[char]) -> usize {
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (index, letter) in left.iter().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
-        for (column, other) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[right.len()]
 }

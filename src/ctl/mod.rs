@@ -8,19 +8,23 @@
 //! | module | purpose |
 //! |---|---|
 //! | `commands` | one module per subcommand |
+//! | `compose` | loading Compose files |
 //! | `session` | global flags, kubeconfig, cached discovery, paginated requests |
 //! | `resource` | selecting, loading, watching and patching objects |
 //! | `output` | `--output` formats and tables |
 //! | `prometheus` | requests to the built-in monitoring |
+//! | `stack` | converting and deploying Compose projects |
 //! | `streaming` | remote command protocol and terminal handling |
 //! | `errors` | kubectl-style error messages |
 
 mod commands;
+mod compose;
 mod errors;
 mod output;
 mod prometheus;
 mod resource;
 mod session;
+mod stack;
 mod streaming;
 mod temp_dir;
 

@@ -1,5 +1,5 @@
 //! Reads text in the encodings that editors and shells on Windows write: UTF-8 with a byte order mark,
-//! and UTF-16 with or without one.
+//! and UTF-16 with or without one. Also finds the name that a user misspelled.
 
 use std::borrow::Cow;
 use std::io::{self, Read as _};
@@ -45,6 +45,33 @@ pub(crate) fn read_utf8_or_utf16(input: impl io::Read) -> io::Result<String> {
 /// Reads a text file that a user supplied, in UTF-8 or UTF-16. Line endings are not changed.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_utf8_or_utf16(std::fs::File::open(path)?)
+}
+
+/// Returns the name that `key` most likely misspells, if any is close.
+pub(crate) fn closest_name<'a>(key: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let letters = |text: &str| -> Vec<char> {
+        text.to_lowercase().chars().filter(|letter| letter.is_alphanumeric()).collect()
+    };
+    let key = letters(key);
+    let distances = names.map(|name| (edit_distance(&key, &letters(name)), name));
+    distances
+        .filter(|(distance, _)| *distance <= (key.len() / 2).min(2))
+        .min()
+        .map(|(_, name)| name)
+}
+
+/// Returns the Levenshtein distance.
+fn edit_distance(left: &[char], right: &[char]) -> usize {
+    let mut row: Vec<usize> = (0..=right.len()).collect();
+    for (index, letter) in left.iter().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
+        for (column, other) in right.iter().enumerate() {
+            let replaced = diagonal + usize::from(letter != other);
+            diagonal = row[column + 1];
+            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
+        }
+    }
+    row[right.len()]
 }
 
 #[cfg(test)]

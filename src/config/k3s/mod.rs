@@ -8,9 +8,10 @@ mod snapshots;
 
 use super::file::Entry;
 use super::flags::{self, Flags, parse_boolean};
-use super::merge::{Merged, Origin, RoleFlags, VERBOSITY, closest_name};
+use super::merge::{Merged, Origin, RoleFlags, VERBOSITY};
 use crate::membership::token::JoinToken;
 use crate::stdx::files::memory_file;
+use crate::stdx::text::closest_name;
 
 pub(super) use snapshots::snapshot_location;
 

@@ -1,0 +1,310 @@
+//! A Compose project after loading: merged, interpolated, with every short form expanded.
+//!
+//! Paths on the client's machine are absolute, sizes are bytes and durations are milliseconds.
+//! A key of the specification that has no field here is refused or warned about in `schema`.
+
+use super::source::Locations;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// Labels, variables and the like.
+pub(crate) type Pairs = BTreeMap<String, String>;
+
+/// The services of the enabled profiles, and the networks, volumes, secrets and configs they use.
+/// Every reference between them resolves, and `depends_on` has no cycle.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Project {
+    pub services: BTreeMap<String, Service>,
+    pub networks: BTreeMap<String, Network>,
+    pub volumes: BTreeMap<String, Volume>,
+    pub secrets: BTreeMap<String, Data>,
+    pub configs: BTreeMap<String, Data>,
+    /// The whole project as a Compose document, including the keys that have no field.
+    #[serde(skip)]
+    pub document: Value,
+    /// Unset variables and keys without effect, each with its location.
+    #[serde(skip)]
+    pub warnings: Vec<String>,
+    /// Valid keys that a cluster cannot honor, each with its location and the reason.
+    #[serde(skip)]
+    pub unsupported: Vec<String>,
+    #[serde(skip)]
+    pub(super) locations: Locations,
+}
+
+impl Project {
+    /// Names a key for a message: `compose.yaml:12: services.web.ports[0]` for
+    /// `["services", "web", "ports", "0"]`. An absent key has the line of its nearest parent.
+    pub(crate) fn locate(&self, path: &[&str]) -> String {
+        self.locations.describe(path)
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Service {
+    /// At least one of `image` and `build` is set.
+    pub image: Option<String>,
+    pub build: Option<Build>,
+    pub pull_policy: Option<String>,
+    pub platform: Option<String>,
+    pub runtime: Option<String>,
+    /// `None` keeps the image's; an empty list clears it.
+    pub entrypoint: Option<Vec<String>>,
+    pub command: Option<Vec<String>>,
+    pub working_dir: Option<String>,
+    /// Includes `env_file`. A variable without a value that is not set here is left out.
+    pub environment: Pairs,
+    /// Includes `label_file`.
+    pub labels: Pairs,
+    pub annotations: Pairs,
+    pub container_name: Option<String>,
+    pub hostname: Option<String>,
+    /// One entry per container port: ranges are expanded.
+    pub ports: Vec<Port>,
+    /// `80` or `53/udp`: ranges are expanded.
+    pub expose: Vec<String>,
+    /// Has `default` if the file names neither a network nor a `network_mode`.
+    pub networks: BTreeMap<String, Attachment>,
+    pub network_mode: Option<String>,
+    /// `SERVICE` or `SERVICE:ALIAS`. The service is also in `depends_on`.
+    pub links: Vec<String>,
+    pub dns: Vec<String>,
+    pub dns_search: Vec<String>,
+    pub dns_opt: Vec<String>,
+    /// Addresses by host name.
+    pub extra_hosts: BTreeMap<String, Vec<String>>,
+    pub volumes: Vec<Mount>,
+    /// `PATH` or `PATH:OPTIONS`.
+    pub tmpfs: Vec<String>,
+    pub shm_size: Option<u64>,
+    pub secrets: Vec<FileMount>,
+    pub configs: Vec<FileMount>,
+    pub healthcheck: Option<Healthcheck>,
+    /// Without the optional dependencies that no profile enables.
+    pub depends_on: BTreeMap<String, Dependency>,
+    pub restart: Option<String>,
+    pub stop_signal: Option<String>,
+    pub stop_grace_period: Option<u64>,
+    pub post_start: Vec<Hook>,
+    pub pre_stop: Vec<Hook>,
+    pub user: Option<String>,
+    pub group_add: Vec<String>,
+    pub cap_add: Vec<String>,
+    pub cap_drop: Vec<String>,
+    pub security_opt: Vec<String>,
+    pub sysctls: Pairs,
+    pub privileged: bool,
+    pub read_only: bool,
+    pub init: bool,
+    pub stdin_open: bool,
+    pub tty: bool,
+    pub pid: Option<String>,
+    pub ipc: Option<String>,
+    /// Includes `scale`, `cpus`, `mem_limit` and `mem_reservation`.
+    pub deploy: Deploy,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Build {
+    /// An absolute path, or the URL of a repository.
+    pub context: String,
+    /// Relative to the context, or absolute. `Dockerfile` by default.
+    pub dockerfile: Option<String>,
+    pub dockerfile_inline: Option<String>,
+    pub target: Option<String>,
+    pub args: Pairs,
+    pub labels: Pairs,
+    pub network: Option<String>,
+    pub no_cache: bool,
+    pub pull: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Port {
+    pub target: u16,
+    /// `8080`, or a range such as `8000-9000` from which any one port will do.
+    pub published: Option<String>,
+    pub host_ip: Option<String>,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// `ingress` or `host`.
+    pub mode: String,
+    pub name: Option<String>,
+    pub app_protocol: Option<String>,
+}
+
+/// A service's place in a network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Attachment {
+    pub aliases: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Mount {
+    /// `volume`, `bind`, `tmpfs` or `image`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// A key of `Project::volumes`, an absolute path or an image. `None` for an anonymous volume.
+    pub source: Option<String>,
+    pub target: String,
+    pub read_only: bool,
+    pub bind: MountOptions,
+    pub volume: MountOptions,
+    pub tmpfs: MountOptions,
+    pub image: MountOptions,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct MountOptions {
+    /// Of a bind: the file gave a relative path, so it means a file of the project.
+    #[serde(rename = "x-relative")]
+    pub relative: bool,
+    /// Of a bind.
+    pub create_host_path: bool,
+    /// Of a bind.
+    pub propagation: Option<String>,
+    /// Of a volume.
+    pub nocopy: bool,
+    /// Of a volume or an image.
+    pub subpath: Option<String>,
+    /// Of a tmpfs.
+    pub size: Option<u64>,
+}
+
+/// A secret or a config in a container.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct FileMount {
+    pub source: String,
+    /// Absolute.
+    pub target: String,
+    pub mode: Option<u32>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Healthcheck {
+    /// Starts with `CMD`, `CMD-SHELL` or `NONE`. Empty if only the image's timing is changed.
+    pub test: Vec<String>,
+    pub disable: bool,
+    pub interval: Option<u64>,
+    pub timeout: Option<u64>,
+    pub start_period: Option<u64>,
+    pub start_interval: Option<u64>,
+    pub retries: Option<u32>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Dependency {
+    /// `service_started`, `service_healthy` or `service_completed_successfully`.
+    pub condition: String,
+    pub required: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Hook {
+    pub command: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Deploy {
+    /// `replicated`, `global`, `replicated-job` or `global-job`.
+    pub mode: Option<String>,
+    pub replicas: Option<u32>,
+    /// `vip` or `dnsrr`.
+    pub endpoint_mode: Option<String>,
+    pub labels: Pairs,
+    pub resources: Resources,
+    pub placement: Placement,
+    pub restart_policy: RestartPolicy,
+    pub update_config: Option<UpdateConfig>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Resources {
+    pub limits: Amounts,
+    pub reservations: Amounts,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Amounts {
+    pub cpus: Option<f64>,
+    pub memory: Option<u64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Placement {
+    pub constraints: Vec<String>,
+    /// Each has the one key `spread`.
+    pub preferences: Vec<Pairs>,
+    pub max_replicas_per_node: Option<u32>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct RestartPolicy {
+    /// `none`, `on-failure` or `any`.
+    pub condition: Option<String>,
+    pub max_attempts: Option<u32>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct UpdateConfig {
+    pub parallelism: Option<u32>,
+    pub delay: Option<u64>,
+    pub monitor: Option<u64>,
+    /// `continue`, `pause` or `rollback`.
+    pub failure_action: Option<String>,
+    /// `stop-first` or `start-first`.
+    pub order: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Network {
+    pub external: bool,
+    pub internal: bool,
+    pub driver: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Volume {
+    /// Only if the file gives one.
+    pub name: Option<String>,
+    pub external: bool,
+    pub driver: Option<String>,
+    pub driver_opts: Pairs,
+    pub labels: Pairs,
+}
+
+/// A secret or a config. Exactly one of `external`, `file` and `content` is set.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Data {
+    /// Only if the file gives one.
+    pub name: Option<String>,
+    pub external: bool,
+    /// Not opened by the loader.
+    pub file: Option<PathBuf>,
+    /// `content`, or the value of the variable that `environment` names.
+    #[serde(alias = "x-content")]
+    pub content: Option<String>,
+    pub labels: Pairs,
+}

@@ -1,0 +1,442 @@
+//! Checks one document against the schema and rewrites it to the long forms.
+
+use super::model::Pairs;
+use super::schema::{PROJECT, Shape};
+use super::source::{Content, Node, Tag, join};
+use super::variables::Shared;
+use super::{forms, merge};
+use crate::stdx::{duration, text::closest_name};
+use anyhow::{Result, bail};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+/// More errors than this are not reported at once.
+const ERRORS_MAX: usize = 20;
+
+/// What the relative paths and variables of a file refer to.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub directory: &'a Path,
+    pub environment: &'a Pairs,
+}
+
+impl Scope<'_> {
+    fn resolve(&self, path: &str) -> Result<Value, String> {
+        forms::refuse_windows_path(path)?;
+        let full = match path.strip_prefix('~') {
+            Some(rest) if rest.is_empty() || rest.starts_with('/') => {
+                let home = self.environment.get("HOME").ok_or("`~` needs the variable HOME")?;
+                PathBuf::from(format!("{home}{rest}"))
+            }
+            _ => self.directory.join(path),
+        };
+        Ok(clean(&full).to_string_lossy().into())
+    }
+}
+
+/// Removes `.` and `..` from an absolute path without following links.
+pub(super) fn clean(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            clean.pop();
+        } else {
+            clean.push(part);
+        }
+    }
+    clean
+}
+
+pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Result<()> {
+    if let Some(map) = root.map_mut() {
+        map.retain(|key, _| !key.starts_with("x-"));
+    }
+    shared.interpolate(root, "", scope.environment)?;
+    for kind in ["networks", "volumes", "secrets", "configs"] {
+        for (_, definition) in root.entries_mut(kind) {
+            // The older way to name an external resource.
+            if let Some(name) = definition.get_mut("external").and_then(|node| node.take("name")) {
+                *definition.entry("name") = name;
+                definition.set("external", true.into());
+            }
+        }
+    }
+    let mut normalizer = Normalizer { scope, shared, errors: Vec::new() };
+    normalizer.visit(root, &PROJECT, "");
+    if !normalizer.errors.is_empty() {
+        bail!("{}", normalizer.errors.join("\n"));
+    }
+    Ok(())
+}
+
+struct Normalizer<'a> {
+    scope: Scope<'a>,
+    shared: &'a mut Shared,
+    errors: Vec<String>,
+}
+
+impl Normalizer<'_> {
+    fn visit(&mut self, node: &mut Node, shape: &Shape, path: &str) {
+        if node.tag != Tag::Reset
+            && self.errors.len() < ERRORS_MAX
+            && let Err(error) = self.convert(node, shape, path)
+        {
+            self.errors.push(node.error(path, &error).to_string());
+        }
+    }
+
+    fn convert(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
+        if matches!(shape, Shape::Command | Shape::Words) {
+            node.tag = Tag::Override;
+        }
+        if node.is_null() {
+            return Ok(());
+        }
+        match shape {
+            Shape::Warn(_) | Shape::Refuse(_) => {}
+            Shape::Short(expand, long) => {
+                if let Some(text) = node.text() {
+                    node.content = Node::new(expand(&text)?, &node.at).content;
+                }
+                self.convert(node, long, path)?;
+            }
+            Shape::Then(inner, complete) => {
+                let before = self.errors.len();
+                self.convert(node, inner, path)?;
+                if self.errors.len() == before {
+                    complete(node, &self.scope)?;
+                }
+            }
+            Shape::Fields(fields) => self.fields(node, fields, path)?,
+            Shape::List(item) => self.list(node, item, path)?,
+            Shape::Map(value) => self.map(node, value, path)?,
+            Shape::Names(value, fields) => {
+                let long = || fields.iter().map(|(key, value)| (*key, *value)).collect();
+                list_to_map(node, &|name| Ok((name.to_owned(), long())))?;
+                self.map(node, value, path)?;
+            }
+            Shape::Pairs => pairs(node, None)?,
+            Shape::Variables => pairs(node, Some(self.scope.environment))?,
+            Shape::Hosts => hosts(node)?,
+            Shape::Command | Shape::Words => self.words(node, path)?,
+            _ => node.content = scalar(node, shape, &self.scope)?,
+        }
+        Ok(())
+    }
+
+    fn fields(
+        &mut self,
+        node: &mut Node,
+        fields: &[(&str, Shape)],
+        path: &str,
+    ) -> Result<(), String> {
+        let map = node.map_mut().ok_or("expected a mapping, with lines such as `key: value`")?;
+        map.retain(|key, _| !key.starts_with("x-"));
+        for (key, value) in map {
+            let child = join(path, key);
+            if let Some((_, shape)) = fields.iter().find(|(name, _)| name == key) {
+                self.visit(value, shape, &child);
+            } else if self.errors.len() < ERRORS_MAX {
+                let advice = match closest_name(key, fields.iter().map(|(name, _)| *name)) {
+                    Some(name) => format!("did you mean `{name}`?"),
+                    None if path.is_empty() => "services belong under `services`".to_owned(),
+                    None => "check its indentation, or start a key of your own with x-".to_owned(),
+                };
+                self.errors.push(format!("{}: unknown key: {advice}", value.at.describe(&child)));
+            }
+        }
+        Ok(())
+    }
+
+    fn map(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
+        for (name, value) in node.map_mut().ok_or("expected a mapping from names to settings")? {
+            let valid = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+            if name.is_empty() || !name.chars().all(valid) {
+                return Err(format!(
+                    "`{name}` is not a name: use letters, digits, `.`, `_` and `-`"
+                ));
+            }
+            if value.is_null() && value.tag != Tag::Reset {
+                value.content = Content::Map(BTreeMap::new());
+            }
+            self.visit(value, shape, &join(path, name));
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
+        let Content::List(items) = &mut node.content else {
+            return Err("expected a list, with lines such as `- value`".to_owned());
+        };
+        let mut long = Vec::new();
+        for (index, item) in std::mem::take(items).into_iter().enumerate() {
+            let (path, at) = (format!("{path}[{index}]"), item.at.clone());
+            match self.expand_item(item, shape) {
+                Ok((expanded, shape)) => {
+                    for mut item in expanded {
+                        self.visit(&mut item, shape, &path);
+                        long.push(item);
+                    }
+                }
+                Err(error) => self.errors.push(format!("{}: {error}", at.describe(&path))),
+            }
+            if self.errors.len() >= ERRORS_MAX {
+                break;
+            }
+        }
+        *items = merge::unique(long);
+        Ok(())
+    }
+
+    /// The items for which an item of a list stands, and their shape.
+    fn expand_item<'s>(
+        &self,
+        item: Node,
+        shape: &'s Shape,
+    ) -> Result<(Vec<Node>, &'s Shape), String> {
+        match (shape, item.text()) {
+            _ if item.tag == Tag::Reset => Ok((Vec::new(), shape)),
+            _ if item.is_null() => Err("the item is empty".to_owned()),
+            (Shape::Short(expand, long), Some(text)) => {
+                let expanded = Node::new(expand(&text)?, &item.at);
+                self.shared.budget.spend(expanded.bytes())?;
+                match expanded.content {
+                    Content::List(items) => Ok((items, long)),
+                    _ => Ok((vec![expanded], long)),
+                }
+            }
+            _ => Ok((vec![item], shape)),
+        }
+    }
+
+    fn words(&mut self, node: &mut Node, path: &str) -> Result<(), String> {
+        if let Some(line) = node.text() {
+            let (words, operator) = forms::words(&line)?;
+            if let Some(operator) = operator {
+                self.shared.warnings.push(format!(
+                    "{}: the command ends at `{operator}`, because no shell runs it: use sh -c '...'",
+                    node.at.describe(path)
+                ));
+            }
+            node.content = Node::new(words.into(), &node.at).content;
+        }
+        let Content::List(words) = &mut node.content else {
+            return Err("expected a command line or a list of words".to_owned());
+        };
+        for word in words {
+            word.content = Content::Scalar(word.text().ok_or(QUOTE)?.into());
+        }
+        Ok(())
+    }
+}
+
+const QUOTE: &str = "expected text: put quotes around a value that is empty or contains `: `";
+
+fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, String> {
+    let text = node.text().ok_or("expected a single value, not a list or a mapping")?;
+    let expected = |what: &str| format!("expected {what}, not `{text}`");
+    Ok(Content::Scalar(match shape {
+        Shape::OneOf(values) if !values.contains(&text.as_str()) => {
+            return Err(expected(&format!("one of {}", values.join(", "))));
+        }
+        Shape::Flag => match text.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "y" | "on" => true.into(),
+            "false" | "no" | "n" | "off" => false.into(),
+            _ => return Err(expected("true or false")),
+        },
+        Shape::Count => {
+            let count = text.parse::<i32>().ok().filter(|count| *count >= 0);
+            count.ok_or_else(|| expected("a whole number from 0 to 2147483647"))?.into()
+        }
+        Shape::Cpus => {
+            let cpus = text.parse::<f64>().ok().filter(|cpus| (0.0..1e6).contains(cpus));
+            cpus.ok_or_else(|| expected("a number of CPUs such as 0.5"))?.into()
+        }
+        Shape::Bytes => {
+            let size = forms::bytes(&text).ok_or_else(|| expected("a size such as 512m"))?;
+            return Ok(Content::Bytes(size));
+        }
+        Shape::Duration => {
+            let time = duration::parse(&text).ok_or_else(|| expected("a time such as 1m30s"))?;
+            return Ok(Content::Millis(time.as_nanos().div_ceil(1_000_000) as u64));
+        }
+        Shape::Mode => {
+            // YAML has already converted a number; text such as 0440 is octal.
+            let is_number = matches!(node.content, Content::Scalar(Value::Number(_)));
+            let mode = u32::from_str_radix(&text, if is_number { 10 } else { 8 }).ok();
+            let mode = mode.filter(|mode| *mode <= 0o777);
+            mode.ok_or_else(|| expected("an octal mode with a leading zero, such as 0440"))?.into()
+        }
+        Shape::LocalPath => scope.resolve(&text)?,
+        _ => text.into(),
+    }))
+}
+
+/// Turns a list into a mapping, with an entry for each item. Anything else stays.
+fn list_to_map(
+    node: &mut Node,
+    split: &dyn Fn(&str) -> Result<(String, Value), String>,
+) -> Result<(), String> {
+    let Content::List(items) = &node.content else { return Ok(()) };
+    let mut map = BTreeMap::<String, Node>::new();
+    for item in items {
+        let Some(text) = item.text() else {
+            node.at = item.at.clone();
+            return Err("expected text: write `- KEY=VALUE`, in quotes if it contains `: `".into());
+        };
+        let (key, value) = split(&text)?;
+        let value = Node::new(value, &item.at);
+        match (map.get_mut(&key).map(|earlier| &mut earlier.content), &value.content) {
+            (Some(Content::List(earlier)), Content::List(more)) => earlier.extend_from_slice(more),
+            _ => drop(map.insert(key, value)),
+        }
+    }
+    node.content = Content::Map(map);
+    Ok(())
+}
+
+fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), String> {
+    list_to_map(node, &|text| {
+        Ok(match text.split_once('=') {
+            Some((key, value)) => (key.to_owned(), value.into()),
+            None => (text.to_owned(), Value::Null),
+        })
+    })?;
+    for (key, value) in node.map_mut().ok_or("expected a mapping or a list of KEY=VALUE")? {
+        let text = match (&value.content, environment) {
+            _ if key.is_empty() => return Err("a name is empty".to_owned()),
+            _ if value.tag == Tag::Reset => continue,
+            (Content::Null, Some(environment)) => environment.get(key).cloned(),
+            (Content::Null, None) => Some(String::new()),
+            _ => Some(value.text().ok_or_else(|| format!("put quotes around the value of {key}"))?),
+        };
+        // A variable without a value also hides that of an earlier file.
+        *value = Node { tag: Tag::Override, ..Node::new(text.into(), &value.at) };
+    }
+    Ok(())
+}
+
+fn hosts(node: &mut Node) -> Result<(), String> {
+    list_to_map(node, &|text| {
+        let (host, addresses) = forms::host(text)?;
+        Ok((host.to_owned(), addresses.split(',').collect()))
+    })?;
+    for value in node.map_mut().ok_or("expected a list of HOST=ADDRESS")?.values_mut() {
+        let texts = match &value.content {
+            Content::Null => continue,
+            Content::List(items) => items.iter().map(Node::text).collect(),
+            _ => vec![value.text()],
+        };
+        let mut addresses = Vec::new();
+        for text in texts {
+            addresses.push(match text.ok_or(QUOTE)?.as_str() {
+                "host-gateway" => json!("host-gateway"),
+                other => forms::address(other)?.into(),
+            });
+        }
+        value.content = Node::new(addresses.into(), &value.at).content;
+    }
+    Ok(())
+}
+
+fn required(node: &Node, key: &str) -> Result<String, String> {
+    node.text_of(key).filter(|text| !text.is_empty()).ok_or_else(|| format!("`{key}` is missing"))
+}
+
+pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), String> {
+    forms::port_range(&required(node, "target")?)?;
+    match node.text_of("published").as_deref() {
+        None | Some("" | "0") => drop(node.take("published")),
+        Some(published) => forms::port_range(published).map(drop)?,
+    }
+    if let Some(host_ip) = node.text_of("host_ip") {
+        node.set("host_ip", forms::address(&host_ip)?.into());
+    }
+    node.set_default("protocol", "tcp".into());
+    node.set_default("mode", "ingress".into());
+    Ok(())
+}
+
+pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), String> {
+    let target = required(node, "target")?;
+    if !target.starts_with('/') {
+        return Err(format!("the path in the container must be absolute, not `{target}`"));
+    }
+    node.set("target", clean(Path::new(&target)).to_string_lossy().into());
+    match required(node, "type")?.as_str() {
+        "bind" => {
+            let source = required(node, "source")?;
+            node.set("source", scope.resolve(&source)?);
+            node.entry("bind").set("x-relative", (!source.starts_with(['/', '~'])).into());
+        }
+        "image" => drop(required(node, "source")?),
+        "volume" if required(node, "source").is_err() => drop(node.take("source")),
+        "volume" | "tmpfs" => {}
+        other => return Err(format!("a pod cannot mount `{other}`: use volume, bind or tmpfs")),
+    }
+    Ok(())
+}
+
+fn file_mount(node: &mut Node, directory: &str) -> Result<(), String> {
+    let source = required(node, "source")?;
+    let target = Path::new(directory).join(required(node, "target").unwrap_or(source));
+    node.set("target", clean(&target).to_string_lossy().into());
+    Ok(())
+}
+
+pub(super) fn secret(node: &mut Node, _: &Scope) -> Result<(), String> {
+    file_mount(node, "/run/secrets")
+}
+
+pub(super) fn config(node: &mut Node, _: &Scope) -> Result<(), String> {
+    file_mount(node, "/")
+}
+
+pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), String> {
+    let remote = |context: &str| {
+        context.contains("://") || ["git@", "github.com/"].iter().any(|s| context.starts_with(s))
+    };
+    if let Some(context) = node.text_of("context").filter(|context| !remote(context)) {
+        node.set("context", scope.resolve(&context)?);
+    }
+    Ok(())
+}
+
+pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), String> {
+    if let Some(variable) = node.text_of("environment") {
+        node.set("x-content", scope.environment.get(&variable).cloned().into());
+    }
+    Ok(())
+}
+
+pub(super) fn restart(node: &mut Node, _: &Scope) -> Result<(), String> {
+    let text = node.text().unwrap_or_default();
+    match text.split_once(':').unwrap_or((&text, "0")) {
+        ("false" | "", "0") => node.content = Content::Scalar("no".into()),
+        ("no" | "always" | "unless-stopped", "0") => {}
+        ("on-failure", attempts) if attempts.parse::<u32>().is_ok() => {}
+        _ => {
+            return Err(format!("expected no, always, on-failure or unless-stopped, not `{text}`"));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn pull_policy(node: &mut Node, _: &Scope) -> Result<(), String> {
+    match node.text().unwrap_or_default().as_str() {
+        "always" | "never" | "missing" | "if_not_present" | "build" => Ok(()),
+        "refresh" | "daily" | "weekly" => Ok(()),
+        other if other.starts_with("every_") => Ok(()),
+        other => Err(format!("expected always, never, missing or build, not `{other}`")),
+    }
+}
+
+pub(super) fn test(node: &mut Node, _: &Scope) -> Result<(), String> {
+    let Content::List(words) = &node.content else { return Ok(()) };
+    match words.first().and_then(Node::text).as_deref() {
+        None | Some("NONE") => Ok(()),
+        Some("CMD" | "CMD-SHELL") if words.len() > 1 => Ok(()),
+        _ => Err("start the list with CMD or CMD-SHELL and a command, or with NONE".to_owned()),
+    }
+}

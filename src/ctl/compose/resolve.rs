@@ -1,0 +1,254 @@
+//! Turns the merged tree into the project that runs: profiles, defaults, environment files, and
+//! references between services and resources.
+
+use super::files::Reader;
+use super::model::Pairs;
+use super::source::{Node, join};
+use crate::stdx::text::closest_name;
+use anyhow::{Result, bail};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// Keys of a service that mean the same as a key below `deploy`.
+const DEPLOY_SYNONYMS: [(&str, &[&str]); 4] = [
+    ("scale", &["replicas"]),
+    ("cpus", &["resources", "limits", "cpus"]),
+    ("mem_limit", &["resources", "limits", "memory"]),
+    ("mem_reservation", &["resources", "reservations", "memory"]),
+];
+
+pub(super) fn project(
+    root: &mut Node,
+    profiles: &[String],
+    environment: &Pairs,
+    reader: &mut Reader,
+) -> Result<()> {
+    let disabled = select_profiles(root, profiles)?;
+    for (name, service) in root.entries_mut("services") {
+        let path = join("services", name);
+        add_defaults(service, &path)?;
+        add_files(service, &path, environment, reader)?;
+    }
+    check_dependencies(root, &disabled)?;
+    check_cycles(root)?;
+    for kind in ["networks", "volumes", "secrets", "configs"] {
+        keep_used(root, kind)?;
+    }
+    check_data(root, "secrets")?;
+    check_data(root, "configs")
+}
+
+/// Removes the services that no profile enables, and returns a profile of each.
+fn select_profiles(root: &mut Node, active: &[String]) -> Result<Pairs> {
+    let (mut disabled, all) = (Pairs::new(), active.iter().any(|profile| profile == "*"));
+    if let Some(services) = root.get_mut("services").and_then(Node::map_mut) {
+        services.retain(|name, service| {
+            let own: Vec<_> = service.items("profiles").iter().filter_map(Node::text).collect();
+            let enabled = all || own.is_empty() || own.iter().any(|name| active.contains(name));
+            if !enabled {
+                disabled.insert(name.clone(), own[0].clone());
+            }
+            enabled
+        });
+    }
+    if root.entries("services").next().is_some() {
+        return Ok(disabled);
+    }
+    match disabled.values().next() {
+        Some(profile) => bail!("every service needs a profile: add one, as in --profile {profile}"),
+        None => bail!("the project has no services: define them under `services`"),
+    }
+}
+
+fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
+    // An unset variable leaves an empty value.
+    for key in ["image", "network_mode", "container_name", "hostname", "user", "working_dir"] {
+        if service.text_of(key).is_some_and(|text| text.is_empty()) {
+            service.take(key);
+        }
+    }
+    if ["image", "build", "provider"].iter().all(|key| service.get(key).is_none()) {
+        return Err(service.error(path, "the service needs `image` or `build`"));
+    }
+    if let Some(build) = service.get("build")
+        && build.get("dockerfile").is_some()
+        && build.get("dockerfile_inline").is_some()
+    {
+        return Err(build.error(path, "use either `dockerfile` or `dockerfile_inline`"));
+    }
+    let has_networks = service.entries("networks").next().is_some();
+    match service.get("network_mode") {
+        Some(mode) if has_networks => {
+            return Err(mode.error(path, "use either `network_mode` or `networks`"));
+        }
+        None if !has_networks => service.set("networks", json!({"default": {}})),
+        _ => {}
+    }
+    for (key, below_deploy) in DEPLOY_SYNONYMS {
+        let Some(value) = service.take(key) else { continue };
+        let slot = below_deploy.iter().fold(service.entry("deploy"), |node, key| node.entry(key));
+        if !slot.is_null() && slot.to_json() != value.to_json() {
+            let message = format!("it differs from deploy.{}: keep one", below_deploy.join("."));
+            return Err(value.error(&join(path, key), &message));
+        }
+        *slot = value;
+    }
+    let links = service
+        .items("links")
+        .iter()
+        .filter_map(|link| Some((link.text()?.split(':').next()?.to_owned(), link.at.clone())));
+    let shared = ["network_mode", "ipc", "pid"].iter().filter_map(|key| {
+        let node = service.get(key)?;
+        Some((node.text()?.strip_prefix("service:")?.to_owned(), node.at.clone()))
+    });
+    for (other, at) in links.chain(shared).collect::<Vec<_>>() {
+        let dependency = service.entry("depends_on").entry(&other);
+        if dependency.is_null() {
+            *dependency = Node::new(json!({}), &at);
+        }
+    }
+    for (_, dependency) in service.entries_mut("depends_on") {
+        dependency.set_default("condition", "service_started".into());
+        dependency.set_default("required", true.into());
+    }
+    Ok(())
+}
+
+/// Adds `env_file` to `environment` and `label_file` to `labels`, whose own entries win.
+fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader) -> Result<()> {
+    for (files, key) in [("env_file", "environment"), ("label_file", "labels")] {
+        let mut values = Pairs::new();
+        let lookup =
+            |name: &str| outer.get(name).cloned().or_else(|| service.get(key)?.text_of(name));
+        for (index, entry) in service.items(files).iter().enumerate() {
+            let Some(file) = entry.text_of("path").or_else(|| entry.text()) else {
+                return Err(entry.error(&format!("{path}.{files}[{index}]"), "`path` is missing"));
+            };
+            if entry.is("required", false) && !Path::new(&file).exists() {
+                continue;
+            }
+            let origin = format!("{}: ", entry.at.describe(&format!("{path}.{files}[{index}]")));
+            let raw = entry.get("format").is_some();
+            reader.read_env(Path::new(&file), &origin, raw, &lookup, &mut values)?;
+        }
+        let Some(Node { at, .. }) = service.take(files) else { continue };
+        service.set_default(key, json!({}));
+        if let Some(map) = service.entry(key).map_mut() {
+            for (name, value) in values {
+                map.entry(name).or_insert_with(|| Node::new(value.into(), &at));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn undefined(kind: &str, name: &str, known: &BTreeSet<String>) -> String {
+    match closest_name(name, known.iter().map(String::as_str)) {
+        Some(other) => format!("the top-level `{kind}` has no {name}: did you mean {other}?"),
+        None => format!("the top-level `{kind}` has no {name}: define it there"),
+    }
+}
+
+fn names(root: &Node, kind: &str) -> BTreeSet<String> {
+    root.entries(kind).map(|(name, _)| name.clone()).collect()
+}
+
+fn check_dependencies(root: &mut Node, disabled: &Pairs) -> Result<()> {
+    let enabled = names(root, "services");
+    for (name, service) in root.entries_mut("services") {
+        let Some(dependencies) = service.get_mut("depends_on").and_then(Node::map_mut) else {
+            continue;
+        };
+        dependencies
+            .retain(|other, node| !(node.is("required", false) && disabled.contains_key(other)));
+        if let Some((other, node)) = dependencies.iter().find(|(key, _)| !enabled.contains(*key)) {
+            let message = match disabled.get(other) {
+                Some(profile) => format!("{other} is not enabled: add --profile {profile}"),
+                None => undefined("services", other, &enabled),
+            };
+            return Err(node.error(&format!("services.{name}.depends_on.{other}"), &message));
+        }
+    }
+    Ok(())
+}
+
+/// A depth-first search with its own stack, because a chain can be as long as the file.
+fn check_cycles(root: &Node) -> Result<()> {
+    let services: BTreeMap<_, _> = root.entries("services").collect();
+    let mut finished = BTreeMap::new();
+    for (start, service) in &services {
+        let mut stack = vec![(*start, service.entries("depends_on"))];
+        finished.entry(*start).or_insert(false);
+        while let Some((name, dependencies)) = stack.last_mut() {
+            let name = *name;
+            let Some((next, node)) = dependencies.next() else {
+                finished.insert(name, true);
+                stack.pop();
+                continue;
+            };
+            match finished.get(next) {
+                Some(true) => {}
+                Some(false) => {
+                    let names = stack.iter().map(|(name, _)| name.as_str());
+                    let cycle: Vec<_> = names.skip_while(|name| name != next).collect();
+                    let message = format!("a cycle: {} -> {next}", cycle.join(" -> "));
+                    return Err(node.error(&format!("services.{name}.depends_on.{next}"), &message));
+                }
+                None => {
+                    finished.insert(next, false);
+                    stack.push((next, services[next].entries("depends_on")));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that what the services use of one kind is defined, and removes the rest.
+fn keep_used(root: &mut Node, kind: &str) -> Result<()> {
+    let (defined, mut used) = (names(root, kind), BTreeSet::new());
+    for (owner, service) in root.entries("services") {
+        let mounts = service.items(kind).iter().enumerate().filter_map(|(index, mount)| {
+            let named = mount.text_of("type").is_none_or(|kind| kind == "volume");
+            Some((mount.text_of("source").filter(|_| named)?, mount, format!("[{index}]")))
+        });
+        let networks =
+            service.entries(kind).map(|(key, node)| (key.clone(), node, format!(".{key}")));
+        for (name, node, suffix) in mounts.chain(networks) {
+            if !defined.contains(&name) && (kind, name.as_str()) != ("networks", "default") {
+                let mut message = undefined(kind, &name, &defined);
+                if kind == "volumes" {
+                    message += &format!(" (a directory of the project is written ./{name})");
+                }
+                return Err(node.error(&format!("services.{owner}.{kind}{suffix}"), &message));
+            }
+            used.insert(name);
+        }
+    }
+    let mut all = root.take(kind).unwrap_or_else(|| Node::new(json!({}), &root.at));
+    for name in used {
+        *root.entry(kind).entry(&name) =
+            all.take(&name).unwrap_or_else(|| Node::new(json!({}), &all.at));
+    }
+    Ok(())
+}
+
+fn check_data(root: &Node, kind: &str) -> Result<()> {
+    for (name, data) in root.entries(kind) {
+        let path = join(kind, name);
+        let sources = ["file", "content", "environment", "driver"];
+        let given = sources.iter().filter(|key| data.get(key).is_some()).count();
+        if given + usize::from(data.is("external", true)) != 1 {
+            return Err(
+                data.error(&path, "set one of `file`, `content`, `environment`, `external`")
+            );
+        }
+        if let Some(variable) = data.text_of("environment")
+            && data.get("x-content").is_none()
+        {
+            return Err(data.error(&path, &format!("the variable {variable} is not set")));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,360 @@
+//! Every key of the Compose specification: its type, its short form, and whether it has an effect.
+
+use self::Shape::*;
+use super::forms;
+use super::normalize::{self, Scope};
+use super::source::Node;
+use serde_json::{Value, json};
+
+pub(super) enum Shape {
+    Text,
+    OneOf(&'static [&'static str]),
+    Flag,
+    Count,
+    Cpus,
+    Bytes,
+    Duration,
+    /// Permission bits.
+    Mode,
+    /// A path on the client's machine, which is made absolute.
+    LocalPath,
+    /// A command line or a list of words. A later file replaces it.
+    Command,
+    /// A mapping or a list of `KEY=VALUE`.
+    Pairs,
+    /// Like `Pairs`, but a key alone takes its value from the environment.
+    Variables,
+    /// A mapping or a list of `HOST=ADDRESS`.
+    Hosts,
+    Fields(&'static [(&'static str, Shape)]),
+    /// A list without duplicates. A later file adds to it.
+    List(&'static Shape),
+    /// A list that a later file replaces.
+    Words,
+    Map(&'static Shape),
+    /// A mapping, or a list of its keys, which then have these fields.
+    Names(&'static Shape, &'static [(&'static str, &'static str)]),
+    /// The function turns a scalar into the shape. An item of a list may become several.
+    Short(fn(&str) -> Result<Value, String>, &'static Shape),
+    /// The function checks and completes the value.
+    Then(&'static Shape, fn(&mut Node, &Scope) -> Result<(), String>),
+    /// Has no effect in a cluster, for this reason.
+    Warn(&'static str),
+    /// The service would not work as intended without it.
+    Refuse(&'static str),
+}
+
+const TEXTS: Shape = List(&Text);
+const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
+const PATHS: Shape = Short(|text| Ok(json!([text])), &List(&LocalPath));
+
+const CGROUP: Shape = Warn("a pod has only requests and limits for CPU and memory");
+const PIDS: Shape = Warn("the limit on processes is a setting of the node");
+const ADDRESS: Shape = Warn("the cluster assigns addresses, so reach the service by its name");
+const NETWORK: Shape = Warn("all pods are on the cluster's network");
+const BUILDER: Shape = Warn("the image is built once, for the local engine, with its cache");
+const BUILD_FIRST: Shape = Refuse("build and push the image yourself, and name it in `image`");
+const DEVICES: Shape = Refuse("a pod gets devices from a device plugin or a ResourceClaim");
+const HOOK_USER: Shape = Refuse("a hook runs with the user and environment of its container");
+const DATA_DRIVER: Shape = Refuse("create the Secret or ConfigMap yourself, and set `external`");
+const MODELS: Shape = Refuse("it needs Docker's model runner");
+const OWNER: Shape = Warn("the file belongs to root, so let `mode` allow others to read it");
+const BACK_OFF: Shape = Warn("the node restarts containers with exponential back-off");
+
+pub(super) const PROJECT: Shape = Fields(&[
+    ("version", Text),
+    ("name", Text),
+    ("include", List(&Short(|path| Ok(json!({"path": path})), &INCLUDE))),
+    ("services", Map(&SERVICE)),
+    ("networks", Map(&NETWORK_DEFINITION)),
+    ("volumes", Map(&VOLUME)),
+    ("secrets", Map(&Then(&DATA, normalize::data))),
+    ("configs", Map(&Then(&DATA, normalize::data))),
+    ("models", MODELS),
+]);
+
+const INCLUDE: Shape =
+    Fields(&[("path", PATHS), ("env_file", PATHS), ("project_directory", LocalPath)]);
+
+const SERVICE: Shape = Fields(&[
+    ("annotations", Pairs),
+    ("attach", Warn("logs are read with `ctl logs`")),
+    ("blkio_config", CGROUP),
+    ("build", Short(|context| Ok(json!({"context": context})), &Then(&BUILD, normalize::build))),
+    ("cap_add", TEXTS),
+    ("cap_drop", TEXTS),
+    ("cgroup", Refuse("a pod cannot choose its cgroup namespace")),
+    ("cgroup_parent", Warn("the node places pods in its own cgroups")),
+    ("command", Command),
+    ("configs", List(&Short(source, &Then(&FILE_MOUNT, normalize::config)))),
+    ("container_name", Text),
+    ("cpu_count", CGROUP),
+    ("cpu_percent", CGROUP),
+    ("cpu_period", CGROUP),
+    ("cpu_quota", CGROUP),
+    ("cpu_rt_period", CGROUP),
+    ("cpu_rt_runtime", CGROUP),
+    ("cpu_shares", CGROUP),
+    ("cpus", Cpus),
+    ("cpuset", CGROUP),
+    ("credential_spec", Refuse("it is for Windows containers")),
+    ("depends_on", Names(&DEPENDENCY, &[("condition", "service_started"), ("required", "true")])),
+    ("deploy", DEPLOY),
+    ("develop", Warn("files are not watched, so deploy again after a change")),
+    ("device_cgroup_rules", DEVICES),
+    ("devices", DEVICES),
+    ("dns", TEXT_OR_LIST),
+    ("dns_opt", TEXTS),
+    ("dns_search", TEXT_OR_LIST),
+    ("domainname", Warn("a pod's domain is that of the cluster")),
+    ("entrypoint", Command),
+    ("env_file", Short(|path| Ok(json!([path])), &List(&ENV_FILE))),
+    ("environment", Variables),
+    ("expose", List(&Short(forms::expose, &Text))),
+    ("extends", Short(|service| Ok(json!({"service": service})), &EXTENDS)),
+    ("external_links", Refuse("reach a service of another stack as SERVICE.STACK")),
+    ("extra_hosts", Hosts),
+    ("gpus", DEVICES),
+    ("group_add", TEXTS),
+    ("healthcheck", HEALTHCHECK),
+    ("hostname", Text),
+    ("image", Text),
+    ("init", Flag),
+    ("ipc", Text),
+    ("isolation", Warn("it is for Windows containers")),
+    ("label_file", PATHS),
+    ("labels", Pairs),
+    ("links", TEXTS),
+    ("logging", Warn("the node keeps and rotates the logs")),
+    ("mac_address", ADDRESS),
+    ("mem_limit", Bytes),
+    ("mem_reservation", Bytes),
+    ("mem_swappiness", CGROUP),
+    ("memswap_limit", CGROUP),
+    ("models", MODELS),
+    ("network_mode", Text),
+    ("networks", Names(&ATTACHMENT, &[])),
+    ("oom_kill_disable", CGROUP),
+    ("oom_score_adj", Warn("the node derives it from the memory reservation")),
+    ("pid", Text),
+    ("pids_limit", PIDS),
+    ("platform", Text),
+    ("ports", List(&Short(forms::ports, &Then(&PORT, normalize::port)))),
+    ("post_start", List(&HOOK)),
+    ("pre_stop", List(&HOOK)),
+    ("privileged", Flag),
+    ("profiles", TEXTS),
+    ("provider", Refuse("it runs a plugin of Docker Compose, not a container")),
+    ("pull_policy", Then(&Text, normalize::pull_policy)),
+    ("pull_refresh_after", Warn("an image is pulled only when a container starts")),
+    ("read_only", Flag),
+    ("restart", Then(&Text, normalize::restart)),
+    ("runtime", Text),
+    ("scale", Count),
+    ("secrets", List(&Short(source, &Then(&FILE_MOUNT, normalize::secret)))),
+    ("security_opt", TEXTS),
+    ("shm_size", Bytes),
+    ("stdin_open", Flag),
+    ("stop_grace_period", Duration),
+    ("stop_signal", Text),
+    ("storage_opt", Warn("the node's engine manages the container's file system")),
+    ("sysctls", Pairs),
+    ("tmpfs", TEXT_OR_LIST),
+    ("tty", Flag),
+    ("ulimits", Warn("containers get the limits of the node's engine")),
+    ("use_api_socket", Refuse("it would hand your registry credentials to the container")),
+    ("user", Text),
+    ("userns_mode", Warn("a pod is in the node's user namespace")),
+    ("uts", Refuse("a pod has the node's host name only with `network_mode: host`")),
+    ("volumes", List(&Short(forms::mount, &Then(&MOUNT, normalize::mount)))),
+    ("volumes_from", Refuse("mount the same named volumes in both services")),
+    ("working_dir", Text),
+]);
+
+fn source(name: &str) -> Result<Value, String> {
+    Ok(json!({"source": name}))
+}
+
+const EXTENDS: Shape = Fields(&[("service", Text), ("file", LocalPath)]);
+
+const ENV_FILE: Shape = Short(
+    |path| Ok(json!({"path": path})),
+    &Fields(&[("path", LocalPath), ("required", Flag), ("format", OneOf(&["raw"]))]),
+);
+
+const BUILD: Shape = Fields(&[
+    ("additional_contexts", BUILD_FIRST),
+    ("args", Variables),
+    ("cache_from", BUILDER),
+    ("cache_to", BUILDER),
+    ("context", Text),
+    ("dockerfile", Text),
+    ("dockerfile_inline", Text),
+    ("entitlements", BUILD_FIRST),
+    ("extra_hosts", BUILD_FIRST),
+    ("isolation", Warn("it is for Windows containers")),
+    ("labels", Pairs),
+    ("network", Text),
+    ("no_cache", Flag),
+    ("platforms", BUILDER),
+    ("privileged", BUILD_FIRST),
+    ("provenance", Warn("no attestation is added to the image")),
+    ("pull", Flag),
+    ("sbom", Warn("no attestation is added to the image")),
+    ("secrets", BUILD_FIRST),
+    ("shm_size", Warn("the build has the limits of the local engine")),
+    ("ssh", BUILD_FIRST),
+    ("tags", Warn("the image gets only the name in `image`")),
+    ("target", Text),
+    ("ulimits", Warn("the build has the limits of the local engine")),
+]);
+
+const PORT: Shape = Fields(&[
+    ("app_protocol", Text),
+    ("host_ip", Text),
+    ("mode", OneOf(&["ingress", "host"])),
+    ("name", Text),
+    ("protocol", OneOf(&["tcp", "udp", "sctp"])),
+    ("published", Text),
+    ("target", Count),
+]);
+
+const ATTACHMENT: Shape = Fields(&[
+    ("aliases", TEXTS),
+    ("driver_opts", NETWORK),
+    ("gw_priority", NETWORK),
+    ("interface_name", NETWORK),
+    ("ipv4_address", ADDRESS),
+    ("ipv6_address", ADDRESS),
+    ("link_local_ips", ADDRESS),
+    ("mac_address", ADDRESS),
+    ("priority", NETWORK),
+]);
+
+const MOUNT: Shape = Fields(&[
+    ("bind", BIND),
+    ("consistency", Warn("it is for Docker Desktop")),
+    ("image", Fields(&[("subpath", Text)])),
+    ("read_only", Flag),
+    ("source", Text),
+    ("target", Text),
+    ("tmpfs", Fields(&[("size", Bytes), ("mode", Warn("every user can write to a tmpfs"))])),
+    ("type", Text),
+    ("volume", VOLUME_MOUNT),
+]);
+
+const BIND: Shape = Fields(&[
+    ("create_host_path", Flag),
+    ("propagation", OneOf(forms::PROPAGATIONS)),
+    ("recursive", Warn("a bind includes the mounts below it")),
+    ("selinux", Warn("the node does not relabel a bind")),
+]);
+
+const VOLUME_MOUNT: Shape = Fields(&[
+    ("labels", Warn("put labels on the top-level volume")),
+    ("nocopy", Flag),
+    ("subpath", Text),
+]);
+
+const FILE_MOUNT: Shape =
+    Fields(&[("gid", OWNER), ("mode", Mode), ("source", Text), ("target", Text), ("uid", OWNER)]);
+
+const HEALTHCHECK: Shape = Fields(&[
+    ("disable", Flag),
+    ("interval", Duration),
+    ("retries", Count),
+    ("start_interval", Duration),
+    ("start_period", Duration),
+    ("test", Short(|line| Ok(json!(["CMD-SHELL", line])), &Then(&Words, normalize::test))),
+    ("timeout", Duration),
+]);
+
+const DEPENDENCY: Shape = Fields(&[
+    ("condition", OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
+    ("required", Flag),
+    ("restart", Warn("a service is not restarted when its dependency is updated")),
+]);
+
+const HOOK: Shape = Fields(&[
+    ("command", Command),
+    ("environment", HOOK_USER),
+    ("privileged", HOOK_USER),
+    ("user", HOOK_USER),
+    ("working_dir", HOOK_USER),
+]);
+
+const DEPLOY: Shape = Fields(&[
+    ("endpoint_mode", OneOf(&["vip", "dnsrr"])),
+    ("labels", Pairs),
+    ("mode", OneOf(&["replicated", "global", "replicated-job", "global-job"])),
+    ("placement", PLACEMENT),
+    ("replicas", Count),
+    ("resources", Fields(&[("limits", LIMITS), ("reservations", RESERVATIONS)])),
+    ("restart_policy", RESTART_POLICY),
+    ("rollback_config", Warn("a rollback proceeds as `update_config` says")),
+    ("update_config", UPDATE_CONFIG),
+]);
+
+const PLACEMENT: Shape = Fields(&[
+    ("constraints", TEXTS),
+    ("max_replicas_per_node", Count),
+    ("preferences", List(&Fields(&[("spread", Text)]))),
+]);
+
+const LIMITS: Shape = Fields(&[("cpus", Cpus), ("memory", Bytes), ("pids", PIDS)]);
+
+const RESERVATIONS: Shape = Fields(&[
+    ("cpus", Cpus),
+    ("devices", DEVICES),
+    ("generic_resources", DEVICES),
+    ("memory", Bytes),
+]);
+
+const RESTART_POLICY: Shape = Fields(&[
+    ("condition", OneOf(&["none", "on-failure", "any"])),
+    ("delay", BACK_OFF),
+    ("max_attempts", Count),
+    ("window", BACK_OFF),
+]);
+
+const UPDATE_CONFIG: Shape = Fields(&[
+    ("delay", Duration),
+    ("failure_action", OneOf(&["continue", "pause", "rollback"])),
+    ("max_failure_ratio", Warn("an update fails when it stops making progress")),
+    ("monitor", Duration),
+    ("order", OneOf(&["stop-first", "start-first"])),
+    ("parallelism", Count),
+]);
+
+const NETWORK_DEFINITION: Shape = Fields(&[
+    ("attachable", Warn("only the services of the stack join its networks")),
+    ("driver", Text),
+    ("driver_opts", NETWORK),
+    ("enable_ipv4", NETWORK),
+    ("enable_ipv6", NETWORK),
+    ("external", Flag),
+    ("internal", Flag),
+    ("ipam", Warn("the cluster assigns addresses")),
+    ("labels", NETWORK),
+    ("name", Warn("networks are not shared between stacks by name")),
+]);
+
+const VOLUME: Shape = Fields(&[
+    ("driver", Text),
+    ("driver_opts", Pairs),
+    ("external", Flag),
+    ("labels", Pairs),
+    ("name", Text),
+]);
+
+const DATA: Shape = Fields(&[
+    ("content", Text),
+    ("driver", DATA_DRIVER),
+    ("driver_opts", DATA_DRIVER),
+    ("environment", Text),
+    ("external", Flag),
+    ("file", LocalPath),
+    ("labels", Pairs),
+    ("name", Text),
+    ("template_driver", DATA_DRIVER),
+]);

@@ -1,0 +1,252 @@
+//! Interpolation of variables, and environment files.
+
+use super::model::Pairs;
+use super::source::{Budget, Content, Node, Position, join};
+use crate::stdx::duration::split_while;
+use anyhow::{Result, anyhow};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+const NESTING_MAX: usize = 32;
+
+/// Gives the value of a variable.
+pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// What all the files of a project share while they are read.
+pub(super) struct Shared {
+    pub budget: Budget,
+    pub warnings: Vec<String>,
+    /// The first use of each variable that has neither a value nor a default.
+    unset: BTreeMap<String, String>,
+}
+
+impl Shared {
+    pub(super) fn new() -> Self {
+        Self { budget: Budget::new(), warnings: Vec::new(), unset: BTreeMap::new() }
+    }
+
+    pub(super) fn unset_warnings(&self) -> Vec<String> {
+        let warning =
+            |(name, place)| format!("{place}: the variable {name} is not set, so it is empty");
+        self.unset.iter().map(warning).collect()
+    }
+
+    /// Interpolates the values of a tree. Keys stay as they are.
+    pub(super) fn interpolate(&mut self, node: &mut Node, path: &str, env: &Pairs) -> Result<()> {
+        match &mut node.content {
+            Content::Scalar(Value::String(text)) if text.contains('$') => {
+                *text = self.expand(text, &node.at.describe(path), &|key| env.get(key).cloned())?;
+            }
+            Content::List(items) => {
+                for (index, item) in items.iter_mut().enumerate() {
+                    self.interpolate(item, &format!("{path}[{index}]"), env)?;
+                }
+            }
+            Content::Map(map) => {
+                for (key, value) in map {
+                    self.interpolate(value, &join(path, key), env)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn expand(&mut self, text: &str, place: &str, lookup: Lookup) -> Result<String> {
+        let mut template = Template { shared: self, place, lookup, rest: text };
+        template.read(0, true).map_err(|error| anyhow!("{place}: {error}"))
+    }
+
+    /// Adds the variables of an environment file to `into`. In values, `outer` takes precedence
+    /// over `into`. A `raw` file has no quotes, inline comments or variables.
+    pub(super) fn read_env(
+        &mut self,
+        file: &str,
+        text: &str,
+        raw: bool,
+        outer: Lookup,
+        into: &mut Pairs,
+    ) -> Result<()> {
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let (mut rest, mut at) = (text.as_str(), Position { file: file.into(), line: 1 });
+        let mut counted = 0;
+        loop {
+            rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+            let offset = text.len() - rest.len();
+            at.line += text[counted..offset].matches('\n').count();
+            counted = offset;
+            if rest.is_empty() {
+                return Ok(());
+            }
+            if rest.starts_with('#') {
+                rest = split_line(rest).1;
+                continue;
+            }
+            let (key, after) = env_key(rest).map_err(|e| anyhow!("{}: {e}", at.describe("")))?;
+            let place = at.describe(key);
+            let value = match after.strip_prefix(['=', ':']) {
+                None => {
+                    rest = after;
+                    outer(key)
+                }
+                Some(after) if raw => {
+                    rest = split_line(after).1;
+                    Some(split_line(after).0.to_owned())
+                }
+                Some(after) => {
+                    let template;
+                    (template, rest) = env_value(after).map_err(|e| anyhow!("{place}: {e}"))?;
+                    let lookup = |key: &str| outer(key).or_else(|| into.get(key).cloned());
+                    Some(self.expand(&template, &place, &lookup)?)
+                }
+            };
+            if let Some(value) = value {
+                self.budget.spend(128 + value.len()).map_err(|e| anyhow!("{place}: {e}"))?;
+                into.insert(key.to_owned(), value);
+            }
+        }
+    }
+}
+
+fn split_line(text: &str) -> (&str, &str) {
+    split_while(text, |letter| letter != '\n')
+}
+
+fn is_blank(letter: char) -> bool {
+    letter.is_whitespace() && letter != '\n'
+}
+
+/// Returns the name, and the text from the separator or the end of the line on.
+fn env_key(text: &str) -> Result<(&str, &str), &'static str> {
+    let exported = text.strip_prefix("export").filter(|rest| rest.starts_with(is_blank));
+    let text = exported.unwrap_or(text).trim_start_matches(is_blank);
+    let (key, rest) = split_while(text, |c| c.is_alphanumeric() || "_.-[]/".contains(c));
+    let rest = rest.trim_start_matches(is_blank);
+    if key.is_empty() || !(rest.is_empty() || rest.starts_with(['=', ':', '\n'])) {
+        return Err("expected NAME=VALUE, or a comment that starts with #");
+    }
+    Ok((key, rest))
+}
+
+/// Returns a value as a template, and the text after it.
+fn env_value(text: &str) -> Result<(String, &str), &'static str> {
+    let text = text.trim_start_matches(is_blank);
+    let Some(quote) = text.chars().next().filter(|letter| matches!(letter, '"' | '\'')) else {
+        let (line, rest) = split_line(text);
+        return Ok((line.split(" #").next().unwrap_or(line).trim_end().to_owned(), rest));
+    };
+    let (mut value, mut letters) = (String::new(), text[1..].chars());
+    loop {
+        match letters.next().ok_or("the closing quote is missing")? {
+            letter if letter == quote => break,
+            '\\' => match (letters.next().ok_or("the closing quote is missing")?, quote) {
+                (letter, _) if letter == quote => value.push(quote),
+                ('n', '"') => value.push('\n'),
+                ('r', '"') => value.push('\r'),
+                ('t', '"') => value.push('\t'),
+                ('\\', '"') => value.push('\\'),
+                ('$', '"') => value.push_str("$$"),
+                (letter, _) => value.extend(['\\', letter]),
+            },
+            letter => value.push(letter),
+        }
+    }
+    let (trailing, rest) = split_line(letters.as_str());
+    if !trailing.trim().is_empty() && !trailing.trim().starts_with('#') {
+        return Err(
+            "text follows the closing quote: write a quote inside the value as \\\" or \\'",
+        );
+    }
+    Ok((if quote == '"' { value } else { value.replace('$', "$$") }, rest))
+}
+
+struct Template<'a> {
+    shared: &'a mut Shared,
+    place: &'a str,
+    lookup: Lookup<'a>,
+    rest: &'a str,
+}
+
+const MALFORMED: &str = "expected ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?message}; \
+                         write $$ for a literal $";
+
+impl<'a> Template<'a> {
+    /// Reads to the end, or when nested past the closing brace. A branch that is not `live` is
+    /// only skipped: its variables need not be set.
+    fn read(&mut self, depth: usize, live: bool) -> Result<String, String> {
+        if depth > NESTING_MAX {
+            return Err(format!("variables are nested more than {NESTING_MAX} deep"));
+        }
+        let (mut out, mut braces) = (String::new(), 0usize);
+        while let Some(letter) = self.rest.chars().next() {
+            self.rest = &self.rest[letter.len_utf8()..];
+            match letter {
+                '$' if self.eat("$") => out.push('$'),
+                '$' if self.eat("{") => out += &self.braced(depth, live)?,
+                '$' => match self.name() {
+                    "" => out.push('$'),
+                    name => out += &self.plain(name, live)?,
+                },
+                '}' if depth > 0 && braces == 0 => return Ok(out),
+                _ => {
+                    braces += usize::from(letter == '{');
+                    braces = braces.saturating_sub(usize::from(letter == '}'));
+                    out.push(letter);
+                }
+            }
+        }
+        if depth == 0 { Ok(out) } else { Err(MALFORMED.to_owned()) }
+    }
+
+    fn eat(&mut self, prefix: &str) -> bool {
+        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn name(&mut self) -> &'a str {
+        if self.rest.starts_with(|letter: char| letter.is_ascii_digit()) {
+            return "";
+        }
+        let name;
+        (name, self.rest) = split_while(self.rest, |c| c.is_ascii_alphanumeric() || c == '_');
+        name
+    }
+
+    fn value(&self, name: &str) -> Result<Option<String>, String> {
+        let value = (self.lookup)(name);
+        self.shared.budget.spend(value.as_ref().map_or(0, String::len))?;
+        Ok(value)
+    }
+
+    fn plain(&mut self, name: &str, live: bool) -> Result<String, String> {
+        let value = self.value(name)?;
+        if value.is_none() && live {
+            self.shared.unset.entry(name.to_owned()).or_insert_with(|| self.place.to_owned());
+        }
+        Ok(value.unwrap_or_default())
+    }
+
+    fn braced(&mut self, depth: usize, live: bool) -> Result<String, String> {
+        let name = self.name();
+        if name.is_empty() {
+            return Err(MALFORMED.to_owned());
+        }
+        if self.eat("}") {
+            return self.plain(name, live);
+        }
+        let empty_is_unset = self.eat(":");
+        let value = self.value(name)?.filter(|value| !(empty_is_unset && value.is_empty()));
+        let Some(operator) = ["-", "+", "?"].into_iter().find(|sign| self.eat(sign)) else {
+            return Err(MALFORMED.to_owned());
+        };
+        let operand = self.read(depth + 1, live && value.is_some() == (operator == "+"))?;
+        match (operator, value) {
+            ("+", Some(_)) | ("-", None) => Ok(operand),
+            ("?", None) if live => {
+                let advice =
+                    if operand.is_empty() { "export it or set it in .env" } else { &operand };
+                Err(format!("the variable {name} needs a value: {advice}"))
+            }
+            (_, value) => Ok(value.unwrap_or_default()),
+        }
+    }
+}
