@@ -65,7 +65,8 @@ pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Re
     let mut normalizer = Normalizer { scope, shared, errors: Vec::new() };
     normalizer.visit(root, &PROJECT, "");
     if !normalizer.errors.is_empty() {
-        bail!("{}", normalizer.errors.join("\n"));
+        // An unset variable is often the cause, and warnings are not printed after an error.
+        bail!("{}", [normalizer.errors, shared.unset_warnings()].concat().join("\n"));
     }
     Ok(())
 }
