@@ -5,6 +5,7 @@
 //! module does no I/O, reads no clock and does not depend on the store. Maps are sorted by key, so equal
 //! objects serialize to equal bytes.
 
+pub(crate) mod annotations;
 pub(crate) mod cel;
 pub(crate) mod csr;
 pub(crate) mod dns_config;

@@ -11,6 +11,8 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use super::wire::{Name, name, reverse};
 use crate::net::proxy::plan::{ServiceState, addresses};
+use crate::object::annotations::{DNS_ALIASES, DNS_ALIASES_MAX};
+use crate::reconcile::Object;
 
 /// The type and data of a DNS record, without its owner name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +73,21 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
             records.add_srv(&fqdn, &fqdn, *address, &port, addresses.len());
         }
     }
+    if let Some(aliases) = state.service.annotation(DNS_ALIASES) {
+        add_aliases(&mut records, aliases, &fqdn, &format!("{namespace}.svc.{zone}"));
+    }
     records.records
+}
+
+/// Gives each alias the addresses of the Service. Services that share an alias are merged by the zone.
+fn add_aliases(records: &mut RecordsBuilder, aliases: &str, fqdn: &str, domain: &str) {
+    let own = name(fqdn).and_then(|owner| records.records.get(&owner)).into_iter().flatten();
+    let addresses: Vec<_> = own.filter(|record| matches!(record, Record::A(_))).cloned().collect();
+    for alias in aliases.split(',').take(DNS_ALIASES_MAX) {
+        if let Some(owner) = name(&format!("{}.{domain}", alias.trim())) {
+            records.records.entry(owner).or_default().extend(addresses.iter().cloned());
+        }
+    }
 }
 
 fn service_ports(spec: &ServiceSpec) -> impl Iterator<Item = Port> {
@@ -209,6 +225,23 @@ pub(super) mod tests {
                 "web.default.svc.cluster.local"
             ]
         );
+    }
+
+    #[test]
+    fn aliases_have_the_addresses_of_the_service_in_its_namespace() {
+        for (cluster_ip, address) in [("10.43.1.1", [10, 43, 1, 1]), ("None", [10, 42, 0, 2])] {
+            let endpoints = json!([{"addresses": ["10.42.0.2"]}]);
+            let mut state = service(json!({"clusterIP": cluster_ip}), endpoints);
+            let before = plan(&state, "cluster.local").len();
+            Arc::make_mut(&mut state.service).metadata.annotations =
+                Some([(DNS_ALIASES.to_owned(), "My_web, a.b,,x..y".to_owned())].into());
+            let records = plan(&state, "cluster.local");
+            assert_eq!(records.len(), before + 2);
+            for alias in ["my_web", "a.b"] {
+                let owner = name(&format!("{alias}.default.svc.cluster.local")).unwrap();
+                assert_eq!(records[&owner], BTreeSet::from([Record::A(address.into())]));
+            }
+        }
     }
 
     #[test]

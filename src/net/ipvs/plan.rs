@@ -47,6 +47,10 @@ pub(super) fn virtual_service(
     frontend: Frontend,
     node_addresses: &BTreeSet<Ipv4Addr>,
 ) -> Option<VirtualService> {
+    // nftables serves a cluster IP that forwards all ports.
+    if frontend.port == 0 {
+        return None;
+    }
     let key = frontend_key(&frontend);
     let find = |by_address: Set, by_node_port: Set| {
         let on_node = node_addresses.contains(&frontend.address);

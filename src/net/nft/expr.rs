@@ -111,6 +111,11 @@ impl<'a> Expr<'a> {
         self.load_payload(2, 2, 2, to)
     }
 
+    /// Loads the port 0, as `th dport & 0`. nft cannot parse a constant in a key.
+    pub(crate) fn port_zero(&mut self, to: u32) -> &mut Self {
+        self.destination_port(to).mask_and_xor(to, &[0; 2], &[0; 2])
+    }
+
     /// Loads a constant into a register.
     pub fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
         self.push_expression("immediate", |data| {
@@ -347,6 +352,13 @@ impl<'a> Expr<'a> {
         self.push_expression("nat", |data| {
             data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP));
             data.be32(3, address).be32(5, port);
+        })
+    }
+
+    /// DNATs to the address in a register, and keeps the port.
+    pub(crate) fn translate_destination_address(&mut self, address: u32) -> &mut Self {
+        self.push_expression("nat", |data| {
+            data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP)).be32(3, address);
         })
     }
 

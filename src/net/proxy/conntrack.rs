@@ -51,8 +51,12 @@ pub fn stale(
     let port = flow.to.port();
     let at = |address| Frontend { address, protocol: Protocol::Udp, port };
     let exact = at(*flow.to.ip());
+    let (all_ports, mut endpoint) = (Frontend { port: 0, ..exact }, flow.from);
     let frontend = if frontends.contains(&exact) {
         exact
+    } else if frontends.contains(&all_ports) {
+        endpoint.set_port(0);
+        all_ports
     } else if local.contains(flow.to.ip()) && frontends.contains(&at(Ipv4Addr::UNSPECIFIED)) {
         at(Ipv4Addr::UNSPECIFIED)
     } else {
@@ -62,7 +66,7 @@ pub fn stale(
     let has_endpoint = |first: u32| {
         let slots = (first..).map(|slot| [&key[..], &slot.to_ne_bytes()].concat());
         let endpoints = slots.map_while(|slot| table.get(&(Set::Endpoints, slot)));
-        endpoints.into_iter().any(|value| *value == Value::Endpoint(flow.from))
+        endpoints.into_iter().any(|value| *value == Value::Endpoint(endpoint))
     };
     !has_endpoint(0) && !has_endpoint(LOCAL_SLOTS)
 }

@@ -17,6 +17,8 @@
 //! `allowed`. A `hostPort` is a node port, or an address and port, with one endpoint. Each node serves
 //! cluster DNS itself; while its process is down, the chain `pick-K-local-1-spare` fails over to other nodes.
 //!
+//! The port 0 stands for all ports of a cluster IP, which are forwarded unchanged.
+//!
 //! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `net::ipvs`.
 
 use std::fmt;
@@ -31,7 +33,7 @@ use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::cidr::Cidr;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
-const LAYOUT_VERSION: u32 = 4;
+const LAYOUT_VERSION: u32 = 5;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
@@ -251,6 +253,11 @@ fn load_frontend_key(rule: &mut Expr<'_>) {
     rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
 }
 
+/// Like [`load_frontend_key`], with the port 0.
+fn load_all_ports_key(rule: &mut Expr<'_>) {
+    rule.destination_address(register(1)).protocol(register(2)).port_zero(register(3));
+}
+
 /// Adds the chain that drops clients outside `loadBalancerSourceRanges`. It has one rule per prefix
 /// length, so a CIDR is one element of the plain set `allowed`. Few connections reach this chain.
 fn add_source_ranges_chain(transaction: &mut Transaction) {
@@ -279,6 +286,10 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         match_node_address(rule, ranges);
         rule.protocol(register(2)).destination_port(register(3));
         rule.dispatch("nodeports", register(2));
+    });
+    transaction.add_rule("services", |rule| {
+        load_all_ports_key(rule);
+        rule.dispatch("services", register(1));
     });
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
         transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_DNAT));
@@ -420,11 +431,25 @@ pub fn add_pick_chain(
         rule.source_is_local();
     };
     let Some(local) = pick.local else {
-        return add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
+        add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
+        return add_all_ports_rule(transaction, &chain, pick);
     };
     add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_pod);
     add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_host);
     add_endpoint_rules(transaction, &chain, &pick, LOCAL_SLOTS, local, &|_| {});
+}
+
+/// Adds the rule for a cluster IP that forwards all ports. It has no endpoints under the packet's own port.
+fn add_all_ports_rule(transaction: &mut Transaction, chain: &str, pick: EndpointSelectionChain) {
+    let plain = EndpointSelectionChain { slots: pick.slots, ..EndpointSelectionChain::default() };
+    if pick == plain && pick.slots > 0 {
+        transaction.add_rule(chain, |rule| {
+            load_all_ports_key(rule);
+            rule.random(0, pick.slots, register(4));
+            rule.find("endpoints", register(1), register(4));
+            rule.translate_destination_address(register(4));
+        });
+    }
 }
 
 /// Adds the rules that keep a DNS query on this node while its DNS server is running. The server is the

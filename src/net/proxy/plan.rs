@@ -16,6 +16,7 @@ use super::topology::{Hints, Preference};
 use crate::client::node::PortMapping;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
+use crate::object::annotations::ALL_PORTS;
 use crate::reconcile::Object;
 use crate::stdx::cidr::Cidr;
 use crate::stdx::limits::RESERVED_PORTS;
@@ -183,6 +184,8 @@ pub(super) fn plan_in_zone(
         spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok()).collect();
     let load_balancer = load_balancer_ips(&state.service);
     let ranges = source_ranges(spec);
+    let has_all_ports = state.service.annotation(ALL_PORTS) == Some("true")
+        && session_affinity_seconds(spec).is_none();
     for port in spec.ports.iter().flatten() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
         let all = Backends::for_service_port(state, port, protocol, node, zone);
@@ -199,7 +202,9 @@ pub(super) fn plan_in_zone(
             }
             add_frontend(&mut elements, frontend, targets, sticky, clients);
         };
-        addresses.iter().for_each(|address| add(*address, port.port, &internal_targets, &[]));
+        if !has_all_ports {
+            addresses.iter().for_each(|address| add(*address, port.port, &internal_targets, &[]));
+        }
         external.iter().for_each(|address| add(*address, port.port, &external_targets, &[]));
         load_balancer
             .iter()
@@ -210,8 +215,26 @@ pub(super) fn plan_in_zone(
         if !addresses.is_empty() {
             add_endpoint_elements(&mut elements, &all, protocol);
         }
+        if has_all_ports && spec.ports.iter().flatten().next() == Some(port) {
+            add_all_ports(&mut elements, &addresses, &internal_targets);
+        }
     }
     elements
+}
+
+/// Adds the frontends with the port 0, which forward every port of the cluster IPs to the `targets`.
+fn add_all_ports(
+    elements: &mut Elements,
+    addresses: &BTreeSet<Ipv4Addr>,
+    targets: &FrontendEndpoints<'_>,
+) {
+    let all: Vec<_> = targets.all.iter().map(|one| SocketAddrV4::new(*one.ip(), 0)).collect();
+    let targets = FrontendEndpoints { all: &all, ..*targets };
+    for &address in addresses {
+        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+            add_frontend(elements, Frontend { address, protocol, port: 0 }, &targets, None, &[]);
+        }
+    }
 }
 
 /// Returns the Service's IPv4 cluster IPs. Empty for a headless Service.
@@ -551,6 +574,20 @@ mod tests {
             slices: vec![test_endpoint_slice(endpoints)],
         };
         format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()))
+    }
+
+    #[test]
+    fn all_ports_of_an_annotated_service_are_one_frontend_per_protocol() {
+        let mut service = test_service(service_spec_with_overrides(json!({"type": "ClusterIP"})));
+        Arc::make_mut(&mut service).metadata.annotations =
+            Some([(ALL_PORTS.to_owned(), "true".to_owned())].into());
+        let slices = vec![test_endpoint_slice(json!([{"addresses": ["10.42.0.2"]}]))];
+        let state = ServiceState { service, slices };
+        let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
+        let frontends: Vec<_> = lines.iter().filter(|line| line.starts_with("services")).collect();
+        let line = |protocol| format!("services 10.43.1.1.{protocol}.0.0.0.0.0.0.0 pick-1");
+        assert_eq!(frontends, [&line(6), &line(17), &line(132)]);
+        assert_eq!(lines.iter().filter(|line| line.ends_with(" 10.42.0.2:0")).count(), 3);
     }
 
     #[test]
