@@ -492,6 +492,11 @@ pub trait Engine: Send + Sync + 'static {
     async fn export(&self, _id: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine does not support image volumes".to_owned()))
     }
+    /// Streams one directory of a container. The first component of each path stands for the directory.
+    #[doc(hidden)]
+    async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
+        Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
+    }
 }
 
 /// A reference-counted [`Engine`].

@@ -10,6 +10,7 @@
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |
 //! | `volumes`, `extract` | image volumes |
+//! | `populate` | copies of an image's files in empty volumes |
 
 mod credentials;
 pub mod embedded;
@@ -17,6 +18,7 @@ mod extract;
 pub(crate) mod gc;
 mod import;
 pub(crate) mod options;
+pub(crate) mod populate;
 mod pull;
 mod records;
 mod reference;

@@ -6,6 +6,8 @@
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::{PodContainer, PodModel};
+use crate::object::annotations::USER_PREFIX;
+use crate::reconcile::Object;
 use crate::runtime::engine::{EngineInfo, Image, Security};
 
 /// The user and groups that a container runs as.
@@ -45,17 +47,21 @@ impl<'a> EffectiveSecurityContext<'a> {
 /// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
 pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
     let effective = EffectiveSecurityContext::new(model, unit);
+    // The annotation has exactly the power of a USER line in the image.
+    let annotated = model.pod.annotation(&format!("{USER_PREFIX}{}", unit.name()));
+    let annotated = annotated.filter(|user| !user.is_empty());
+    let default_user = annotated.unwrap_or(&image.user);
     if effective.requires_non_root() {
-        verify_non_root(model, unit, effective.run_as_uid(), &image.user)?;
+        verify_non_root(model, unit, effective.run_as_uid(), default_user)?;
     }
     let user = match (effective.run_as_uid(), effective.run_as_gid()) {
         (Some(user), Some(group)) => format!("{user}:{group}"),
         (Some(user), None) => user.to_string(),
         (None, Some(group)) => {
-            let own = image.user.split(':').next().filter(|user| !user.is_empty());
+            let own = default_user.split(':').next().filter(|user| !user.is_empty());
             format!("{}:{group}", own.unwrap_or("0"))
         }
-        (None, None) => String::new(),
+        (None, None) => annotated.unwrap_or_default().to_owned(),
     };
     let mut groups = Vec::new();
     if let Some(pod) = effective.pod {
@@ -248,6 +254,20 @@ mod tests {
         let escape = json!({"type": "Localhost", "localhostProfile": "../x"});
         let model = pod_with_security_contexts(json!({}), json!({ "seccompProfile": escape }));
         assert!(security_options(&model, &model.units[0], &engine, dir).is_err());
+    }
+
+    #[test]
+    fn an_annotated_user_replaces_only_the_user_of_the_image() {
+        let user = |annotated: &str, context: Value| {
+            let mut pod = (*pod_with_security_contexts(json!({}), context).pod).clone();
+            pod.metadata.annotations = Some([(format!("{USER_PREFIX}a"), annotated.into())].into());
+            identity_for_image_user(&PodModel::new(pod.into()), "1000").map(|found| found.user)
+        };
+        assert_eq!(user("postgres:adm", json!({})).unwrap(), "postgres:adm");
+        assert_eq!(user("root", json!({"runAsUser": 5})).unwrap(), "5");
+        for root in ["root", "0", "0:1", ":1"] {
+            assert!(user(root, json!({"runAsNonRoot": true})).is_err(), "{root}");
+        }
     }
 
     #[test]

@@ -224,6 +224,10 @@ impl StartContainerOperation {
         let image_volumes = images::volumes::ensure(host, model, unit, &snapshot.secrets).await;
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
+        // Boxed, because few pods use it and every start would carry its state.
+        Box::pin(images::populate::fill_empty_volumes(host, model, unit, &image.id, &volumes))
+            .await
+            .map_err(|error| self.create_error(&format!("{error:#}")))?;
         let inputs = ContainerInputs {
             attempt: self.attempt,
             sandbox: &self.sandbox,

@@ -425,6 +425,20 @@ impl Engine for DockerEngine {
         Ok(archive.map_err(|error| std::io::Error::other(convert::to_engine_error(error))).boxed())
     }
 
+    async fn export_directory(&self, id: &str, path: &str) -> Result<ArchiveStream> {
+        // With the final slash, Docker follows a symlink to the directory.
+        let path = format!("{}/", path.trim_end_matches('/'));
+        let options = query::DownloadFromContainerOptionsBuilder::default().path(&path).build();
+        let archive = self.client().await?.download_from_container(id, Some(options));
+        let mut archive = archive.map_err(convert::to_engine_error).boxed();
+        // The first item tells whether the directory exists.
+        let first = archive.next().await.transpose()?;
+        Ok(futures::stream::iter(first.map(Ok))
+            .chain(archive)
+            .map_err(std::io::Error::other)
+            .boxed())
+    }
+
     async fn load(&self, archive: Bytes) -> Result<()> {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
