@@ -34,6 +34,7 @@ mod run;
 mod scale;
 mod search;
 mod set;
+mod stack;
 mod taint;
 mod top;
 mod version;
@@ -50,6 +51,8 @@ macro_rules! commands {
         #[derive(Debug, Subcommand)]
         pub(super) enum Command {
             $($(#[$help])* $name(Box<$options>),)*
+            /// Deploy, list and remove stacks from Compose files
+            Stack(Box<stack::Stack>),
             /// View the kubeconfig or switch contexts
             Config(config::Config),
         }
@@ -60,6 +63,7 @@ macro_rules! commands {
         ) -> anyhow::Result<i32> {
             match command {
                 $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
+                Command::Stack(options) => options.run(global).await,
                 Command::Config(options) => options.run(global).await,
             }
         }

@@ -1,0 +1,339 @@
+//! `ctl stack`: deploys, lists and removes Compose projects.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, Subcommand};
+
+use crate::ctl::compose::{self, model::Project};
+use crate::ctl::output::{self, ColumnWidths};
+use crate::ctl::session::{GlobalFlags, Session};
+use crate::ctl::stack::convert::{Inputs, convert};
+use crate::ctl::stack::{
+    SERVICE_LABEL, STACK_LABEL, build, deploy, files, label, objects, progress,
+};
+use crate::object::schema::encode;
+use crate::object::{Value, meta, names};
+use crate::stdx::{duration, text};
+
+/// Arguments of `ctl stack`.
+#[derive(Args, Debug)]
+pub(crate) struct Stack {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create or update a stack from Compose files, and wait until it runs
+    #[command(visible_alias = "up")]
+    Deploy(Deploy),
+    /// Print the manifests of a stack, without contacting a cluster
+    Config {
+        #[command(flatten)]
+        source: Source,
+        /// What to print: the manifests, or the merged and interpolated Compose file
+        #[arg(long, short, default_value = "manifests", value_parser = ["manifests", "compose"])]
+        output: String,
+    },
+    /// List the stacks of all namespaces, or of the one given with --namespace
+    #[command(visible_alias = "list")]
+    Ls,
+    /// List the pods of a stack
+    Ps {
+        /// Name of the stack
+        #[arg(value_parser = parse_name)]
+        name: String,
+    },
+    /// Remove a stack, except for its volumes and its namespace
+    #[command(visible_aliases = ["remove", "down"])]
+    Rm {
+        /// Name of the stack
+        #[arg(value_parser = parse_name)]
+        name: String,
+        /// Also delete the stack's volumes and their data
+        #[arg(long)]
+        volumes: bool,
+        /// Maximum time to wait for the pods to end; 0 does not wait
+        #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
+        timeout: Duration,
+    },
+}
+
+/// The flags that determine the manifests.
+#[derive(Args, Debug)]
+struct Source {
+    /// Name of the stack, and of its namespace unless --namespace is given
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Compose file, or - for standard input (repeatable) [default: compose.yaml and its override file]
+    #[arg(long, short = 'c', value_name = "FILE")]
+    compose_file: Vec<PathBuf>,
+    /// File with variables for interpolation (repeatable) [default: .env]
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Enable the services of a profile (repeatable)
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+    /// Base of relative paths [default: the directory of the first file]
+    #[arg(long, value_name = "DIR")]
+    project_directory: Option<PathBuf>,
+    /// The node that has the project's directory and the built images [default: this machine]
+    #[arg(long, value_name = "NAME")]
+    local_node: Option<String>,
+    /// StorageClass of new volumes [default: that of the cluster]
+    #[arg(long, value_name = "NAME")]
+    storage_class: Option<String>,
+    /// Size that each volume requests; the class local-path does not enforce it
+    #[arg(long, value_name = "SIZE", default_value = "1Gi")]
+    volume_size: String,
+    /// Time to pull and start a container, after which `failure_action: rollback` undoes an update
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse_flag)]
+    start_timeout: Duration,
+}
+
+#[derive(Args, Debug)]
+struct Deploy {
+    #[command(flatten)]
+    source: Source,
+    /// Remove the services that are no longer in the files
+    #[arg(long)]
+    prune: bool,
+    /// Wait only for the services that others depend on
+    #[arg(long, short)]
+    detach: bool,
+    /// Push built images to their registries, so that every node can run them
+    #[arg(long, conflicts_with = "no_build")]
+    push: bool,
+    /// Build nothing: the nodes have the images, or can pull them
+    #[arg(long)]
+    no_build: bool,
+    /// Maximum time to wait for the services; 0 waits forever
+    #[arg(long, default_value = "15m", value_parser = duration::parse_flag)]
+    timeout: Duration,
+}
+
+fn parse_name(name: &str) -> Result<String, String> {
+    match names::validate_dns_label(&name.replace('_', "-")).is_empty() {
+        true => Ok(name.to_owned()),
+        false => Err("use up to 63 lower-case letters and digits, with - or _ between".to_owned()),
+    }
+}
+
+fn explicit_namespace(global: &GlobalFlags) -> Option<&str> {
+    global.namespace.as_deref().filter(|namespace| !namespace.is_empty())
+}
+
+fn namespace_of(global: &GlobalFlags, stack: &str) -> String {
+    explicit_namespace(global).map_or_else(|| stack.replace('_', "-"), str::to_owned)
+}
+
+fn print_warnings(warnings: &[String]) {
+    warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+}
+
+fn print_table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Result<()> {
+    let header = header.iter().map(|title| (*title).to_owned()).collect();
+    let rows: Vec<Vec<String>> = [header].into_iter().chain(rows).collect();
+    output::print(&ColumnWidths::default().lines(&rows))
+}
+
+impl Stack {
+    pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<i32> {
+        match &self.action {
+            Action::Deploy(deploy) => deploy.run(global).await?,
+            Action::Config { source, output } => source.print(global, output == "compose")?,
+            Action::Ls => list_stacks(global).await?,
+            Action::Ps { name } => {
+                let (session, namespace) = (&Session::open(global)?, &namespace_of(global, name));
+                list_pods(&objects::Stack { session, name, namespace }).await?;
+            }
+            Action::Rm { name, volumes, timeout } => {
+                let (session, namespace) = (&Session::open(global)?, &namespace_of(global, name));
+                objects::Stack { session, name, namespace }.remove(*volumes, *timeout).await?;
+            }
+        }
+        Ok(0)
+    }
+}
+
+impl Source {
+    fn load(&self) -> Result<Project> {
+        let project = compose::load(&compose::Options {
+            name: self.name.clone(),
+            files: self.compose_file.clone(),
+            project_directory: self.project_directory.clone(),
+            env_files: self.env_file.clone(),
+            profiles: self.profile.clone(),
+            environment: compose::process_environment(),
+        })?;
+        print_warnings(&project.warnings);
+        Ok(project)
+    }
+
+    fn inputs(&self, global: &GlobalFlags, project: &Project) -> Inputs {
+        Inputs {
+            stack: self.name.clone(),
+            namespace: namespace_of(global, &self.name),
+            local_node: self.local_node.clone(),
+            files: files::read(project),
+            storage_class: self.storage_class.clone(),
+            volume_size: self.volume_size.clone(),
+            start_timeout: self.start_timeout,
+            ..Inputs::default()
+        }
+    }
+
+    fn print(&self, global: &GlobalFlags, as_compose: bool) -> Result<()> {
+        let project = self.load()?;
+        if as_compose {
+            return output::print(&encode::yaml(&project.document));
+        }
+        let mut inputs = self.inputs(global, &project);
+        inputs.local_node.get_or_insert_with(hostname);
+        let manifests = convert(&project, &inputs)?;
+        print_warnings(&manifests.warnings);
+        let is_own = explicit_namespace(global).is_none();
+        let namespace = is_own.then(|| objects::namespace(&inputs.namespace));
+        let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
+        output::print(&documents.join("---\n"))
+    }
+}
+
+impl Deploy {
+    async fn run(&self, global: &GlobalFlags) -> Result<()> {
+        let project = self.source.load()?;
+        let session = &Session::open(global)?;
+        let mut inputs = self.source.inputs(global, &project);
+        let builds = !self.no_build && project.services.values().any(|it| it.build.is_some());
+        let mut mounts = project.services.values().flat_map(|service| &service.volumes);
+        let mut nodes = Vec::new();
+        if builds || mounts.any(|mount| mount.bind.relative) {
+            // A user who may not list nodes can pass --local-node.
+            session.kinds().await?;
+            nodes = objects::list(session, &["nodes"], "", "").await.unwrap_or_default();
+            let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+            let found = find_local_node(&nodes, boot_id.trim(), &hostname());
+            inputs.local_node = inputs.local_node.or(found);
+        }
+        // Convert before building, so that an unsupported key is reported at once.
+        let mut manifests = convert(&project, &inputs)?;
+        print_warnings(&manifests.warnings);
+        if builds {
+            self.build_images(&project, &mut inputs).await?;
+            manifests = convert(&project, &inputs)?;
+        }
+        if let Some(node) = inputs.local_node.as_ref().filter(|_| nodes.len() > 1) {
+            for workload in &manifests.workloads {
+                let service = &workload.service;
+                if workload.needs_local_files {
+                    eprintln!("{service} runs only on {node}, which has its bind mounts.");
+                } else if inputs.images.contains_key(service) && !self.push {
+                    eprintln!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
+                }
+            }
+        }
+        let stack = objects::Stack { session, name: &inputs.stack, namespace: &inputs.namespace };
+        let options =
+            deploy::Options { prune: self.prune, detach: self.detach, timeout: self.timeout };
+        deploy::run(&stack, &project, &manifests, &options).await
+    }
+
+    async fn build_images(&self, project: &Project, inputs: &mut Inputs) -> Result<()> {
+        ensure!(
+            self.push || inputs.local_node.is_some(),
+            "this machine is not a node, so the cluster cannot run the images that it builds. \
+             {SHARE_IMAGES}"
+        );
+        let services = project.services.iter();
+        let builds: Vec<_> =
+            services.filter_map(|(name, it)| Some((name, it, it.build.as_ref()?))).collect();
+        for &(name, service, _) in &builds {
+            let location = project.locate(&["services", name, "build"]);
+            ensure!(
+                !self.push || service.image.is_some(),
+                "{location}: --push needs a name such as `image: registry.example/{name}`"
+            );
+        }
+        for (name, service, definition) in builds {
+            let image = build::image_name(&inputs.stack, name, service);
+            output::print(&format!("{name}: building {image}\n"))?;
+            let built = build::build(&image, service, definition).await;
+            let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
+            if self.push {
+                build::push(&image).await?;
+                build::push(&built).await?;
+            }
+            inputs.images.insert(name.clone(), built);
+        }
+        inputs.is_pushed = self.push;
+        Ok(())
+    }
+}
+
+const SHARE_IMAGES: &str = "To run it on any node, name a registry in `image` and pass --push, or \
+                            load the image on each node and pass --no-build.";
+
+fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().to_lowercase()
+}
+
+/// Finds the node that runs on this machine. Nodes in containers share the boot ID of their host.
+fn find_local_node(nodes: &[Value], boot_id: &str, hostname: &str) -> Option<String> {
+    let here = nodes.iter().filter(|node| node["status"]["nodeInfo"]["bootID"] == boot_id);
+    match here.map(meta::name).collect::<Vec<_>>()[..] {
+        [only] => Some(only.to_owned()),
+        ref several => several.contains(&hostname).then(|| hostname.to_owned()),
+    }
+}
+
+async fn list_stacks(global: &GlobalFlags) -> Result<()> {
+    let (session, namespace) = (Session::open(global)?, explicit_namespace(global).unwrap_or(""));
+    let workloads = objects::list(&session, &objects::WORKLOADS, namespace, STACK_LABEL).await?;
+    let mut stacks = BTreeMap::new();
+    for workload in &workloads {
+        let key = (label(workload, STACK_LABEL), meta::namespace(workload));
+        let (ready, all) = stacks.entry(key).or_insert((0, 0));
+        *ready += usize::from(progress::is_ready(workload));
+        *all += 1;
+    }
+    let rows = stacks.into_iter().map(|((name, namespace), (ready, all))| {
+        vec![name.to_owned(), namespace.to_owned(), format!("{ready}/{all}")]
+    });
+    print_table(&["NAME", "NAMESPACE", "SERVICES READY"], rows)
+}
+
+async fn list_pods(stack: &objects::Stack<'_>) -> Result<()> {
+    let (pods, name, namespace) = (stack.list(&["pods"]).await?, stack.name, stack.namespace);
+    ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
+    let rows = pods.iter().map(|pod| {
+        let restarts = pod["status"]["containerStatuses"][0]["restartCount"].as_i64().unwrap_or(0);
+        vec![
+            meta::name(pod).to_owned(),
+            label(pod, SERVICE_LABEL).to_owned(),
+            meta::text(&pod["spec"]["containers"][0], &["image"]).to_owned(),
+            pod["spec"]["nodeName"].as_str().unwrap_or("<none>").to_owned(),
+            restarts.to_string(),
+            progress::pod_status(pod),
+        ]
+    });
+    print_table(&["NAME", "SERVICE", "IMAGE", "NODE", "RESTARTS", "STATUS"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_local_node_has_this_boot_id() {
+        let node = |name: &str, boot_id: &str| json!({"metadata": {"name": name}, "status": {"nodeInfo": {"bootID": boot_id}}});
+        let nodes = [node("a", "1"), node("b", "2"), node("c", "2")];
+        assert_eq!(find_local_node(&nodes, "1", "other").as_deref(), Some("a"));
+        assert_eq!(find_local_node(&nodes, "2", "c").as_deref(), Some("c"));
+        assert_eq!(find_local_node(&nodes, "2", "other"), None);
+        assert_eq!(find_local_node(&nodes, "3", "a"), None);
+    }
+}

@@ -1,0 +1,254 @@
+//! Converts a service's names, ports and networks.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::{Converter, label_value, object_name, push};
+use crate::ctl::compose::model::{Port, Service};
+use crate::ctl::stack::STACK_LABEL;
+use crate::object::annotations::{ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX};
+use crate::object::{Value, names};
+use crate::stdx::limits::RESERVED_PORTS;
+
+/// Followed by a network's name, the label of the pods in it.
+const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
+/// A Service with a cluster IP must list a port, even if it forwards all. This is the discard port.
+const PLACEHOLDER_PORT: u16 = 9;
+
+fn service_port(number: u16, target: u16, protocol: &str) -> Value {
+    json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
+        "protocol": protocol.to_uppercase()})
+}
+
+/// Returns the only address on which a port is published, if there is one.
+fn host_ip(port: &Port) -> Option<&str> {
+    port.host_ip.as_deref().filter(|address| !matches!(*address, "" | "0.0.0.0" | "::"))
+}
+
+impl Converter<'_> {
+    pub(super) fn convert_network(&mut self) {
+        let service = self.service;
+        let mode = service.network_mode.as_deref();
+        match mode {
+            None | Some("bridge" | "default" | "none") => self.publish_ports(),
+            Some("host") => {
+                self.is_exclusive = true;
+                self.template["spec"]["hostNetwork"] = json!(true);
+                self.template["spec"]["dnsPolicy"] = json!("ClusterFirstWithHostNet");
+                if !service.ports.is_empty() {
+                    self.warn("ports", "has no effect on the network of the host");
+                }
+            }
+            Some(_) => self.refuse("network_mode", "a pod cannot join the network of another"),
+        }
+        self.add_service();
+        self.convert_resolver();
+        if mode != Some("host") {
+            self.convert_hostname();
+            self.add_policy();
+        }
+    }
+
+    /// Adds the Service through which the other services reach this one.
+    fn add_service(&mut self) {
+        let service = self.service;
+        let mut object = self.service_object("v1", "Service", "");
+        object["spec"]["selector"] = self.selector();
+        let exposed = service.expose.iter().filter_map(|text| {
+            let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            Some((number.parse().ok()?, protocol))
+        });
+        let targets = service.ports.iter().map(|port| (port.target, port.protocol.as_str()));
+        let mut ports: BTreeSet<(u16, &str)> = targets.chain(exposed).collect();
+        if service.deploy.endpoint_mode.as_deref() == Some("dnsrr") {
+            object["spec"]["clusterIP"] = json!("None");
+        } else {
+            object["metadata"]["annotations"][ALL_PORTS] = json!("true");
+            if ports.is_empty() {
+                ports.insert((PLACEHOLDER_PORT, "tcp"));
+            }
+        }
+        for (number, protocol) in ports {
+            push(&mut object["spec"]["ports"], service_port(number, number, protocol));
+        }
+        let aliases: Vec<String> = self.aliases().into_iter().collect();
+        if aliases.len() > DNS_ALIASES_MAX {
+            self.refuse("networks", &format!("a service has at most {DNS_ALIASES_MAX} aliases"));
+        } else if !aliases.is_empty() {
+            object["metadata"]["annotations"][DNS_ALIASES] = json!(aliases.join(","));
+        }
+        self.add(&self.locate(""), object);
+    }
+
+    /// Returns the names of the service, except that of its Service.
+    fn aliases(&self) -> BTreeSet<String> {
+        let service = self.service;
+        let attached = service.networks.values().flat_map(|network| &network.aliases);
+        let own = attached.chain(&service.container_name).chain(&service.hostname);
+        let links = self.project.services.values().flat_map(|other| &other.links);
+        let linked = links.filter_map(|link| link.strip_prefix(self.name)?.strip_prefix(':'));
+        let all = own.map(String::as_str).chain(linked).chain([self.name]);
+        all.map(str::to_lowercase).filter(|alias| *alias != object_name(self.name)).collect()
+    }
+
+    fn publish_ports(&mut self) {
+        let service = self.service;
+        let (mut fixed, mut random) = (Value::Null, Value::Null);
+        for (index, port) in service.ports.iter().enumerate() {
+            let key = format!("ports.{index}");
+            let published = port.published.as_deref().unwrap_or("");
+            let first = published.split('-').next().and_then(|number| number.parse().ok());
+            let number: Option<u16> = first.filter(|number| *number > 0);
+            if published.contains('-') {
+                self.warn(&key, "the first port of the range is published");
+            }
+            let protocol = port.protocol.to_uppercase();
+            if let Some(number) = number.filter(|n| RESERVED_PORTS.contains(&(&*protocol, *n))) {
+                self.refuse(&key, &format!("the nodes need the port {number}; publish another"));
+            } else if host_ip(port).is_some_and(|address| address.contains(':')) {
+                self.refuse(&key, "ports are published on IPv4 addresses only");
+            } else if host_ip(port).is_some() || (port.mode == "host" && number.is_some()) {
+                self.is_exclusive = true;
+                let mut entry = json!({"containerPort": port.target, "protocol": protocol,
+                    "hostPort": number.unwrap_or(port.target)});
+                if let Some(address) = host_ip(port) {
+                    entry["hostIP"] = json!(address);
+                }
+                push(&mut self.container["ports"], entry);
+            } else {
+                let mut entry =
+                    service_port(number.unwrap_or(port.target), port.target, &port.protocol);
+                if let Some(name) = &port.name {
+                    entry["name"] = json!(format!("{}-{}", object_name(name), entry["port"]));
+                }
+                if let Some(protocol) = &port.app_protocol {
+                    entry["appProtocol"] = json!(protocol);
+                }
+                push(if number.is_some() { &mut fixed } else { &mut random }, entry);
+            }
+        }
+        for (suffix, kind, ports) in
+            [("-published", "LoadBalancer", fixed), ("-node-ports", "NodePort", random)]
+        {
+            if !ports.is_null() {
+                let mut object = self.service_object("v1", "Service", suffix);
+                object["spec"] = json!({"type": kind, "selector": self.selector(), "ports": ports});
+                self.add(&self.locate("ports"), object);
+            }
+        }
+    }
+
+    /// A single pod is named after its service, so that it can bind to that name, and reach it before it is
+    /// healthy.
+    fn convert_hostname(&mut self) {
+        let deploy = &self.service.deploy;
+        let is_single =
+            deploy.replicas.unwrap_or(1) == 1 && deploy.mode.as_deref() != Some("global");
+        let name = match &self.service.hostname {
+            Some(name) => name.to_lowercase(),
+            None if is_single => object_name(self.name),
+            None => return,
+        };
+        if names::validate_dns_label(&name).is_empty() {
+            self.template["spec"]["hostname"] = json!(name);
+        } else if names::validate_dns_subdomain(&name).is_empty() {
+            self.template["spec"]["hostnameOverride"] = json!(name);
+        } else {
+            let text = "the name resolves, but a pod's own host name must be a DNS name";
+            self.warn("hostname", text);
+        }
+    }
+
+    fn convert_resolver(&mut self) {
+        let service = self.service;
+        for (field, values) in [("nameservers", &service.dns), ("searches", &service.dns_search)] {
+            if !values.is_empty() {
+                self.template["spec"]["dnsConfig"][field] = json!(values);
+            }
+        }
+        if !service.dns.is_empty() {
+            self.warn(
+                "dns",
+                "these servers are asked only while the cluster's DNS does not answer",
+            );
+        }
+        for option in &service.dns_opt {
+            let option = match option.split_once(':') {
+                Some((name, value)) => json!({"name": name, "value": value}),
+                None => json!({"name": option}),
+            };
+            push(&mut self.template["spec"]["dnsConfig"]["options"], option);
+        }
+        let addresses: BTreeSet<&String> = service.extra_hosts.values().flatten().collect();
+        for address in addresses {
+            let hosts = service.extra_hosts.iter().filter(|(_, all)| all.contains(address));
+            let hosts: Vec<String> = hosts.map(|(host, _)| host.to_lowercase()).collect();
+            if address == "host-gateway" {
+                let text = format!("{} will not resolve; give a host's address", hosts.join(", "));
+                self.warn("extra_hosts", &text);
+            } else {
+                let alias = json!({"ip": address.trim_matches(['[', ']']), "hostnames": hosts});
+                push(&mut self.template["spec"]["hostAliases"], alias);
+            }
+        }
+    }
+
+    /// Lets only the pods of the service's networks reach it, unless the whole stack is in one plain network.
+    fn add_policy(&mut self) {
+        let (project, service) = (self.project, self.service);
+        let mut peers = Vec::new();
+        let mut is_internal = !service.networks.is_empty();
+        for name in service.networks.keys() {
+            let Some(network) = project.networks.get(name) else { continue };
+            let key = format!("{NETWORK_PREFIX}{}", label_value(name));
+            self.template["metadata"]["labels"][&key] = json!("true");
+            is_internal &= network.internal;
+            let location = project.locate(&["networks", name]);
+            if !matches!(network.driver.as_deref(), None | Some("bridge" | "overlay")) {
+                self.refuse_at(
+                    &location,
+                    "pods have one network; use the driver bridge or overlay",
+                );
+            }
+            peers.push(if network.external {
+                let text = format!("{location}: other stacks have names such as SERVICE.STACK");
+                super::push_new(&mut self.output.warnings, text);
+                json!({"namespaceSelector": {}})
+            } else {
+                let labels = json!({STACK_LABEL: self.inputs.stack, key: "true"});
+                json!({"podSelector": {"matchLabels": labels}})
+            });
+        }
+        let is_offline = service.network_mode.as_deref() == Some("none");
+        let is_separate = |other: &Service| {
+            !other.networks.is_empty()
+                && !service.networks.is_empty()
+                && other.networks.keys().all(|name| !service.networks.contains_key(name))
+        };
+        if !is_offline && !is_internal && !project.services.values().any(is_separate) {
+            return;
+        }
+        let mut spec =
+            json!({"podSelector": {"matchLabels": self.selector()}, "policyTypes": ["Ingress"]});
+        if !is_offline {
+            push(&mut spec["ingress"], json!({"from": peers}));
+            for port in &service.ports {
+                let port = json!({"port": port.target, "protocol": port.protocol.to_uppercase()});
+                push(&mut spec["ingress"], json!({"ports": [port]}));
+            }
+        }
+        if is_offline || is_internal {
+            push(&mut spec["policyTypes"], json!("Egress"));
+        }
+        if is_internal {
+            let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
+            let dns = json!({"matchLabels": {"k8s-app": "kube-dns"}});
+            peers.push(json!({"namespaceSelector": system, "podSelector": dns}));
+            spec["egress"] = json!([{"to": peers}]);
+        }
+        let mut policy = self.service_object("networking.k8s.io/v1", "NetworkPolicy", "");
+        policy["spec"] = spec;
+        self.add(&self.locate("networks"), policy);
+    }
+}

@@ -1,0 +1,263 @@
+//! Tests of the conversion, from Compose text to manifests.
+
+use super::*;
+use crate::ctl::compose::from_text;
+use crate::ctl::stack::files::File;
+
+fn inputs() -> Inputs {
+    let file = |path: &str| File { path: path.into(), bytes: b"text".into(), is_executable: false };
+    Inputs {
+        stack: "app".to_owned(),
+        namespace: "app".to_owned(),
+        local_node: Some("here".to_owned()),
+        files: Files::from([
+            ("/project/file".into(), Ok(vec![file("")])),
+            ("/project/dir".into(), Ok(vec![file("a"), file("sub/b")])),
+            ("/project/large".into(), Err("it is larger than 1 MiB".to_owned())),
+        ]),
+        volume_size: "1Gi".to_owned(),
+        start_timeout: Duration::from_secs(120),
+        ..Inputs::default()
+    }
+}
+
+fn try_convert(text: &str, inputs: &Inputs) -> Result<Manifests, String> {
+    convert(&from_text(text).unwrap(), inputs).map_err(|error| error.to_string())
+}
+
+fn converted(text: &str) -> Manifests {
+    try_convert(text, &inputs()).unwrap()
+}
+
+/// Converts a project with the one service `web`, which has these keys besides its image.
+fn web(keys: &str) -> Manifests {
+    converted(&format!("services: {{web: {{image: web, {keys}}}}}"))
+}
+
+fn find<'a>(manifests: &'a Manifests, wanted: &str, name: &str) -> &'a Value {
+    let found = manifests.all().find(|it| kind(it) == wanted && meta::name(it) == name);
+    found.unwrap_or(&Value::Null)
+}
+
+fn pod(manifests: &Manifests) -> &Value {
+    &manifests.workloads[0].object["spec"]["template"]["spec"]
+}
+
+fn container(manifests: &Manifests) -> &Value {
+    &pod(manifests)["containers"][0]
+}
+
+#[test]
+fn a_service_without_ports_resolves_by_all_its_names() {
+    let manifests = converted(
+        "services:
+           My_db: {image: db, container_name: store, networks: {default: {aliases: [db.local]}}}
+           web: {image: web, links: ['My_db:sql']}",
+    );
+    let annotations = &find(&manifests, "Service", "my-db")["metadata"]["annotations"];
+    assert_eq!(annotations["clusterd.io/dns-aliases"], "db.local,my_db,sql,store");
+    assert_eq!(annotations["clusterd.io/all-ports"], "true");
+    assert_eq!(manifests.objects.len(), 2, "one network needs no policy");
+    assert_eq!(manifests.warnings, [""; 0]);
+    let manifests = web("deploy: {endpoint_mode: dnsrr}");
+    assert_eq!(find(&manifests, "Service", "web")["spec"]["clusterIP"], "None");
+}
+
+#[test]
+fn object_names_are_dns_labels() {
+    for name in ["web", "_a.B_", "3d", "---", &"long_".repeat(20)] {
+        let converted = object_name(name) + "-node-ports";
+        assert_eq!(names::dns_1035_label(&converted), [""; 0], "{name}");
+    }
+    let error = try_convert("services: {a_b: {image: x}, a-b: {image: x}}", &inputs()).err();
+    assert!(error.unwrap().contains("also becomes the Service \"a-b\""));
+}
+
+#[test]
+fn dollar_signs_are_escaped_where_kubernetes_expands_them() {
+    let manifests = web("command: [sh, -c, 'echo $$(id) $$$$'], environment: {A: '$$(B)'},
+        healthcheck: {test: 'test $$(cat f)'}, post_start: [{command: [echo, '$$(A)']}]");
+    let container = container(&manifests);
+    assert_eq!(container["args"][2], "echo $$(id) $$$$");
+    assert_eq!(container["env"][0]["value"], "$$(B)");
+    let command = json!(["/bin/sh", "-c", "test $$(cat f)"]);
+    assert_eq!(container["livenessProbe"]["exec"]["command"], command);
+    assert_eq!(container["lifecycle"]["postStart"]["exec"]["command"][1], "$(A)");
+}
+
+#[test]
+fn the_process_keeps_its_settings() {
+    let manifests = web("entrypoint: [], command: [run], user: postgres, stop_signal: '2',
+        cap_add: [cap_net_admin], deploy: {resources: {limits: {cpus: '0.5', memory: 1.5G}}}");
+    let container = container(&manifests);
+    assert_eq!((&container["command"], &container["args"]), (&json!(["run"]), &Value::Null));
+    assert_eq!(container["lifecycle"]["stopSignal"], "SIGINT");
+    assert_eq!(container["securityContext"]["capabilities"]["add"], json!(["NET_ADMIN"]));
+    let resources = json!({"limits": {"cpu": "500m", "memory": "1536Mi"},
+        "requests": {"cpu": "0", "memory": "0"}});
+    assert_eq!(container["resources"], resources);
+    let metadata = &manifests.workloads[0].object["spec"]["template"]["metadata"];
+    assert_eq!(metadata["annotations"]["user.clusterd.io/web"], "postgres");
+}
+
+#[test]
+fn a_port_on_one_address_is_not_published_on_others() {
+    let manifests = web("ports: ['80:8080', '53:53/udp', '127.0.0.1:9000:9001', '7000']");
+    let numbers = |name| {
+        let ports = find(&manifests, "Service", name)["spec"]["ports"].as_array().unwrap();
+        ports.iter().map(|port| port["port"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    assert_eq!(numbers("web-published"), [80, 53]);
+    assert_eq!(numbers("web-node-ports"), [7000]);
+    let port =
+        json!({"containerPort": 9001, "hostPort": 9000, "hostIP": "127.0.0.1", "protocol": "TCP"});
+    assert_eq!(container(&manifests)["ports"], json!([port]));
+}
+
+#[test]
+fn separate_networks_become_policies() {
+    let manifests = converted(
+        "{networks: {front: {}, back: {internal: true}}, services: {
+           db: {image: x, networks: [back]}, app: {image: x, networks: [front, back]},
+           proxy: {image: x, networks: [front], ports: ['80:80']}}}",
+    );
+    let policy = |name| &find(&manifests, "NetworkPolicy", name)["spec"];
+    assert!(policy("app").is_null(), "all services share a network with it");
+    let labels = json!({STACK_LABEL: "app", "network.stack.clusterd.io/back": "true"});
+    assert_eq!(
+        policy("db")["ingress"],
+        json!([{"from": [{"podSelector": {"matchLabels": labels}}]}])
+    );
+    assert_eq!(policy("db")["policyTypes"], json!(["Ingress", "Egress"]));
+    assert_eq!(policy("proxy")["ingress"][1], json!({"ports": [{"port": 80, "protocol": "TCP"}]}));
+}
+
+#[test]
+fn a_database_never_runs_twice_on_its_volume() {
+    let manifests = converted(
+        "{volumes: {db_data: {}}, services: {db: {image: x, volumes: ['db_data:/data', /cache]}}}",
+    );
+    assert!(!find(&manifests, "PersistentVolumeClaim", "db-data").is_null());
+    let spec = &manifests.workloads[0].object["spec"];
+    assert_eq!(spec["strategy"], json!({"type": "Recreate"}));
+    let anonymous = pod(&manifests)["volumes"][1]["name"].as_str().unwrap();
+    let copied = &spec["template"]["metadata"]["annotations"]["clusterd.io/copy-from-image"];
+    assert_eq!(*copied, format!("db-data,{anonymous}"));
+}
+
+#[test]
+fn project_files_are_copied_unless_something_writes_to_them() {
+    for (volumes, source, is_pinned) in [
+        ("'./file:/f:ro'", "secret", false),
+        ("'./dir:/d:ro'", "secret", false),
+        ("'./dir:/d:ro', './dir/sub:/s'", "hostPath", true),
+        ("'./file:/f'", "hostPath", true),
+        ("'./large:/l:ro'", "hostPath", true),
+        ("'/etc/ssl:/ssl:ro'", "hostPath", false),
+    ] {
+        let manifests = web(&format!("volumes: [{volumes}]"));
+        assert!(pod(&manifests)["volumes"][0][source].is_object(), "{volumes}");
+        assert_eq!(
+            pod(&manifests)["affinity"].to_string().contains("here"),
+            is_pinned,
+            "{volumes}"
+        );
+    }
+    let remote = Inputs { local_node: None, ..inputs() };
+    let convert = |volume| {
+        try_convert(&format!("services: {{web: {{image: x, volumes: ['{volume}']}}}}"), &remote)
+    };
+    assert!(convert("./file:/f").unwrap().warnings[0].contains("read-only copy"));
+    assert!(convert("./large:/l:ro").err().unwrap().contains("larger than 1 MiB"));
+    assert!(convert("./data:/d").err().unwrap().contains("use a named volume"));
+}
+
+#[test]
+fn changed_content_changes_the_pod_template() {
+    let with_content = |content| {
+        converted(&format!(
+            "{{configs: {{c: {{content: {content}}}}}, secrets: {{s: {{file: ./file}}}},
+              services: {{web: {{image: x, configs: [c], secrets: [s]}}}}}}"
+        ))
+    };
+    let (one, two) = (with_content("one"), with_content("two"));
+    assert_eq!(pod(&one), pod(&with_content("one")));
+    assert_ne!(pod(&one), pod(&two));
+    assert_eq!(container(&one)["volumeMounts"][0]["mountPath"], "/run/secrets/s");
+    let name = pod(&one)["volumes"][0]["secret"]["secretName"].as_str().unwrap();
+    assert_eq!(find(&one, "Secret", name)["data"]["content"], "dGV4dA==");
+}
+
+#[test]
+fn the_kind_follows_the_mode_and_the_restart_policy() {
+    for (keys, wanted) in [
+        ("restart: always", "Deployment"),
+        ("restart: 'no'", "Job"),
+        ("restart: 'no', ports: ['80:80']", "Deployment"),
+        ("deploy: {mode: global}", "DaemonSet"),
+        ("deploy: {mode: replicated-job}", "Job"),
+    ] {
+        assert_eq!(kind(&web(keys).workloads[0].object), wanted, "{keys}");
+    }
+    let manifests = converted(
+        "services: {migrate: {image: x, restart: 'on-failure:3'},
+           web: {image: x, depends_on: {migrate: {condition: service_completed_successfully}}}}",
+    );
+    assert!(manifests.workloads[0].runs_to_completion);
+    assert_eq!(find(&manifests, "Job", "migrate")["spec"]["backoffLimit"], 3);
+}
+
+#[test]
+fn update_config_becomes_a_strategy_with_a_deadline() {
+    let manifests = web("healthcheck: {test: x, interval: 2s, retries: 5, start_period: 10s},
+        deploy: {replicas: 3, labels: {clusterd.io/rebalance: 'true'},
+          update_config: {parallelism: 2, monitor: 7s, failure_action: rollback}}");
+    let object = &manifests.workloads[0].object;
+    let annotations = json!({"clusterd.io/auto-rollback": "true", "clusterd.io/rebalance": "true"});
+    assert_eq!(object["metadata"]["annotations"], annotations);
+    let spec = &object["spec"];
+    assert_eq!(spec["strategy"]["rollingUpdate"], json!({"maxSurge": 2, "maxUnavailable": 0}));
+    assert_eq!(spec["minReadySeconds"], 7);
+    assert_eq!(spec["progressDeadlineSeconds"], 120 + 2 * 5 + 10 + 7);
+}
+
+#[test]
+fn a_built_image_binds_its_service_to_this_node_unless_it_is_pushed() {
+    for (is_pushed, policy) in [(false, "Never"), (true, "IfNotPresent")] {
+        let images = [("web".to_owned(), "app-web:build-1".to_owned())].into();
+        let inputs = Inputs { images, is_pushed, ..inputs() };
+        let manifests = try_convert("services: {web: {build: .}}", &inputs).unwrap();
+        assert_eq!(container(&manifests)["image"], "app-web:build-1");
+        assert_eq!(container(&manifests)["imagePullPolicy"], policy);
+        assert_eq!(pod(&manifests)["affinity"].is_null(), is_pushed);
+    }
+}
+
+#[test]
+fn constraints_become_node_affinity() {
+    let manifests =
+        web("deploy: {placement: {constraints: [node.role == worker, node.labels.disk!=hdd]}}");
+    let affinity = &pod(&manifests)["affinity"]["nodeAffinity"];
+    let terms = &affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"];
+    let expected = json!([
+        {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"},
+        {"key": "disk", "operator": "NotIn", "values": ["hdd"]},
+    ]);
+    assert_eq!(terms[0]["matchExpressions"], expected);
+}
+
+#[test]
+fn all_refusals_are_reported_with_their_locations() {
+    let text = "services:
+  web:
+    image: x
+    platform: wasi/wasm
+    ports:
+      - '80:80'
+      - '22:22'
+";
+    let error = try_convert(text, &inputs()).err().unwrap();
+    for location in ["yaml:4: services.web.platform", "yaml:7: services.web.ports[1]"] {
+        assert!(error.contains(location), "{error}");
+    }
+}

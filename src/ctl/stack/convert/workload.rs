@@ -1,0 +1,156 @@
+//! Selects the kind of a service's workload, and converts its restart and update policies.
+
+use serde_json::json;
+
+use super::{Converter, Workload, seconds, short_hash};
+use crate::ctl::compose::model::{Service, UpdateConfig};
+use crate::ctl::stack::{AUTO_ROLLBACK, SPEC_HASH};
+use crate::object::Value;
+
+/// Swarm's default for `update_config.monitor`, in milliseconds.
+const MONITOR: u64 = 5_000;
+/// Kubernetes' default for `progressDeadlineSeconds`.
+const DEADLINE_SECONDS: u64 = 600;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Restart {
+    Never,
+    /// With the limit of retries.
+    OnFailure(Option<u32>),
+    Always,
+}
+
+fn restart_policy(service: &Service) -> Option<Restart> {
+    let policy = &service.deploy.restart_policy;
+    let text = policy.condition.as_deref().or(service.restart.as_deref())?;
+    let (condition, limit) = text.split_once(':').unwrap_or((text, ""));
+    Some(match condition {
+        "no" | "none" => Restart::Never,
+        "on-failure" => Restart::OnFailure(policy.max_attempts.or(limit.parse().ok())),
+        _ => Restart::Always,
+    })
+}
+
+impl Converter<'_> {
+    pub(super) fn convert_workload(&mut self) -> Workload {
+        let (project, service) = (self.project, self.service);
+        self.template["spec"]["containers"] = json!([self.container.take()]);
+        self.check_dependencies();
+        let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
+        let dependents = project.services.values();
+        let mut awaited = dependents.filter_map(|other| other.depends_on.get(self.name));
+        let runs_to_completion = mode.ends_with("-job")
+            || awaited.any(|dependency| dependency.condition == "service_completed_successfully");
+        let restart = restart_policy(service);
+        let runs_once = restart == Some(Restart::Never) && service.ports.is_empty();
+        let mut object = if runs_to_completion || (runs_once && mode == "replicated") {
+            if mode.starts_with("global") {
+                self.refuse("deploy.mode", "a Job cannot run once on every node; give replicas");
+            }
+            self.job(restart)
+        } else {
+            let policy = &service.deploy.restart_policy;
+            if restart.is_some_and(|it| it != Restart::Always) || policy.max_attempts.is_some() {
+                let key =
+                    if service.restart.is_some() { "restart" } else { "deploy.restart_policy" };
+                self.warn(key, "the container is restarted whenever it exits");
+            }
+            self.long_running(mode == "global")
+        };
+        self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
+        let needs_local_files = self.needs_local_files;
+        Workload { service: self.name.to_owned(), object, runs_to_completion, needs_local_files }
+    }
+
+    fn check_dependencies(&mut self) {
+        let (project, service) = (self.project, self.service);
+        for (name, dependency) in &service.depends_on {
+            let check = project.services.get(name).and_then(|other| other.healthcheck.as_ref());
+            if dependency.condition == "service_healthy"
+                && check.and_then(|check| check.command()).is_none()
+            {
+                let text = format!("{name} has no healthcheck, so it is healthy once it runs");
+                self.warn("depends_on", &text);
+            }
+        }
+    }
+
+    fn job(&mut self, restart: Option<Restart>) -> Value {
+        let deploy = &self.service.deploy;
+        if deploy.update_config.is_some() {
+            self.warn("deploy.update_config", "has no effect on a service that runs once");
+        }
+        let retries = match restart {
+            None | Some(Restart::Never) => 0,
+            Some(Restart::OnFailure(Some(limit @ 1..))) => limit,
+            Some(_) => i32::MAX as u32,
+        };
+        let mut template = self.template.take();
+        template["spec"]["restartPolicy"] = json!(if retries == 0 { "Never" } else { "OnFailure" });
+        let replicas = deploy.replicas.unwrap_or(1);
+        let spec = json!({"completions": replicas, "parallelism": replicas,
+            "backoffLimit": retries, "template": template});
+        let mut job = self.service_object("batch/v1", "Job", "");
+        job["metadata"]["annotations"][SPEC_HASH] = json!(short_hash(spec.to_string().as_bytes()));
+        job["spec"] = spec;
+        job
+    }
+
+    /// Returns a Deployment, or a DaemonSet for a global service.
+    fn long_running(&mut self, is_global: bool) -> Value {
+        let (service, default) = (self.service, UpdateConfig::default());
+        let update = service.deploy.update_config.as_ref().unwrap_or(&default);
+        let rolls_back = update.failure_action.as_deref() == Some("rollback");
+        let action = "deploy.update_config.failure_action";
+        if update.failure_action.as_deref() == Some("continue") {
+            self.warn(action, "an update stops while its new pods fail");
+        }
+        let kind = if is_global { "DaemonSet" } else { "Deployment" };
+        let mut object = self.service_object("apps/v1", kind, "");
+        let mut spec = json!({"selector": {"matchLabels": self.selector()}});
+        spec["template"] = self.template.take();
+        let monitor = update.monitor.or(rolls_back.then_some(MONITOR));
+        let ready_seconds = seconds(monitor.max(update.delay).unwrap_or(0));
+        if ready_seconds > 0 {
+            spec["minReadySeconds"] = json!(ready_seconds);
+        }
+        let stops_first =
+            update.order.as_deref().map_or(self.is_exclusive, |it| it == "stop-first");
+        let step = match update.parallelism.unwrap_or(1) {
+            0 => json!("100%"),
+            count => json!(count),
+        };
+        let (surge, unavailable) = if stops_first { (json!(0), step) } else { (step, json!(0)) };
+        let rolling = json!({"type": "RollingUpdate",
+            "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+        if is_global {
+            if rolls_back {
+                self.warn(action, "a failed update of a global service stops, and is not undone");
+            }
+            spec["updateStrategy"] = rolling;
+        } else {
+            // A rolling update starts the new pod while the old one terminates, and may still write.
+            let recreates = stops_first && service.deploy.replicas.unwrap_or(1) <= 1;
+            spec["strategy"] = if recreates { json!({"type": "Recreate"}) } else { rolling };
+            // Without the field, `scale` and an autoscaler keep their number.
+            if let Some(replicas) = service.deploy.replicas {
+                spec["replicas"] = json!(replicas);
+            }
+            spec["progressDeadlineSeconds"] = json!(self.deadline(rolls_back, ready_seconds));
+            if rolls_back {
+                object["metadata"]["annotations"][AUTO_ROLLBACK] = json!("true");
+            }
+        }
+        object["spec"] = spec;
+        object
+    }
+
+    /// Returns the seconds in which a new pod must start, pass its health check and stay ready.
+    fn deadline(&self, rolls_back: bool, ready_seconds: u64) -> u64 {
+        let start = if rolls_back { self.inputs.start_timeout.as_secs() } else { DEADLINE_SECONDS };
+        let check = self.service.healthcheck.as_ref().filter(|check| check.command().is_some());
+        let stop = seconds(self.service.stop_grace_period.unwrap_or(0));
+        let parts = [start.max(1), check.map_or(0, |it| it.start_seconds()), ready_seconds, stop];
+        parts.into_iter().fold(0, u64::saturating_add).min(i32::MAX as u64 - 1)
+    }
+}

@@ -1,0 +1,213 @@
+//! Applies the services of a stack in the order of `depends_on`, and reports their progress.
+//!
+//! As in Compose, dependencies order a deployment. They do not hold back a pod that restarts later.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::time::Instant;
+
+use super::convert::{Manifests, Workload};
+use super::objects::{POLL_INTERVAL, Stack, WORKLOADS, is_same};
+use super::progress::{self, Phase, State};
+use super::{SERVICE_LABEL, items, label};
+use crate::ctl::compose::model::{Dependency, Project};
+use crate::ctl::output;
+use crate::ctl::resource::watcher::WatchRetry;
+use crate::object::status::Status;
+use crate::object::{Value, meta};
+
+/// How long an overdue update may take to be rolled back. A first deployment never is.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
+
+pub(crate) struct Options {
+    pub prune: bool,
+    /// Whether to return once all services are applied.
+    pub detach: bool,
+    /// Zero for no limit.
+    pub timeout: Duration,
+}
+
+struct Service<'a> {
+    workload: &'a Workload,
+    /// The server's response, once the workload is applied.
+    applied: Option<Value>,
+    state: State,
+    overdue_since: Option<Instant>,
+}
+
+impl Service<'_> {
+    fn is_settled(&self) -> bool {
+        match self.state.phase {
+            Phase::Ready => !self.workload.runs_to_completion,
+            phase => matches!(phase, Phase::Completed | Phase::Failed),
+        }
+    }
+
+    fn report(&mut self, state: State) -> Result<()> {
+        if state.text != self.state.text {
+            output::print(&format!("{}: {}\n", self.workload.service, state.text))?;
+        }
+        self.state = state;
+        Ok(())
+    }
+
+    fn observe(&mut self, live: &[Value]) -> Result<()> {
+        let Some(applied) = self.applied.as_ref().filter(|_| self.state.phase != Phase::Failed)
+        else {
+            return Ok(());
+        };
+        let Some(workload) = live.iter().find(|object| is_same(object, applied)) else {
+            return self.report(State { phase: Phase::Failed, text: "was deleted".to_owned() });
+        };
+        let is_own_pod = |object: &&Value| {
+            object["kind"] == "Pod" && label(object, SERVICE_LABEL) == label(applied, SERVICE_LABEL)
+        };
+        let pods: Vec<&Value> = live.iter().filter(is_own_pod).collect();
+        let mut state = progress::state(applied, workload, &pods);
+        if state.phase == Phase::Overdue
+            && self.overdue_since.get_or_insert_with(Instant::now).elapsed() > ROLLBACK_WAIT
+        {
+            state.phase = Phase::Failed;
+        }
+        self.report(state)
+    }
+}
+
+/// Returns whether a dependency is met, or `None` while that is open.
+fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
+    match (phase, dependency.condition.as_str()) {
+        (Phase::Failed, _) => Some(!dependency.required),
+        (Phase::Completed, _)
+        | (Phase::Ready, "service_healthy" | "service_started")
+        | (Phase::Started, "service_started") => Some(true),
+        _ => None,
+    }
+}
+
+/// Deploys the manifests. Fails if a service does.
+pub(crate) async fn run(
+    stack: &Stack<'_>,
+    project: &Project,
+    manifests: &Manifests,
+    options: &Options,
+) -> Result<()> {
+    stack.create_namespace().await?;
+    stack.validate(manifests).await?;
+    stack.delete_obsolete(manifests, options.prune).await?;
+    for object in &manifests.objects {
+        stack.apply(object).await?;
+    }
+    let mut services = BTreeMap::new();
+    for workload in &manifests.workloads {
+        let state = State { phase: Phase::Starting, text: String::new() };
+        let service = Service { workload, applied: None, state, overdue_since: None };
+        services.insert(workload.service.as_str(), service);
+    }
+    let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
+    let rollout = roll_out(stack, project, &mut services, options.detach);
+    let result = tokio::time::timeout(limit, rollout).await;
+    let names = |select: fn(&Service<'_>) -> bool| {
+        let selected = services.iter().filter(|(_, service)| select(service));
+        selected.map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    };
+    let hint = format!("see `ctl stack ps {}` and `ctl events -n {}`", stack.name, stack.namespace);
+    let Ok(result) = result else {
+        anyhow::bail!("timed out waiting for {}; {hint}", names(|service| !service.is_settled()));
+    };
+    result?;
+    stack.delete_unused_data(manifests).await?;
+    let failed = names(|service| service.state.phase == Phase::Failed);
+    anyhow::ensure!(failed.is_empty(), "failed to deploy {failed}; {hint}");
+    if !options.detach {
+        report_ports(&stack.list(&["services"]).await?)?;
+    }
+    Ok(())
+}
+
+async fn roll_out(
+    stack: &Stack<'_>,
+    project: &Project,
+    services: &mut BTreeMap<&str, Service<'_>>,
+    detach: bool,
+) -> Result<()> {
+    let mut retry = WatchRetry::default();
+    loop {
+        for (name, definition) in &project.services {
+            let verdicts = definition.depends_on.iter().filter_map(|(other, dependency)| {
+                Some((other, is_met(dependency, services.get(other.as_str())?.state.phase)))
+            });
+            let unmet = verdicts.filter(|(_, verdict)| *verdict != Some(true));
+            // A failed dependency comes first.
+            let unmet = unmet.max_by_key(|(_, verdict)| *verdict);
+            let Some(service) = services.get_mut(name.as_str()) else { continue };
+            if service.applied.is_some() || service.state.phase == Phase::Failed {
+                continue;
+            }
+            let (phase, text) = match unmet {
+                Some((other, None)) => (Phase::Starting, format!("waiting for {other}")),
+                Some((other, _)) => (Phase::Failed, format!("not deployed, as {other} failed")),
+                None => {
+                    service.applied = Some(stack.apply(&service.workload.object).await?);
+                    (Phase::Starting, "applied".to_owned())
+                }
+            };
+            service.report(State { phase, text })?;
+        }
+        let is_done = |it: &Service<'_>| it.is_settled() || (detach && it.applied.is_some());
+        if services.values().all(is_done) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match stack.list(&[&WORKLOADS[..], &["pods"][..]].concat()).await {
+            Ok(live) => {
+                retry = WatchRetry::default();
+                services.values_mut().try_for_each(|service| service.observe(&live))?;
+            }
+            Err(error) => retry.wait(error.downcast::<Status>()?).await?,
+        }
+    }
+}
+
+/// Prints where the published ports are.
+fn report_ports(services: &[Value]) -> Result<()> {
+    for service in services.iter().filter(|service| service["spec"]["type"] != "ClusterIP") {
+        let name = label(service, SERVICE_LABEL);
+        let address = meta::text(&service["status"]["loadBalancer"]["ingress"][0], &["ip"]);
+        for port in items(&service["spec"]["ports"]) {
+            let (number, node_port) = (&port["port"], &port["nodePort"]);
+            let place = match address {
+                _ if service["spec"]["type"] == "NodePort" => {
+                    format!("port {node_port} of each node")
+                }
+                "" => format!("port {node_port} of each node, until port {number} is free"),
+                _ => format!("{address}:{number}"),
+            };
+            let (target, protocol) = (&port["targetPort"], meta::text(port, &["protocol"]));
+            output::print(&format!("{name}: {target}/{protocol} is published on {place}\n"))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_condition_waits_for_its_phase() {
+        let phases = [Phase::Starting, Phase::Started, Phase::Ready, Phase::Completed];
+        for (condition, open) in
+            [("service_started", 1), ("service_healthy", 2), ("service_completed_successfully", 3)]
+        {
+            let mut dependency = Dependency { condition: condition.to_owned(), required: true };
+            for (index, phase) in phases.into_iter().enumerate() {
+                assert_eq!(is_met(&dependency, phase), (index >= open).then_some(true));
+            }
+            assert_eq!(is_met(&dependency, Phase::Failed), Some(false));
+            dependency.required = false;
+            assert_eq!(is_met(&dependency, Phase::Failed), Some(true));
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Reads the local files that a project's secrets, configs and relative bind mounts name.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use crate::ctl::compose::model::Project;
+use crate::ctl::compose::read_file;
+
+/// The content of a Secret or ConfigMap is limited to 1 MiB.
+const BYTES_MAX: u64 = 1 << 20;
+/// Each file of a directory is listed in the pod's spec.
+const ENTRIES_MAX: usize = 200;
+
+pub(crate) struct File {
+    /// The path below the directory, or "" if the source is this one file.
+    pub path: String,
+    pub bytes: Vec<u8>,
+    pub is_executable: bool,
+}
+
+/// The files at each source, or why they cannot be copied.
+pub(crate) type Files = BTreeMap<PathBuf, Result<Vec<File>, String>>;
+
+pub(crate) fn read(project: &Project) -> Files {
+    let data = project.secrets.values().chain(project.configs.values());
+    let mounts = project.services.values().flat_map(|service| &service.volumes);
+    let binds = mounts.filter(|mount| mount.kind == "bind" && mount.bind.relative);
+    let binds = binds.filter_map(|mount| {
+        let source = PathBuf::from(mount.source.as_ref()?);
+        (mount.read_only || source.is_file()).then_some(source)
+    });
+    let sources = data.filter_map(|data| data.file.clone()).chain(binds);
+    sources
+        .map(|source| (source.clone(), read_tree(&source).map_err(|error| error.to_string())))
+        .collect()
+}
+
+fn read_tree(source: &Path) -> io::Result<Vec<File>> {
+    let (mut files, mut pending) = (Vec::new(), vec![source.to_owned()]);
+    let (mut bytes_left, mut entries) = (BYTES_MAX, 0);
+    while let Some(path) = pending.pop() {
+        let is_top = path == source;
+        let metadata = if is_top { path.metadata()? } else { path.symlink_metadata()? };
+        if metadata.is_dir() {
+            let before = entries;
+            for entry in std::fs::read_dir(&path)? {
+                entries += 1;
+                if entries > ENTRIES_MAX {
+                    return Err(io::Error::other(format!("it has over {ENTRIES_MAX} files")));
+                }
+                pending.push(entry?.path());
+            }
+            if entries == before {
+                return Err(io::Error::other(format!("{} is empty", path.display())));
+            }
+            continue;
+        }
+        let relative = path.strip_prefix(source).ok().and_then(Path::to_str);
+        let Some(relative) = relative.filter(|_| metadata.is_file()) else {
+            return Err(io::Error::other(format!("{} is not a plain file", path.display())));
+        };
+        let left = bytes_left.checked_sub(metadata.len());
+        bytes_left = left.ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
+        files.push(File {
+            path: relative.to_owned(),
+            bytes: read_file(&path, BYTES_MAX)?,
+            is_executable: metadata.permissions().mode() & 0o100 != 0,
+        });
+    }
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_read_in_order_up_to_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("sub")).unwrap();
+        for name in ["z", "sub/b", "a"] {
+            std::fs::write(dir.path().join(name), name).unwrap();
+        }
+        let paths = |source: &Path| {
+            read_tree(source).map(|files| files.into_iter().map(|file| file.path).collect())
+        };
+        let found: Vec<String> = paths(dir.path()).unwrap();
+        assert_eq!(found, ["a", "sub/b", "z"]);
+        assert_eq!(paths(&dir.path().join("a")).unwrap(), [""]);
+        std::fs::write(dir.path().join("large"), vec![0; 1 << 20]).unwrap();
+        assert_eq!(paths(dir.path()).unwrap_err().to_string(), "it is larger than 1 MiB");
+    }
+}

@@ -1,0 +1,46 @@
+//! Runs a Compose project on a cluster.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `files` | reads the local files that become Secrets and ConfigMaps |
+//! | `build` | builds images with the local Docker |
+//! | `convert` | turns a project into manifests, without I/O |
+//! | `objects` | finds, validates, applies and deletes the objects of a stack |
+//! | `deploy` | applies services in the order of `depends_on`, and reports their progress |
+//! | `progress` | derives the state of a service from its workload and pods |
+
+pub(super) mod build;
+pub(super) mod convert;
+pub(super) mod deploy;
+pub(super) mod files;
+pub(super) mod objects;
+pub(super) mod progress;
+
+use crate::object::{Value, meta};
+
+/// The label with the name of an object's stack.
+pub(super) const STACK_LABEL: &str = "stack.clusterd.io/name";
+/// The label with the name of an object's service. Volumes, secrets and configs belong to no service.
+pub(super) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
+/// The annotation with a hash of a Job's spec, which cannot be updated.
+const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
+const AUTO_ROLLBACK: &str = "clusterd.io/auto-rollback";
+const ROLLED_BACK: &str = "clusterd.io/rolled-back";
+
+/// Returns a label of an object, or "".
+pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {
+    meta::text(object, &["metadata", "labels", key])
+}
+
+fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
+    meta::text(object, &["metadata", "annotations", key])
+}
+
+fn kind(object: &Value) -> &str {
+    meta::text(object, &["kind"])
+}
+
+/// Returns the items of a list, or none if the value is something else.
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}

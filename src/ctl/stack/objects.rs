@@ -1,0 +1,251 @@
+//! Finds, validates, applies and deletes the objects of one stack.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
+use super::convert::{External, Manifests};
+use super::{ROLLED_BACK, SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, items, kind, label};
+use crate::client::{
+    Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
+};
+use crate::ctl::output;
+use crate::ctl::session::Session;
+use crate::object::status::{self, Status};
+use crate::object::{Value, meta};
+
+pub(crate) const WORKLOADS: [&str; 3] = ["deployments.apps", "daemonsets.apps", "jobs.batch"];
+const NETWORK: [&str; 2] = ["services", "networkpolicies.networking.k8s.io"];
+const DATA: [&str; 2] = ["secrets", "configmaps"];
+const CLAIMS: &str = "persistentvolumeclaims";
+const FIELD_MANAGER: &str = "clusterd-stack";
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Lists objects of several resources. An empty `namespace` means all.
+pub(crate) async fn list(
+    session: &Session,
+    resources: &[&str],
+    namespace: &str,
+    selector: &str,
+) -> Result<Vec<Value>> {
+    let options = ListOptions { label_selector: selector.to_owned(), ..ListOptions::default() };
+    let mut found = Vec::new();
+    for resource in resources {
+        let kind = session.kind(resource).await?;
+        found.extend(session.list(kind, &session.target(kind, namespace, ""), &options).await?.0);
+    }
+    Ok(found)
+}
+
+fn display_name(object: &Value) -> String {
+    format!("{}/{}", kind(object).to_lowercase(), meta::name(object))
+}
+
+pub(super) fn is_same(a: &Value, b: &Value) -> bool {
+    kind(a) == kind(b) && meta::name(a) == meta::name(b)
+}
+
+fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>> {
+    match result {
+        Err(status) if status.is_not_found() => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Whether an object must be deleted before `wanted` is applied, because it cannot be updated to that.
+fn needs_replacement(live: &Value, wanted: &Value) -> bool {
+    let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
+    let has_failed = |one: &Value| one["type"] == "Failed" && one["status"] == "True";
+    match kind(wanted) {
+        "Job" => {
+            annotation(live, SPEC_HASH) != annotation(wanted, SPEC_HASH)
+                || items(&live["status"]["conditions"]).iter().any(has_failed)
+        }
+        "Service" => is_headless(live) != is_headless(wanted),
+        _ => false,
+    }
+}
+
+/// A stack in a cluster.
+pub(crate) struct Stack<'s> {
+    pub session: &'s Session,
+    pub name: &'s str,
+    pub namespace: &'s str,
+}
+
+impl Stack<'_> {
+    pub(crate) async fn list(&self, resources: &[&str]) -> Result<Vec<Value>> {
+        list(self.session, resources, self.namespace, &format!("{STACK_LABEL}={}", self.name)).await
+    }
+
+    async fn target(&self, object: &Value) -> Result<Target> {
+        let kind = self.session.kind_of(object).await?;
+        Ok(self.session.target(kind, self.namespace, meta::name(object)))
+    }
+
+    pub(crate) async fn create_namespace(&self) -> Result<()> {
+        let namespace = namespace(self.namespace);
+        let target = self.target(&namespace).await?;
+        // A user who may not read namespaces can still deploy to their own.
+        if self.session.get(&target).await.is_err_and(|status| status.is_not_found()) {
+            self.patch(&target, PatchKind::Apply, namespace, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn patch(
+        &self,
+        target: &Target,
+        kind: PatchKind,
+        body: Value,
+        dry_run: bool,
+    ) -> Result<Value, Status> {
+        let options = WriteOptions {
+            dry_run,
+            field_manager: FIELD_MANAGER.to_owned(),
+            force: kind == PatchKind::Apply,
+            field_validation: "Strict".to_owned(),
+        };
+        self.session.http.patch(target, kind, body, &options).await
+    }
+
+    /// Fails if the server would refuse an object, if one belongs to somebody else, or if one is missing.
+    pub(super) async fn validate(&self, manifests: &Manifests) -> Result<()> {
+        let mut errors = BTreeSet::new();
+        for object in manifests.all() {
+            let target = self.target(object).await?;
+            let name = display_name(object);
+            match if_found(self.session.get(&target).await)? {
+                Some(live) if label(&live, STACK_LABEL) != self.name => {
+                    errors.insert(format!("{name} exists and is not part of this stack"));
+                }
+                Some(live) if needs_replacement(&live, object) => {}
+                _ => {
+                    let result = self.patch(&target, PatchKind::Apply, object.clone(), true).await;
+                    errors.extend(result.err().map(|status| format!("{name}: {}", status.message)));
+                }
+            }
+        }
+        for external in &manifests.external {
+            errors.extend(self.check_external(external).await?);
+        }
+        let errors = Vec::from_iter(errors).join("\n  ");
+        ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {errors}");
+        Ok(())
+    }
+
+    async fn check_external(&self, external: &External) -> Result<Option<String>> {
+        let External { kind, name, key, location } = external;
+        let object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}});
+        let live = if_found(self.session.get(&self.target(&object).await?).await)?;
+        let has_key =
+            |live: &Value, key| ["data", "binaryData"].iter().any(|it| live[it][key].is_string());
+        if live.is_some_and(|live| key.as_deref().is_none_or(|key| has_key(&live, key))) {
+            return Ok(None);
+        }
+        let key = key.as_ref().map(|key| format!(" with the key {key:?}")).unwrap_or_default();
+        let namespace = self.namespace;
+        Ok(Some(format!(
+            "{location}: create the {kind} {name:?}{key} in the namespace {namespace}"
+        )))
+    }
+
+    pub(super) async fn apply(&self, object: &Value) -> Result<Value> {
+        let target = self.target(object).await?;
+        let live = if_found(self.session.get(&target).await)?;
+        if let Some(live) = live.as_ref().filter(|live| needs_replacement(live, object)) {
+            self.delete(live, Propagation::Foreground).await?;
+            while if_found(self.session.get(&target).await)?.is_some() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        let applied = self.patch(&target, PatchKind::Apply, object.clone(), false).await;
+        let applied = applied.with_context(|| format!("cannot apply {}", display_name(object)))?;
+        if live.is_none_or(|live| annotation(&live, ROLLED_BACK).is_empty()) {
+            return Ok(applied);
+        }
+        // The controller owns the fields that its rollback restored, so applying does not remove them.
+        let template = &object["spec"]["template"];
+        let patch = json!([{"op": "replace", "path": "/spec/template", "value": template}]);
+        Ok(self.patch(&target, PatchKind::Json, patch, false).await?)
+    }
+
+    async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
+        let uid = Some(meta::uid(object).to_owned());
+        let options = DeleteOptions { uid, propagation: Some(propagation), ..Default::default() };
+        if_found(self.session.http.delete(&self.target(object).await?, &options).await)?;
+        Ok(())
+    }
+
+    async fn delete_and_report(&self, object: &Value) -> Result<()> {
+        self.delete(object, Propagation::Background).await?;
+        output::print(&format!("{} deleted\n", display_name(object)))
+    }
+
+    /// Deletes what the services no longer need, and with `prune` the services that the file no longer has.
+    pub(super) async fn delete_obsolete(&self, manifests: &Manifests, prune: bool) -> Result<()> {
+        let services: BTreeSet<&str> = manifests.all().map(|it| label(it, SERVICE_LABEL)).collect();
+        let mut kept = BTreeSet::new();
+        for live in self.list(&[&WORKLOADS[..], &NETWORK[..]].concat()).await? {
+            let service = label(&live, SERVICE_LABEL);
+            if !is_ours(&live) || manifests.all().any(|wanted| is_same(wanted, &live)) {
+                continue;
+            }
+            if prune || services.contains(service) {
+                self.delete_and_report(&live).await?;
+            } else if kept.insert(service.to_owned()) {
+                eprintln!("Warning: {service} is no longer in the file; --prune removes it");
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the versions of secrets and configs that no pod and no earlier revision uses.
+    pub(super) async fn delete_unused_data(&self, manifests: &Manifests) -> Result<()> {
+        let mut old = self.list(&DATA).await?;
+        old.retain(|live| is_ours(live) && !manifests.all().any(|wanted| is_same(wanted, live)));
+        if old.is_empty() {
+            return Ok(());
+        }
+        let users =
+            self.list(&[&WORKLOADS[..], &["replicasets.apps", "pods"][..]].concat()).await?;
+        let specs: String = users.iter().map(|user| user["spec"].to_string()).collect();
+        for unused in old.iter().filter(|live| !specs.contains(meta::name(live))) {
+            self.delete(unused, Propagation::Background).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the stack, and waits until its pods are gone.
+    pub(crate) async fn remove(&self, with_volumes: bool, wait: Duration) -> Result<()> {
+        let mut all = self.list(&[&WORKLOADS[..], &NETWORK, &DATA, &[CLAIMS]].concat()).await?;
+        all.retain(is_ours);
+        let (name, namespace) = (self.name, self.namespace);
+        ensure!(!all.is_empty(), "there is no stack {name:?} in the namespace {namespace}");
+        for object in &all {
+            if kind(object) == "PersistentVolumeClaim" && !with_volumes {
+                output::print(&format!("{} kept; --volumes deletes it\n", display_name(object)))?;
+            } else {
+                self.delete_and_report(object).await?;
+            }
+        }
+        let deadline = tokio::time::Instant::now() + wait;
+        while !wait.is_zero() && !self.list(&["pods"]).await?.is_empty() {
+            let is_in_time = tokio::time::Instant::now() < deadline;
+            ensure!(is_in_time, "pods are still terminating; see `ctl stack ps {name}`");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Whether this command created an object. Controllers copy labels to the objects that they create.
+fn is_ours(object: &Value) -> bool {
+    meta::owners(object).is_empty()
+}
+
+pub(crate) fn namespace(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+}
