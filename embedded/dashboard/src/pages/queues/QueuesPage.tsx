@@ -50,7 +50,11 @@ function Amounts({ of = {} }: { of: Quantities | undefined }) {
       </div>
     );
   });
-  return lines.length > 0 ? lines : <span className="muted">–</span>;
+  return lines.length > 0 ? (
+    <div className="amounts">{lines}</div>
+  ) : (
+    <span className="muted">–</span>
+  );
 }
 
 function QueuesCard({ queues }: { queues: Queue[] }) {
