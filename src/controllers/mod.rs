@@ -26,6 +26,7 @@ mod node_ipam;
 mod node_lifecycle;
 mod node_taints;
 mod podgc;
+pub(crate) mod queues;
 mod replicas;
 mod resource_quota;
 mod service_account;

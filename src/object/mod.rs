@@ -20,6 +20,7 @@ pub(crate) mod node_identity;
 pub mod patch;
 pub(crate) mod pod_resources;
 pub mod quantity;
+pub(crate) mod queue;
 pub mod quota;
 pub(crate) mod raw_json;
 pub(crate) mod rollout;

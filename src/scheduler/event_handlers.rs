@@ -15,6 +15,7 @@ use super::cluster::workloads::Budget;
 use super::framework::ClusterEvent;
 use super::pod::PodInfo;
 use super::run::{ClusterAndQueue, NAME, Scheduler};
+use crate::object::queue::GANG;
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{CacheSync, InformerEvent, Subscription};
 use crate::reconcile::{CachedPod, Object};
@@ -116,6 +117,11 @@ impl Scheduler {
     }
 
     fn pod_changed(&self, event: InformerEvent<'_, CachedPod>) {
+        if event.old_and_new().any(|pod| pod.annotation(GANG).is_some()) {
+            let gangs = &mut self.state.lock().gangs;
+            event.old.into_iter().for_each(|pod| gangs.remove(pod));
+            event.new.into_iter().for_each(|pod| gangs.add(pod));
+        }
         // After a relist, a recreated pod appears as an update with a different uid.
         if let (Some(old), Some(new)) = (event.old, event.new)
             && old.uid() != new.uid()

@@ -3,7 +3,8 @@
 //! Pending pods wait in the [`queue`]. [`cycle::schedule`] is a function of the pod and the [`cluster`]
 //! cache. The pod is *assumed* on the selected node at once and bound asynchronously, so the next cycle
 //! never waits for the store. [`plugins`] filter and score nodes and report failures with upstream's
-//! messages. If no node fits, [`preemption`] looks for lower-priority victims.
+//! messages. If no node fits, [`preemption`] looks for lower-priority victims. The pods of a queued Job
+//! are placed all together or not at all (`gangs`).
 //!
 //! # Performance
 //! - In a large cluster, a pod without preferences is scored on a sample of the nodes (`cycle::sample`).
@@ -31,6 +32,7 @@ pub mod cycle;
 pub mod cycle_state;
 mod event_handlers;
 pub mod framework;
+mod gangs;
 pub(crate) mod metrics;
 pub mod plugins;
 pub mod pod;

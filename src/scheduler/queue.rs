@@ -142,6 +142,11 @@ impl Queue {
         Some((queued.info.clone(), AttemptHistory { failures: queued.failures, first_attempt }))
     }
 
+    /// Takes a pod out of turn, as if `pop` had returned it.
+    pub(super) fn mark_in_flight(&mut self, uid: &str) {
+        self.set_pod_state(uid, QueuedPodState::InFlight);
+    }
+
     /// Marks a pod as unschedulable. `by` has the rejecting plugins, and `wakes` the event kinds that
     /// they registered.
     pub fn mark_unschedulable(

@@ -19,6 +19,7 @@ use tracing::Instrument;
 use super::cluster::Cluster;
 use super::cycle::{Decision, Nomination, Unschedulable, schedule};
 use super::framework::{ClusterEvent, EventKind, Plugin};
+use super::gangs::Gangs;
 use super::metrics::{self, Attempt};
 use super::plugins;
 use super::pod::PodInfo;
@@ -53,9 +54,11 @@ pub struct Context {
     pub clock: SharedClock,
 }
 
+#[derive(Default)]
 pub(super) struct ClusterAndQueue {
     pub(super) cluster: Cluster,
     pub(super) queue: Queue,
+    pub(super) gangs: Gangs,
 }
 
 pub(super) struct Scheduler {
@@ -68,7 +71,7 @@ pub(super) struct Scheduler {
 }
 
 /// The asynchronous work that follows a scheduling cycle.
-enum PostCycleAction {
+pub(super) enum PostCycleAction {
     /// API writes, which count towards [`WRITES_MAX`].
     Write(BoxFuture<'static, ()>),
     /// Waiting for a pod's PVCs to be bound. This may take minutes, so it does not count towards
@@ -89,10 +92,7 @@ pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks
             context: context.clone(),
             plugins: plugins::all().into_iter().chain(volumes.plugins()).collect(),
             volumes,
-            state: Mutex::new(ClusterAndQueue {
-                cluster: Cluster::default(),
-                queue: Queue::default(),
-            }),
+            state: Mutex::default(),
             wake: Notify::new(),
             recorder: recorder.clone(),
         });
@@ -160,13 +160,13 @@ impl Scheduler {
         let mut state = self.state.lock();
         let (pod, history) = state.queue.pop_with_history(now)?;
         let attempt = Attempt { started: now, history };
+        if let Some(members) = self.gang_members(&state, &pod) {
+            return self.schedule_gang(&mut state, &pod, members, attempt, tie_break);
+        }
         // The tracing span is at debug level, so it is off by default: scheduling cycles run tens of
         // thousands of times a second.
         let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
-        let decision = span.in_scope(|| {
-            let rejected = self.volumes.pre_filter(&pod, &state.cluster);
-            rejected.unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
-        });
+        let decision = span.in_scope(|| self.decide(&pod, &mut state.cluster, tie_break));
         let decided = self.context.clock.monotonic();
         attempt.record_decision(decided);
         match decision {
@@ -175,18 +175,7 @@ impl Scheduler {
                 state.cluster.nominated.remove(&pod.uid);
                 state.cluster.add_pod(pod.clone(), &node);
                 drop(state);
-                let Some(reserved) = self.volumes.reserve(&pod, &node) else {
-                    let bind = async move {
-                        let is_bound = self.bind(pod, node).await;
-                        attempt.record_binding(is_bound, self.context.clock.monotonic());
-                    };
-                    return Some(PostCycleAction::Write(Box::pin(bind.instrument(span))));
-                };
-                let bind = async move {
-                    let is_bound = self.bind_with_volumes(pod, &reserved).await;
-                    attempt.record_binding(is_bound, self.context.clock.monotonic());
-                };
-                Some(PostCycleAction::Wait(Box::pin(bind.instrument(span))))
+                Some(self.start_binding(pod, node, attempt, span))
             }
             Decision::Unschedulable(why) => {
                 tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
@@ -201,8 +190,40 @@ impl Scheduler {
         }
     }
 
+    pub(super) fn decide(
+        &self,
+        pod: &Arc<PodInfo>,
+        cluster: &mut Cluster,
+        tie_break: u64,
+    ) -> Decision {
+        let rejected = self.volumes.pre_filter(pod, cluster);
+        rejected.unwrap_or_else(|| schedule(pod, cluster, &self.plugins, tie_break))
+    }
+
+    /// Reserves the volumes of an assumed pod, and returns the work that binds it.
+    pub(super) fn start_binding(
+        self: Arc<Self>,
+        pod: Arc<PodInfo>,
+        node: String,
+        attempt: Attempt,
+        span: tracing::Span,
+    ) -> PostCycleAction {
+        let Some(reserved) = self.volumes.reserve(&pod, &node) else {
+            let bind = async move {
+                let is_bound = self.bind(pod, node).await;
+                attempt.record_binding(is_bound, self.context.clock.monotonic());
+            };
+            return PostCycleAction::Write(Box::pin(bind.instrument(span)));
+        };
+        let bind = async move {
+            let is_bound = self.bind_with_volumes(pod, &reserved).await;
+            attempt.record_binding(is_bound, self.context.clock.monotonic());
+        };
+        PostCycleAction::Wait(Box::pin(bind.instrument(span)))
+    }
+
     /// The kinds of events that may make the pod schedulable.
-    fn requeue_event_kinds(&self, why: &Unschedulable) -> Vec<EventKind> {
+    pub(super) fn requeue_event_kinds(&self, why: &Unschedulable) -> Vec<EventKind> {
         let rejecting =
             self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
         let mut wakes: Vec<EventKind> =

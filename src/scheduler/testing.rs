@@ -13,8 +13,7 @@ use super::cycle::{Decision, Unschedulable, schedule};
 use super::framework::Plugin;
 use super::plugins;
 use super::pod::PodInfo;
-use super::queue::Queue;
-use super::run::{ClusterAndQueue, Context, NAME, Scheduler};
+use super::run::{Context, NAME, Scheduler};
 use crate::client::fake::FakeServer;
 use crate::reconcile::{CachedPod, Informers, Recorder};
 use crate::stdx::clock::SystemClock;
@@ -81,7 +80,7 @@ pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
         context: Context { informers, client, clock },
         plugins: plugins::all(),
-        state: Mutex::new(ClusterAndQueue { cluster: Cluster::default(), queue: Queue::default() }),
+        state: Mutex::default(),
         wake: Notify::new(),
     }
 }

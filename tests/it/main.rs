@@ -38,6 +38,7 @@ mod operations;
 mod pod_resources;
 mod policies;
 mod protobuf;
+mod queues;
 mod quota;
 mod runtime;
 mod scenario;

@@ -1,5 +1,6 @@
 //! Helpers that several controllers share.
 
+pub(super) mod admission;
 pub(super) mod controller_ref;
 pub(super) mod duration;
 pub(super) mod failure_backoff;

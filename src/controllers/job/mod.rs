@@ -8,6 +8,7 @@ mod index;
 mod job_pods;
 mod plan;
 mod policy;
+mod queued;
 #[cfg(test)]
 mod tests;
 mod track;
@@ -33,6 +34,8 @@ use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use job_pods::FINALIZER;
 use plan::{Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
+
+pub(super) use plan::new_job_condition;
 
 /// The label with the Job's name on its pods.
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
@@ -188,6 +191,15 @@ impl Controller for JobController {
         self.apply_plan(pass, &job, plan).await?;
         Ok(requeue_after.map_or(Action::Await, Action::After))
     }
+}
+
+/// Whether this controller manages a Job, and the Job is neither being deleted nor about to finish.
+pub(super) fn may_create_pods(job: &Job) -> bool {
+    let manager = job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref());
+    let has = |kind: &str| job.status.as_ref().is_some_and(|it| plan::find(it, kind).is_some());
+    manager.is_none_or(|manager| manager == MANAGED_BY_US)
+        && !job.is_deleting()
+        && !["SuccessCriteriaMet", "FailureTarget", "Complete", "Failed"].into_iter().any(has)
 }
 
 fn selector(job: &Job) -> Selector {

@@ -15,13 +15,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::index::{CompletionIndexSet, pod_completion_index};
 use super::job_pods::{self, FINALIZER};
 use super::policy::{self, PolicyAction};
+use super::queued;
 use crate::controllers::common::duration;
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
 use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 
 /// Maximum number of pods created or deleted in one reconcile.
-const BURST_PODS: usize = 500;
+pub(super) const BURST_PODS: usize = 500;
 /// The backoff before new pods are created after failures.
 const POD_BACKOFF: Backoff =
     Backoff { base: Duration::from_secs(10), max: Duration::from_secs(600), jitter: 0.0 };
@@ -95,6 +96,7 @@ pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>], now: Timestamp) 
         planner.sync_running_job();
     }
     planner.track_finished_pods();
+    queued::mark_gang(job, &mut planner.plan);
     planner.plan
 }
 
@@ -131,7 +133,7 @@ impl<'a> Planner<'a> {
     fn new(job: &'a Job, spec: &'a JobSpec, pods: &'a [Arc<CachedPod>], now: Timestamp) -> Self {
         let mut status = job.status.clone().unwrap_or_default();
         status.uncounted_terminated_pods.get_or_insert_default();
-        if status.start_time.is_none() && !suspended(spec) {
+        if status.start_time.is_none() && !suspended(job, spec) {
             status.start_time = Some(Time(now));
         }
         let plan = Plan { status, ..Plan::default() };
@@ -258,7 +260,8 @@ impl<'a> Planner<'a> {
     }
 
     fn time_until_deadline(&self) -> Option<Duration> {
-        let seconds = self.spec.active_deadline_seconds.filter(|_| !suspended(self.spec))?;
+        let seconds =
+            self.spec.active_deadline_seconds.filter(|_| !suspended(self.job, self.spec))?;
         let start = self.plan.status.start_time.as_ref()?.0;
         let deadline = start + duration::from_seconds(seconds);
         Some(Duration::try_from(deadline.duration_since(self.now)).unwrap_or(Duration::ZERO))
@@ -372,6 +375,9 @@ impl<'a> Planner<'a> {
             Some(wanted) => self.succeeded >= wanted && left == 0,
         };
         if complete {
+            if queued::waits_in(self.job).is_some() {
+                self.plan.status.start_time.get_or_insert(Time(self.now));
+            }
             self.plan.create.clear();
             self.outcome = Some(JobOutcome {
                 success: true,
@@ -391,14 +397,14 @@ impl<'a> Planner<'a> {
         let active = self.active.len();
         let parallelism = self.spec.parallelism.unwrap_or(1);
         let wanted = match self.spec.completions {
-            _ if suspended(self.spec) => 0,
+            _ if suspended(self.job, self.spec) => 0,
             None if self.succeeded > 0 => saturating_i32(active),
             None => parallelism,
             Some(completions) => (completions - self.succeeded).clamp(0, parallelism.max(0)),
         };
         let wanted = usize::try_from(wanted).unwrap_or(0);
         let mut surplus = self.select_pods_to_delete(active.saturating_sub(wanted));
-        if !suspended(self.spec) {
+        if !suspended(self.job, self.spec) {
             surplus.truncate(BURST_PODS);
         }
         if !surplus.is_empty() {
@@ -407,7 +413,7 @@ impl<'a> Planner<'a> {
         }
         let not_yet_replaced = if self.only_replaces_failed() { self.terminating } else { 0 };
         let missing = wanted.saturating_sub(not_yet_replaced + active).min(BURST_PODS);
-        if missing == 0 || suspended(self.spec) {
+        if missing == 0 || suspended(self.job, self.spec) {
             return;
         }
         if self.spec.backoff_limit_per_index.is_none() {
@@ -504,15 +510,23 @@ impl<'a> Planner<'a> {
     }
 
     fn sync_suspended_condition(&mut self) {
-        let is_suspended = suspended(self.spec);
-        let (condition_status, reason, text) = match is_suspended {
-            true => ("True", "JobSuspended", "Job suspended"),
-            false => ("False", "JobResumed", "Job resumed"),
+        let is_suspended = suspended(self.job, self.spec);
+        let queue = queued::waits_in(self.job).filter(|_| self.spec.suspend != Some(true));
+        let queued = queue.map(|queue| format!("Job waits for admission by queue {queue}"));
+        let (condition_status, reason, text) = match (is_suspended, &queued) {
+            (true, Some(text)) => ("True", "JobQueued", text.as_str()),
+            (true, None) => ("True", "JobSuspended", "Job suspended"),
+            (false, _) => ("False", "JobResumed", "Job resumed"),
         };
         let conditions = self.plan.status.conditions.get_or_insert_default();
         let new = new_job_condition("Suspended", condition_status, reason, text, self.now);
         match conditions.iter_mut().find(|it| it.type_ == "Suspended") {
-            Some(present) if present.status == condition_status => return,
+            Some(present) if present.status == condition_status => {
+                if queued.is_some() || present.reason.as_deref() == Some("JobQueued") {
+                    (present.reason, present.message) = (new.reason, new.message);
+                }
+                return;
+            }
             Some(present) => *present = new,
             None if is_suspended => conditions.push(new),
             None => return,
@@ -523,8 +537,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-fn suspended(spec: &JobSpec) -> bool {
-    spec.suspend == Some(true)
+fn suspended(job: &Job, spec: &JobSpec) -> bool {
+    spec.suspend == Some(true) || queued::waits_in(job).is_some()
 }
 
 pub(super) fn saturating_i32(count: usize) -> i32 {

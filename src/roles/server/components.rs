@@ -187,6 +187,9 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         network_policy: !deps.additional.disable.contains(disable::NETWORK_POLICY),
     };
     controllers::run_enabled(&context, optional, deps.additional.node_cidr_mask_size, tasks);
+    if !deps.additional.disable.contains(disable::QUEUES) {
+        controllers::queues::start(&context, tasks);
+    }
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
 }

@@ -22,8 +22,10 @@ pub(super) const MONITORING: &str = "monitoring";
 /// The collection and search of logs.
 pub(super) const LOGGING: &str = "logging";
 pub(super) const DASHBOARD: &str = "dashboard";
+/// The Queue kind and the admission of Jobs that name one.
+pub(super) const QUEUES: &str = "queues";
 /// Features whose names also disable a manifest, as they did in releases without these features.
-const FEATURES_AND_MANIFESTS: [&str; 3] = [MONITORING, LOGGING, DASHBOARD];
+const FEATURES_AND_MANIFESTS: [&str; 4] = [MONITORING, LOGGING, DASHBOARD, QUEUES];
 /// Components that clusterd does not include, but that configurations from k3s and others turn off.
 const ABSENT_FEATURES: [&str; 3] = ["traefik", "runtimes", "helm-controller"];
 
@@ -35,8 +37,8 @@ fn feature_list() -> String {
 #[derive(Args, Clone, Debug)]
 pub struct DisableOptions {
     /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
-    /// network-policy, monitoring, logging, dashboard, or a file or directory in manifests/. Use the same
-    /// list on every master
+    /// network-policy, monitoring, logging, dashboard, queues, or a file or directory in manifests/. Use
+    /// the same list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
 }

@@ -57,6 +57,11 @@ impl VolumePluginState {
         Some(reservation)
     }
 
+    /// Drops the reservation of a pod whose binding has not started.
+    pub(in crate::scheduler) fn unreserve(&self, pod: &PodInfo) {
+        self.reservations.lock().remove(&pod.uid);
+    }
+
     /// Wakes a pod that waits for volumes, so that it checks its claims again.
     pub(in crate::scheduler) fn wake_waiting_pod(&self, pod: &str) {
         if let Some(reservation) = self.reservations.lock().get(pod) {

@@ -7,6 +7,7 @@ use super::super::super::columns::{condition_status, integer_at, length_at};
 use super::super::super::field::{Errors, Field};
 use super::super::super::validate;
 use super::spec::{count_completion_indexes, invalid_without_value};
+use crate::object::queue::QUEUE_LABEL;
 use crate::object::{Value, meta};
 
 fn has_condition(job: &Value, kind: &str) -> bool {
@@ -100,7 +101,10 @@ fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Error
     if changed && !end.str_or_empty().is_empty() && end.str_or_empty() < start.str_or_empty() {
         out.push(end.invalid("must be equal to or after `startTime`"));
     }
-    let suspended = meta::at(new, &["spec", "suspend"]) == Some(&Value::Bool(true));
+    let waits_in_queue = meta::at(new, &["metadata", "labels", QUEUE_LABEL]).is_some()
+        && has_condition(new, "Suspended");
+    let suspended =
+        waits_in_queue || meta::at(new, &["spec", "suspend"]) == Some(&Value::Bool(true));
     let resuming = has_condition(old, "Suspended") && condition_status(new, "Suspended") == "False";
     let moved = !before("startTime").is_empty() && start.str_or_empty() != before("startTime");
     if moved && !suspended && !resuming {

@@ -1,0 +1,360 @@
+//! Decides which Jobs to admit and which to preempt, by dominant resource fairness (Ghodsi et al., 2011).
+//!
+//! A queue's share is its largest fraction of any resource, divided by its weight. The next Job is the
+//! oldest of the queue with the lowest share, except that Jobs within their queue's guarantee go first. A
+//! Job gets room on nodes for all of its pods or for none. If it does not fit, it reserves room, which
+//! Jobs after it cannot take, so it does not starve.
+
+mod reclaim;
+pub(super) mod room;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use room::{NodeRoom, Shape, Vector, When, add};
+
+/// The most Jobs that one pass admits or preempts for.
+pub(super) const ADMISSIONS_MAX: usize = 1024;
+
+/// The pods of a Job.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Gang {
+    /// Identifies the Job. An older Job has a lower number.
+    pub(super) job: usize,
+    /// An index of [`Snapshot::shapes`].
+    pub(super) shape: usize,
+    pub(super) pods: i64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Admitted {
+    pub(super) gang: Gang,
+    /// Nodes, with the number of the Job's pods on each.
+    pub(super) placed: Vec<(usize, i64)>,
+    /// The number of pods that have no node yet.
+    pub(super) unplaced: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waiting {
+    pub(super) gang: Gang,
+    /// Whether pods of an earlier admission still exist.
+    pub(super) is_stopping: bool,
+}
+
+/// Amounts of some of the resources.
+pub(super) type Bounds = Vec<(usize, i64)>;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct QueueState {
+    pub(super) weight: u32,
+    pub(super) guarantee: Bounds,
+    pub(super) limit: Bounds,
+    /// In the order of admission.
+    pub(super) admitted: Vec<Admitted>,
+    /// Oldest first.
+    pub(super) waiting: Vec<Waiting>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Snapshot {
+    /// The whole of which shares are fractions. A resource with zero counts for no share.
+    pub(super) capacity: Vector,
+    pub(super) nodes: Vec<NodeRoom>,
+    pub(super) shapes: Vec<Shape>,
+    pub(super) queues: Vec<QueueState>,
+}
+
+/// Why a Job waits. A number is that of a resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    Capacity,
+    /// It fits once pods that are stopping are gone.
+    Reclaiming,
+    AtLimit(usize),
+    Stopping,
+    // Later Jobs of the queue pass a Job that waits for one of the following reasons.
+    ExceedsLimit(usize),
+    DoesNotFit,
+    GuaranteedToOthers(usize),
+}
+
+/// What a queue has once the plan is applied.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) total: Vector,
+    /// The part of the Jobs that the guarantee does not cover.
+    pub(super) borrowed: Vector,
+    /// The dominant resource and the unweighted share of it.
+    pub(super) dominant: Option<(usize, f64)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) admit: Vec<usize>,
+    /// Each victim, with the Job for which it is preempted.
+    pub(super) preempt: Vec<(usize, usize)>,
+    /// The waiting Jobs that were considered. The others are behind one of them.
+    pub(super) waits: Vec<(usize, Wait)>,
+    /// Admitted Jobs whose pods without a node do not fit.
+    pub(super) unplaceable: Vec<usize>,
+    pub(super) usage: Vec<Usage>,
+    /// Whether the pass ended at [`ADMISSIONS_MAX`].
+    pub(super) is_truncated: bool,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// Includes the Jobs that wait only for stopping pods.
+    usage: Vector,
+    /// The index of the next waiting Job.
+    next: usize,
+    /// Indexes of the admitted Jobs that may be preempted, oldest first.
+    borrowers: Vec<usize>,
+    /// The part of the guarantee that the queue uses or has Jobs for.
+    claim: Vector,
+    /// Whether an earlier Job waits for stopping pods, so that later ones must not start.
+    is_reclaiming: bool,
+    /// Whether it has lost a Job in this pass, which is now its first.
+    was_preempted: bool,
+}
+
+struct Planner {
+    snapshot: Snapshot,
+    progress: Vec<Progress>,
+    /// The sums over all queues of `claim`, and over all nodes of `available`.
+    claims: Vector,
+    available: Vector,
+    /// By shape: how many pods could ever fit, and at most how many fit now.
+    slots_ever: Vec<Option<i64>>,
+    slots_now_max: Vec<i64>,
+    steps: usize,
+    plan: Plan,
+}
+
+pub(super) fn plan(snapshot: Snapshot) -> Plan {
+    let zero = vec![0; snapshot.capacity.len()];
+    let mut planner = Planner {
+        progress: Vec::new(),
+        claims: zero.clone(),
+        available: zero,
+        slots_ever: vec![None; snapshot.shapes.len()],
+        slots_now_max: vec![i64::MAX; snapshot.shapes.len()],
+        snapshot,
+        steps: 0,
+        plan: Plan::default(),
+    };
+    planner.count_usage();
+    planner.place_admitted();
+    let queues = 0..planner.snapshot.queues.len();
+    let mut turns: BinaryHeap<_> = queues.clone().filter_map(|at| planner.turn_of(at)).collect();
+    while let Some(Reverse((.., queue))) = turns.pop() {
+        if planner.steps >= ADMISSIONS_MAX {
+            planner.plan.is_truncated = true;
+            break;
+        }
+        if planner.consider_next(queue) {
+            planner.progress[queue].next += 1;
+            turns.extend(planner.turn_of(queue));
+        }
+    }
+    planner.plan.usage = queues.map(|queue| planner.usage_of(queue).0).collect();
+    planner.plan
+}
+
+/// Returns a resource of which `usage` and `demand` together exceed the bounds.
+fn exceeded(bounds: &Bounds, usage: &[i64], demand: &[i64]) -> Option<usize> {
+    let exceeds = |(at, bound): &&(usize, i64)| {
+        demand[*at] > 0 && usage[*at].saturating_add(demand[*at]) > *bound
+    };
+    bounds.iter().find(exceeds).map(|(at, _)| *at)
+}
+
+/// A guarantee covers a Job that requests one of its resources, and exceeds none of them.
+fn covers(guarantee: &Bounds, usage: &[i64], demand: &[i64]) -> bool {
+    guarantee.iter().any(|(at, _)| demand[*at] > 0) && exceeded(guarantee, usage, demand).is_none()
+}
+
+impl Planner {
+    fn zero(&self) -> Vector {
+        vec![0; self.snapshot.capacity.len()]
+    }
+
+    fn demand(&self, gang: Gang) -> Vector {
+        let requests = &self.snapshot.shapes[gang.shape].requests;
+        requests.iter().map(|amount| amount.saturating_mul(gang.pods)).collect()
+    }
+
+    fn dominant(&self, usage: &[i64], weight: u32) -> Option<(usize, f64)> {
+        let pairs = usage.iter().zip(&self.snapshot.capacity).enumerate();
+        let used = pairs.filter(|(_, (used, capacity))| **used > 0 && **capacity > 0);
+        // A single division makes equal fractions compare equal.
+        used.map(|(at, (used, all))| (at, *used as f64 / (*all as f64 * f64::from(weight.max(1)))))
+            .max_by(|a, b| a.1.total_cmp(&b.1))
+    }
+
+    fn share(&self, queue: usize, usage: &[i64]) -> f64 {
+        self.dominant(usage, self.snapshot.queues[queue].weight).map_or(0.0, |(_, share)| share)
+    }
+
+    /// Also returns the indexes of the admitted Jobs that borrow. The guarantee covers the oldest.
+    fn usage_of(&self, queue: usize) -> (Usage, Vec<usize>) {
+        let state = &self.snapshot.queues[queue];
+        let (mut total, mut borrowed, mut borrowers) = (self.zero(), self.zero(), Vec::new());
+        for (index, admitted) in state.admitted.iter().enumerate() {
+            let demand = self.demand(admitted.gang);
+            if covers(&state.guarantee, &total, &demand) {
+                add(&mut total, &demand, 1);
+            } else {
+                add(&mut borrowed, &demand, 1);
+                borrowers.push(index);
+            }
+        }
+        add(&mut total, &borrowed, 1);
+        (Usage { dominant: self.dominant(&total, 1), total, borrowed }, borrowers)
+    }
+
+    fn count_usage(&mut self) {
+        for queue in 0..self.snapshot.queues.len() {
+            let (Usage { total, borrowed, .. }, borrowers) = self.usage_of(queue);
+            let mut wanted = total.clone();
+            for index in 0..self.snapshot.queues[queue].waiting.len() {
+                let gang = self.snapshot.queues[queue].waiting[index].gang;
+                let demand = self.demand(gang);
+                if !covers(&self.snapshot.queues[queue].guarantee, &wanted, &demand) {
+                    break;
+                }
+                if self.could_fit(gang.shape, gang.pods) {
+                    add(&mut wanted, &demand, 1);
+                }
+            }
+            let mut claim = self.zero();
+            for (at, _) in &self.snapshot.queues[queue].guarantee {
+                claim[*at] = wanted[*at].saturating_sub(borrowed[*at]);
+            }
+            add(&mut self.claims, &claim, 1);
+            self.progress.push(Progress { usage: total, borrowers, claim, ..Progress::default() });
+        }
+        for node in &self.snapshot.nodes {
+            add(&mut self.available, &node.available, 1);
+        }
+    }
+
+    /// Takes room for the pods of admitted Jobs that the scheduler has not bound yet.
+    fn place_admitted(&mut self) {
+        let mut pending = Vec::new();
+        for (queue, state) in self.snapshot.queues.iter().enumerate() {
+            let unplaced = state.admitted.iter().enumerate().filter(|(_, it)| it.unplaced > 0);
+            pending.extend(unplaced.map(|(index, it)| (it.gang.job, queue, index)));
+        }
+        pending.sort_unstable();
+        for (job, queue, index) in pending {
+            let admitted = &self.snapshot.queues[queue].admitted[index];
+            let rest = Gang { pods: admitted.unplaced, ..admitted.gang };
+            if let Some(placed) = self.try_to_place(rest) {
+                self.snapshot.queues[queue].admitted[index].placed.extend(placed);
+                continue;
+            }
+            self.plan.unplaceable.push(job);
+            if self.could_fit(rest.shape, rest.pods) {
+                self.reserve(rest);
+            }
+        }
+    }
+
+    fn could_fit(&mut self, shape: usize, pods: i64) -> bool {
+        let Snapshot { nodes, shapes, .. } = &self.snapshot;
+        let count = || room::count_slots(nodes, &shapes[shape], When::Ever, i64::MAX);
+        *self.slots_ever[shape].get_or_insert_with(count) >= pods
+    }
+
+    fn try_to_place(&mut self, gang: Gang) -> Option<Vec<(usize, i64)>> {
+        if self.slots_now_max[gang.shape] < gang.pods {
+            return None;
+        }
+        let (nodes, shape) = (&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape]);
+        let slots = room::count_slots(nodes, shape, When::Now, gang.pods);
+        if slots < gang.pods {
+            self.slots_now_max[gang.shape] = slots;
+            return None;
+        }
+        Some(room::place(nodes, shape, gang.pods))
+    }
+
+    fn reserve(&mut self, gang: Gang) {
+        room::reserve(&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape], gang.pods);
+    }
+
+    /// The queue's place in the order of admission, if it has another Job. The bits of a share that is
+    /// not negative sort like the share.
+    fn turn_of(&self, queue: usize) -> Option<Reverse<(bool, u64, usize, usize)>> {
+        let (state, progress) = (&self.snapshot.queues[queue], &self.progress[queue]);
+        let gang = state.waiting.get(progress.next)?.gang;
+        let borrows = !covers(&state.guarantee, &progress.usage, &self.demand(gang));
+        Some(Reverse((borrows, self.share(queue, &progress.usage).to_bits(), gang.job, queue)))
+    }
+
+    /// Decides about the queue's next Job. Returns whether the Job after it may be considered.
+    fn consider_next(&mut self, queue: usize) -> bool {
+        let waiting = self.snapshot.queues[queue].waiting[self.progress[queue].next];
+        let Err(wait) = self.try_to_admit(queue, waiting) else { return true };
+        self.plan.waits.push((waiting.gang.job, wait));
+        !matches!(wait, Wait::Capacity | Wait::AtLimit(_) | Wait::Stopping)
+    }
+
+    fn try_to_admit(&mut self, queue: usize, waiting: Waiting) -> Result<(), Wait> {
+        let (gang, demand) = (waiting.gang, self.demand(waiting.gang));
+        if let Some(resource) = exceeded(&self.snapshot.queues[queue].limit, &self.zero(), &demand)
+        {
+            return Err(Wait::ExceedsLimit(resource));
+        }
+        if !self.could_fit(gang.shape, gang.pods) {
+            return Err(Wait::DoesNotFit);
+        }
+        let (state, progress) = (&self.snapshot.queues[queue], &self.progress[queue]);
+        if waiting.is_stopping {
+            return Err(Wait::Stopping);
+        }
+        if progress.was_preempted {
+            return Err(Wait::Capacity);
+        }
+        if let Some(resource) = exceeded(&state.limit, &progress.usage, &demand) {
+            return Err(Wait::AtLimit(resource));
+        }
+        let is_guaranteed = covers(&state.guarantee, &progress.usage, &demand);
+        if !progress.is_reclaiming
+            && let Some(placed) = self.try_to_place(gang)
+        {
+            self.snapshot.queues[queue].admitted.push(Admitted { gang, placed, unplaced: 0 });
+            add(&mut self.progress[queue].usage, &demand, 1);
+            self.plan.admit.push(gang.job);
+            self.steps += 1;
+            return Ok(());
+        }
+        // A reservation for this Job would keep room idle for as long as the others have work.
+        if !is_guaranteed && let Some(resource) = self.claimed_by_others(queue, &demand) {
+            return Err(Wait::GuaranteedToOthers(resource));
+        }
+        let fits_soon = self.reclaim(queue, gang, is_guaranteed);
+        self.reserve(gang);
+        if !fits_soon {
+            return Err(Wait::Capacity);
+        }
+        add(&mut self.progress[queue].usage, &demand, 1);
+        self.progress[queue].is_reclaiming = true;
+        self.steps += 1;
+        Err(Wait::Reclaiming)
+    }
+
+    /// Returns a resource of which the other queues' guarantees leave less than `demand`.
+    fn claimed_by_others(&self, queue: usize, demand: &[i64]) -> Option<usize> {
+        (0..demand.len()).find(|at| {
+            let others = self.claims[*at].saturating_sub(self.progress[queue].claim[*at]);
+            others > 0
+                && demand[*at] > 0
+                && demand[*at].saturating_add(others) > self.available[*at]
+        })
+    }
+}
