@@ -8,11 +8,16 @@ use super::context::Incoming;
 use super::handlers::{self, Request, scale};
 use super::kind::Subresource;
 use super::state::{Api, Call, endpoint};
-use super::{custom, discovery, openapi, server_info, subresources, virtual_resources};
+use super::{
+    custom, discovery, member_proxy, openapi, server_info, subresources, virtual_resources,
+};
 use crate::object::status::{Result, Status};
 
-/// Passes a request to its extension API server, or else to this server's handlers.
+/// Passes a request to a federation member, to its extension API server, or else to this server's handlers.
 pub(super) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
+    if member_proxy::serves(&incoming.route) {
+        return Box::pin(member_proxy::handle(api, incoming)).await;
+    }
     if let Some(service) = aggregation::api_service_for_request(api, &incoming) {
         return Box::pin(aggregation::forward(api, &service, incoming)).await;
     }

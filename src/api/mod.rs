@@ -15,6 +15,7 @@
 //! | [`server`] | startup, TLS and HTTP connections |
 //! | [`chain`], `dispatch` | the filters that every request passes, and the choice of its handler |
 //! | [`discovery`], [`openapi`], `server_info` | discovery, OpenAPI, health, version and `/metrics` |
+//! | `member_proxy` | requests through a federation's hub to a member |
 //! | `aggregation`, `crd_controller` | APIServices; status and cleanup of CustomResourceDefinitions |
 //! | [`local`] | the in-process `Client` |
 //! | [`virtual_resources`], [`reviews`], [`metrics`] | resources that are computed and never stored |
@@ -52,6 +53,7 @@ pub mod hooks;
 pub mod kind;
 pub mod local;
 pub(crate) mod masters;
+mod member_proxy;
 pub mod metadata;
 pub mod metrics;
 pub mod negotiate;

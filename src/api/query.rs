@@ -21,6 +21,14 @@ impl Query {
         Self(pairs.collect())
     }
 
+    /// Returns the query string, with every reserved character escaped.
+    pub(crate) fn encode(&self) -> String {
+        use crate::stdx::percent::encode;
+        let pairs =
+            self.0.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
+        pairs.collect::<Vec<_>>().join("&")
+    }
+
     /// The first value of a parameter, or "".
     pub fn get(&self, name: &str) -> &str {
         self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
@@ -235,6 +243,11 @@ fn parse_propagation_policy(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_encoded_query_has_no_character_that_parsers_treat_differently() {
+        assert_eq!(Query::parse("a=b;c+%zz&watch").encode(), "a=b%3Bc%20%25zz&watch=");
+    }
     use serde_json::json;
 
     #[test]

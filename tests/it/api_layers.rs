@@ -50,6 +50,7 @@ const LAYERS: &[&[&str]] = &[
     &["local"],
     &["crd_controller"],
     &["aggregation"],
+    &["member_proxy"],
     &["server_metrics"],
     &["server_info"],
     &["discovery"],

@@ -13,6 +13,7 @@ mod streams;
 
 use http::StatusCode;
 
+pub(crate) use self::streams::admit_stream;
 use super::admission::chain::admit_unstored;
 use super::authn::service_account::DEFAULT_EXPIRATION_SECONDS;
 use super::body::Reply;

@@ -20,10 +20,7 @@ use crate::stdx::percent;
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let subresource = call.attributes.subresource.as_str();
     if subresource != "log" {
-        // A WebSocket upgrade is a GET, but must require the same `create` permission as a POST.
-        let create = Attributes { verb: "create".to_owned(), ..call.attributes.clone() };
-        authorize(&call.api, &create).await?;
-        super::connect::admit_connect_request(call, request).await?;
+        admit_stream(call, request).await?;
     }
     let pod = object_store::decode(&get::get(call, "").await?)?;
     let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
@@ -53,6 +50,14 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
     }
     forward_to_node(call, request, node, &path).await
+}
+
+/// Authorizes and admits an exec, attach or port-forward.
+pub(crate) async fn admit_stream(call: &Call, request: &mut Request) -> Result<()> {
+    // A WebSocket upgrade is a GET, but must require the same `create` permission as a POST.
+    let create = Attributes { verb: "create".to_owned(), ..call.attributes.clone() };
+    authorize(&call.api, &create).await?;
+    super::connect::admit_connect_request(call, request).await
 }
 
 /// Forwards a request to `path` on a node.

@@ -1,0 +1,144 @@
+//! This master's connections to the members. They exist only while users send requests.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::bad_gateway;
+use crate::api::object_store::decode;
+use crate::api::state::Api;
+use crate::api::storage;
+use crate::client::http::Http;
+use crate::client::member;
+use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
+use crate::object::status::{Result, Status};
+
+/// The limit of concurrent requests to one member, so that a slow member delays no other.
+const REQUESTS_MAX: usize = 128;
+/// The limit of watches and followed logs of one member.
+const STREAMS_MAX: usize = 512;
+/// An unused client is dropped after one to two times this duration.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+const USER_AGENT: &str = concat!("clusterd-hub-proxy/", env!("CARGO_PKG_VERSION"));
+
+#[derive(Clone)]
+pub(super) struct MemberClient {
+    pub(super) http: Http,
+    /// The revision of the Secret that `http` was made from.
+    revision: u64,
+    used: Instant,
+    requests: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
+}
+
+impl MemberClient {
+    /// Returns a permit to hold while a request runs, or a 429 if the limit is reached.
+    pub(super) fn take_permit(&self, is_stream: bool) -> Result<OwnedSemaphorePermit> {
+        let semaphore = if is_stream { &self.streams } else { &self.requests };
+        let full = |_| Status::too_many_requests("Too many requests, please try again later.", 1);
+        semaphore.clone().try_acquire_owned().map_err(full)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.used.elapsed() >= IDLE_TIMEOUT
+            && self.requests.available_permits() == REQUESTS_MAX
+            && self.streams.available_permits() == STREAMS_MAX
+    }
+}
+
+/// The clients by the name of their Cluster.
+#[derive(Default)]
+pub(super) struct MemberClients(Mutex<HashMap<String, MemberClient>>);
+
+impl MemberClients {
+    /// Returns a client with the member's current credential.
+    pub(super) async fn get(self: Arc<Self>, api: &Api, cluster: &str) -> Result<MemberClient> {
+        let secret_name = federation::secret_name(cluster);
+        let secret_key = storage::key("secrets", "", SECRET_NAMESPACE, &secret_name);
+        let cluster_key = storage::key(CLUSTERS, GROUP, "", cluster);
+        let mut view = api.data.cached();
+        // The member may have just joined through another master.
+        if view.get(&cluster_key).is_none() || view.get(&secret_key).is_none() {
+            view = api.data.fresh().await?;
+        }
+        let missing = || Status::not_found(&federation::resource(CLUSTERS), cluster);
+        let stored = view.get(&cluster_key).ok_or_else(missing)?;
+        let unusable = |reason: String| {
+            let text = format!("has no usable credential ({reason}): join it again");
+            bad_gateway(cluster, &text)
+        };
+        let Some(secret) = view.get(&secret_key) else {
+            if decode(&stored.value)?["spec"]["hub"] == true {
+                let text = format!("cluster {cluster:?} is the hub: use its API without the proxy");
+                return Err(Status::bad_request(text));
+            }
+            return Err(unusable(format!("Secret {SECRET_NAMESPACE}/{secret_name} is missing")));
+        };
+        let connect = || {
+            let access = member::access(&decode(&secret.value)?).map_err(unusable)?;
+            Http::new(&access, USER_AGENT, api.tasks.clone())
+                .map_err(|error| unusable(format!("{error:#}")))
+        };
+        let (revision, used) = (secret.mod_revision, Instant::now());
+        let mut clients = self.0.lock();
+        if let Some(client) = clients.get_mut(cluster) {
+            if client.revision != revision {
+                (client.http, client.revision) = (connect()?, revision);
+            }
+            client.used = used;
+            return Ok(client.clone());
+        }
+        let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
+        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
+        let client = MemberClient { http: connect()?, revision, used, requests, streams };
+        clients.insert(cluster.to_owned(), client.clone());
+        let (this, cluster, stop) = (self.clone(), cluster.to_owned(), api.tasks.stop_token());
+        api.tasks.spawn_once("member proxy expiry", async move {
+            stop.run_until_cancelled(this.remove_when_idle(&cluster)).await;
+        });
+        Ok(client)
+    }
+
+    async fn remove_when_idle(&self, cluster: &str) {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            let mut clients = self.0.lock();
+            if clients.get(cluster).is_none_or(MemberClient::is_idle) {
+                clients.remove(cluster);
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::kubeconfig::Access;
+    use crate::stdx::tasks::Tasks;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_is_dropped_once_its_last_stream_has_ended() {
+        let access = Access { server: "https://127.0.0.1:1".to_owned(), ..Access::default() };
+        let client = MemberClient {
+            http: Http::new(&access, "test", Tasks::new()).unwrap(),
+            revision: 1,
+            used: Instant::now(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+        };
+        let streams: Vec<_> = (0..STREAMS_MAX).map(|_| client.take_permit(true).unwrap()).collect();
+        assert_eq!(client.take_permit(true).unwrap_err().code, 429);
+        assert!(client.take_permit(false).is_ok());
+        let clients = MemberClients(Mutex::new([("a".to_owned(), client)].into()));
+        let waited = tokio::time::timeout(IDLE_TIMEOUT * 5, clients.remove_when_idle("a")).await;
+        assert!(waited.is_err());
+        drop(streams);
+        clients.remove_when_idle("a").await;
+        assert!(clients.0.lock().is_empty());
+    }
+}
