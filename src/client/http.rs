@@ -50,6 +50,8 @@ pub struct Http {
     refresher: Option<Arc<CredentialRefresher>>,
     /// Set in the client of an agent.
     feeds: Option<Replicas>,
+    /// Precedes the path of every request.
+    path_prefix: Option<Arc<str>>,
 }
 
 impl Http {
@@ -87,6 +89,23 @@ impl Http {
         Ok(Self { refresher, ..http })
     }
 
+    /// Creates the client of a federation member. Its requests and watches share one HTTP/2 connection,
+    /// which is closed when `tasks` stop.
+    pub(crate) fn for_member(
+        access: &Access,
+        user_agent: &str,
+        tasks: &Tasks,
+    ) -> anyhow::Result<Self> {
+        let http = Self::new(access, user_agent, tasks.clone())?;
+        http.inner.offer_http2();
+        let (servers, stop) = (http.servers().all(), tasks.stop_token());
+        tasks.spawn_once("member connection", async move {
+            stop.cancelled().await;
+            servers.iter().for_each(|server| server.disconnect());
+        });
+        Ok(http)
+    }
+
     fn with_roots(
         access: &Access,
         roots: rustls::RootCertStore,
@@ -107,7 +126,18 @@ impl Http {
         let tls = TlsConnector::from(Arc::new(tls));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
         inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
-        Ok(Self { inner: Arc::new(inner), on_warning, refresher: None, feeds: None })
+        Ok(Self {
+            inner: Arc::new(inner),
+            on_warning,
+            refresher: None,
+            feeds: None,
+            path_prefix: None,
+        })
+    }
+
+    /// Returns a client of the API that the same servers serve below `prefix`.
+    pub(crate) fn below(&self, prefix: &str) -> Self {
+        Self { path_prefix: Some(prefix.into()), ..self.clone() }
     }
 
     /// Returns the list of API servers, which callers update when the masters change.
@@ -128,7 +158,11 @@ impl Http {
     }
 
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
-    pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
+    pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
+        if let Some(prefix) = &self.path_prefix {
+            let uri = format!("{prefix}{}", request.uri());
+            *request.uri_mut() = uri.parse().map_err(Status::internal)?;
+        }
         let (method, started) = (method_label(request.method().as_str()), Instant::now());
         let response = match &self.refresher {
             // Box the rarely used credential refresh, to keep every request's future small.

@@ -41,6 +41,9 @@ pub(crate) const EXIT_FAILURE: i32 = 1;
 pub struct Ctl {
     #[command(flatten)]
     global: GlobalFlags,
+    /// Send the requests through this federation hub to one of its members
+    #[arg(long, global = true, value_name = "NAME")]
+    cluster: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -54,7 +57,14 @@ impl Ctl {
 
 /// Runs the subcommand, prints any error, and returns the exit code.
 pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
-    match dispatch(options.command, &options.global).await {
+    let Ctl { mut global, cluster, command } = options;
+    let running = async {
+        if let Some(name) = cluster {
+            global.select_cluster(name).await?;
+        }
+        dispatch(command, &global).await
+    };
+    match running.await {
         Ok(code) => Ok(code),
         Err(error) => {
             if let Some(text) = errors::format_error(&error) {

@@ -18,7 +18,7 @@ use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::ctl::resource::discovery::{self, Kind};
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
+use crate::object::{Value, federation, meta};
 
 /// Page size of list requests, as in kubectl.
 const PAGE_SIZE: u64 = 500;
@@ -45,6 +45,9 @@ pub struct GlobalFlags {
     /// Log API requests
     #[arg(long, short, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
+    /// The member of the federation that sessions address through the hub.
+    #[arg(skip)]
+    member: Option<String>,
 }
 
 /// A client for one cluster, with the defaults of this invocation.
@@ -91,6 +94,22 @@ impl GlobalFlags {
         Http::for_command(&access, source, user_agent, None)
     }
 
+    /// Makes sessions address a Cluster of the federation, which may be the hub itself.
+    pub(super) async fn select_cluster(&mut self, name: String) -> anyhow::Result<()> {
+        let target = Target::object(&federation::resource(federation::CLUSTERS), "", &name);
+        let is_hub = match Session::open(self)?.get(&target).await {
+            Ok(cluster) => cluster["spec"]["hub"] == true,
+            // The proxy needs no permission to read Clusters.
+            Err(status) if status.code == 403 => false,
+            Err(status) if status.is_not_found() => anyhow::bail!(
+                "no cluster named {name:?} has joined; `clusterd ctl cluster list` shows them"
+            ),
+            Err(status) => return Err(status.into()),
+        };
+        self.member = (!is_hub).then_some(name);
+        Ok(())
+    }
+
     /// Resolves the selected context. `--as` replaces the kubeconfig's impersonation.
     fn resolve_context(&self) -> anyhow::Result<(Access, Option<CredentialSource>)> {
         let (mut access, source) = self.read_kubeconfig()?.resolve(self.context.as_deref())?;
@@ -112,7 +131,21 @@ impl Session {
     /// Creates a session from the kubeconfig, without sending any request.
     pub fn open(global: &GlobalFlags) -> anyhow::Result<Self> {
         let (access, source) = global.resolve_context()?;
-        Self::new(&access, source, global.namespace.as_deref())
+        let session = Self::new(&access, source, global.namespace.as_deref())?;
+        Ok(match &global.member {
+            Some(name) => session.of_member(name),
+            None => session,
+        })
+    }
+
+    /// Returns a session with a member of the federation, through this session's cluster.
+    pub(super) fn of_member(&self, cluster: &str) -> Self {
+        Self {
+            http: self.http.below(&federation::proxy_path(cluster)),
+            namespace: self.namespace.clone(),
+            namespace_is_explicit: self.namespace_is_explicit,
+            kinds: OnceCell::new(),
+        }
     }
 
     /// Creates a session from loaded credentials. `namespace` is the value of `--namespace`.

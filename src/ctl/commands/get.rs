@@ -2,6 +2,8 @@
 //!
 //! Table output uses server-side Tables, so the server defines the columns for both lists and watches.
 
+mod all_clusters;
+
 use bytes::Bytes;
 use clap::Args;
 use futures::StreamExt;
@@ -26,7 +28,7 @@ use crate::object::{Value, meta};
 pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 /// Arguments of `ctl get`.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct Get {
     #[command(flatten)]
     selection: ObjectSelectionArgs,
@@ -41,6 +43,9 @@ pub struct Get {
     /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
+    /// Select objects in every cluster of the federation
+    #[arg(long, conflicts_with_all = ["filename", "watch", "watch_only", "raw"])]
+    all_clusters: bool,
     /// Watch for changes after listing
     #[arg(long, short = 'w')]
     watch: bool,
@@ -68,7 +73,29 @@ struct ResourceQuery<'s> {
     names: Option<Vec<(String, String)>>,
 }
 
+impl ResourceQuery<'_> {
+    /// Returns the objects in the JSON responses to this query.
+    fn objects(&self, responses: Vec<Value>) -> Vec<Value> {
+        let mut objects = Vec::new();
+        for mut response in responses {
+            match (&self.names, response.get_mut("items").map(Value::take)) {
+                (None, Some(Value::Array(items))) => {
+                    objects.extend(items.into_iter().map(|item| self.kind.with_type_meta(item)));
+                }
+                _ => objects.push(response),
+            }
+        }
+        objects
+    }
+}
+
 impl Get {
+    /// Returns the command that lists all objects of a type, with their labels.
+    pub(super) fn with_labels(type_name: String, output: Output) -> Self {
+        let selection = ObjectSelectionArgs { args: vec![type_name], ..Default::default() };
+        Self { selection, output, show_labels: true, ..Self::default() }
+    }
+
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         if let Some(path) = &self.raw {
             anyhow::ensure!(
@@ -78,6 +105,9 @@ impl Get {
             let bytes = session.bytes(path, "application/json, */*").await?;
             output::print(&String::from_utf8_lossy(&bytes))?;
             return Ok(0);
+        }
+        if self.all_clusters {
+            return all_clusters::run(self, session).await;
         }
         let query = self.build_resource_queries(session).await?;
         if self.watch || self.watch_only {
@@ -144,13 +174,24 @@ impl Get {
         accept: &str,
         code: &mut i32,
     ) -> Vec<Value> {
-        let mut responses = Vec::new();
-        let mut report = |error: Status| {
+        let (responses, failures) = self.fetch_quietly(session, query, accept).await;
+        for error in failures {
             if !(self.ignore_not_found && error.is_not_found()) {
                 eprintln!("{}", errors::format_status(&error, &error.message));
                 *code = crate::ctl::EXIT_FAILURE;
             }
-        };
+        }
+        responses
+    }
+
+    /// Like [`Self::fetch`], but returns the errors.
+    async fn fetch_quietly(
+        &self,
+        session: &Session,
+        query: &ResourceQuery<'_>,
+        accept: &str,
+    ) -> (Vec<Value>, Vec<Status>) {
+        let (mut responses, mut failures) = (Vec::new(), Vec::new());
         match &query.names {
             Some(names) => {
                 for (namespace, name) in names {
@@ -163,7 +204,7 @@ impl Get {
                     };
                     match response {
                         Ok(response) => responses.push(response),
-                        Err(error) => report(error),
+                        Err(error) => failures.push(error),
                     }
                 }
             }
@@ -176,11 +217,11 @@ impl Get {
                     .await
                 {
                     Ok(pages) => responses = pages,
-                    Err(error) => report(error),
+                    Err(error) => failures.push(error),
                 }
             }
         }
-        responses
+        (responses, failures)
     }
 
     fn table_options(&self, kind: &Kind, kinds: usize) -> TableOptions {
@@ -244,32 +285,39 @@ impl Get {
         let mut code = 0;
         let mut objects = Vec::new();
         for entry in query {
-            for mut response in self.fetch(session, entry, "application/json", &mut code).await {
-                match (&entry.names, response.get_mut("items").map(Value::take)) {
-                    (None, Some(Value::Array(items))) => {
-                        let items = items.into_iter().map(|item| entry.kind.with_type_meta(item));
-                        objects.extend(items.map(|item| (entry.kind, item)));
-                    }
-                    _ => objects.push((entry.kind, response)),
-                }
-            }
+            let responses = self.fetch(session, entry, "application/json", &mut code).await;
+            objects.extend(entry.objects(responses).into_iter().map(|it| (entry.kind, it)));
         }
+        let single =
+            query.len() == 1 && query[0].names.as_ref().is_some_and(|names| names.len() == 1);
+        self.print_fetched_objects(objects, single)?;
+        Ok(code)
+    }
+
+    /// Prints the objects as a List, or if `single` is set, the only object by itself.
+    fn print_fetched_objects(
+        &self,
+        mut objects: Vec<(&Kind, Value)>,
+        single: bool,
+    ) -> anyhow::Result<()> {
         if let Some(path) = &self.sort_by {
             custom::sort_by_jsonpath(&mut objects, |(_, object)| object, path)?;
         }
         let format = match &self.output {
             Output::Standard(OutputFormat::Name) => {
-                let names = objects
-                    .iter()
-                    .map(|(kind, object)| kind.display_name(meta::name(object)) + "\n");
-                output::print(&names.collect::<String>())?;
-                return Ok(code);
+                let names = objects.iter().map(|(kind, object)| {
+                    let name = kind.display_name(meta::name(object));
+                    match self.all_clusters {
+                        true => format!("{} {name}\n", all_clusters::cluster_of(object)),
+                        false => name + "\n",
+                    }
+                });
+                return output::print(&names.collect::<String>());
             }
             Output::Columns(columns) => {
                 let objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
                 let table = custom::table(columns, &objects, !self.no_headers);
-                output::print(&table.map_err(anyhow::Error::msg)?)?;
-                return Ok(code);
+                return output::print(&table.map_err(anyhow::Error::msg)?);
             }
             other => other,
         };
@@ -283,8 +331,6 @@ impl Get {
                 Output::Columns(_) => String::new(),
             })
         };
-        let single =
-            query.len() == 1 && query[0].names.as_ref().is_some_and(|names| names.len() == 1);
         let mut objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
         match (single, objects.pop()) {
             (true, None) => {}
@@ -294,7 +340,7 @@ impl Get {
                 print(&output::list(objects))?;
             }
         }
-        Ok(code)
+        Ok(())
     }
 
     async fn watch(&self, session: &Session, query: &ResourceQuery<'_>) -> anyhow::Result<i32> {

@@ -9,6 +9,7 @@ mod apply;
 mod attach;
 mod auth;
 mod autoscale;
+mod cluster;
 mod config;
 mod cordon;
 mod cp;
@@ -137,6 +138,8 @@ commands! {
     Drain(drain::Drain),
     /// Add, update or remove node taints
     Taint(taint::Taint),
+    /// Join, list or remove the members of a federation
+    Cluster(cluster::Cluster),
     /// Print a one-time link that signs in to the web dashboard
     Dashboard(dashboard::Dashboard),
     /// List the resource types that the server supports

@@ -145,7 +145,7 @@ pub struct TableOptions {
 }
 
 /// The column definitions of a server-side Table.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableColumnDefinitions {
     /// The name of each column, and whether it is visible.
     columns: Vec<(String, bool)>,

@@ -119,8 +119,13 @@ pub fn find<'a>(kinds: &'a [Kind], type_name: &str) -> Option<&'a Kind> {
 
 /// Returns kubectl's error for an unknown resource type.
 pub fn unknown_type_error(type_name: &str) -> anyhow::Error {
-    anyhow::anyhow!("the server doesn't have a resource type {type_name:?}")
+    UnknownType(type_name.to_owned()).into()
 }
+
+/// The error for a resource type that the server does not serve.
+#[derive(Debug, thiserror::Error)]
+#[error("the server doesn't have a resource type {0:?}")]
+pub struct UnknownType(String);
 
 #[cfg(test)]
 mod tests {

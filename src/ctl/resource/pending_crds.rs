@@ -14,7 +14,7 @@ const ATTEMPTS: usize = 100;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// If `object` is a CRD, returns discovery entries for the kinds that it defines, with no verbs.
-pub(super) fn kinds_defined_by_crd(object: &Value) -> Vec<Kind> {
+pub fn kinds_defined_by_crd(object: &Value) -> Vec<Kind> {
     if object["kind"] != "CustomResourceDefinition" {
         return Vec::new();
     }
