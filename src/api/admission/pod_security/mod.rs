@@ -3,18 +3,17 @@
 //! Violating pods are rejected. Workloads only get a warning, because a Deployment may be written before
 //! its template or the namespace's policy is final.
 
-mod checks;
-mod policy;
-
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 
-use self::checks::Pod;
-use self::policy::{Policy, VersionedLevel, evaluate, format_violations, is_stricter};
 use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::audit;
 use crate::api::objects::SharedObjects;
+use crate::object::pod_security::policy::{
+    self, Policy, VersionedLevel, evaluate, format_violations, is_stricter,
+};
+use crate::object::pod_security::to_check_input;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 
@@ -92,10 +91,6 @@ impl PodSecurity {
         warnings.extend(texts);
         warnings
     }
-}
-
-fn to_check_input(pod: &Value) -> Pod<'_> {
-    Pod { annotations: meta::annotations(pod), spec: pod.get("spec").unwrap_or(&Value::Null) }
 }
 
 /// Returns the pod or pod template in the request's object, and `true` if it is a pod.

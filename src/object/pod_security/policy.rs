@@ -11,7 +11,7 @@ const PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// A level of the Pod Security Standards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Level {
+pub(crate) enum Level {
     Privileged,
     Baseline,
     Restricted,
@@ -19,10 +19,10 @@ pub(super) enum Level {
 
 /// A Pod Security level pinned to a Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct VersionedLevel {
-    pub(super) level: Level,
+pub(crate) struct VersionedLevel {
+    pub(crate) level: Level,
     /// The Kubernetes minor version; `None` for "latest".
-    pub(super) minor: Option<u32>,
+    pub(crate) minor: Option<u32>,
 }
 
 const PRIVILEGED: VersionedLevel = VersionedLevel { level: Level::Privileged, minor: None };
@@ -43,13 +43,13 @@ impl fmt::Display for VersionedLevel {
 
 /// The pod security policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Policy {
+pub(crate) struct Policy {
     /// The level whose violation gets a pod rejected.
-    pub(super) enforce: VersionedLevel,
+    pub(crate) enforce: VersionedLevel,
     /// The level whose violation is noted in the audit log.
-    pub(super) audit: VersionedLevel,
+    pub(crate) audit: VersionedLevel,
     /// The level whose violation produces a warning.
-    pub(super) warn: VersionedLevel,
+    pub(crate) warn: VersionedLevel,
 }
 
 fn parse_level(text: &str) -> Option<Level> {
@@ -73,7 +73,7 @@ fn parse_minor_version(text: &str) -> Option<Option<u32>> {
 }
 
 /// Parses namespace labels into a policy and their validation errors.
-pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
+pub(crate) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     let mut errors = Vec::new();
     let text = |mode: &str| {
         let value = labels?.get(&format!("{PREFIX}{mode}"))?;
@@ -115,7 +115,7 @@ pub(super) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
 }
 
 /// Returns the pod's violations of a Pod Security level.
-pub(super) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation> {
+pub(crate) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
     }
@@ -144,7 +144,7 @@ pub(super) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation
 }
 
 /// Formats violations as `reason (detail)`, separated by commas.
-pub(super) fn format_violations(violations: &[Violation]) -> String {
+pub(crate) fn format_violations(violations: &[Violation]) -> String {
     let texts: Vec<String> = violations
         .iter()
         .map(|violation| match violation.detail.as_str() {
@@ -157,7 +157,7 @@ pub(super) fn format_violations(violations: &[Violation]) -> String {
 
 /// Returns whether a namespace's new Pod Security level may be stricter than the old one, so that
 /// existing pods should be checked.
-pub(super) fn is_stricter(new: VersionedLevel, old: VersionedLevel) -> bool {
+pub(crate) fn is_stricter(new: VersionedLevel, old: VersionedLevel) -> bool {
     new != old
         && new.level != Level::Privileged
         && (new.minor != old.minor || new.level.cmp(&old.level) == Ordering::Greater)

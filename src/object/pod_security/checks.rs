@@ -8,34 +8,34 @@ mod sysctls;
 
 use std::collections::BTreeSet;
 
-use super::super::list_at_path;
+use super::list_at_path;
 use super::policy::Level;
 use crate::object::{Value, meta};
 use messages::{container_list, describe_violators, join_quoted, pluralize};
 use sysctls::{sysctls_1_0, sysctls_1_27, sysctls_1_29, sysctls_1_32};
 
 /// The input of a Pod Security check: the annotations and spec of a pod or pod template.
-pub(super) struct Pod<'a> {
-    pub(super) annotations: Option<&'a crate::object::Map>,
-    pub(super) spec: &'a Value,
+pub(crate) struct Pod<'a> {
+    pub(crate) annotations: Option<&'a crate::object::Map>,
+    pub(crate) spec: &'a Value,
 }
 
 /// A failed check, with a short reason and optional detail.
-pub(super) struct Violation {
-    pub(super) reason: String,
-    pub(super) detail: String,
+pub(crate) struct Violation {
+    pub(crate) reason: String,
+    pub(crate) detail: String,
 }
 
 type Outcome = Option<Violation>;
 
 /// One Pod Security check and its implementations by Kubernetes version.
-pub(super) struct Check {
-    pub(super) id: &'static str,
-    pub(super) level: Level,
+pub(crate) struct Check {
+    pub(crate) id: &'static str,
+    pub(crate) level: Level,
     /// Each implementation of the check with its minimum Kubernetes minor version, oldest first.
-    pub(super) versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
+    pub(crate) versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
     /// The baseline check that this check replaces at the restricted level.
-    pub(super) replaces: Option<&'static str>,
+    pub(crate) replaces: Option<&'static str>,
 }
 
 const fn baseline_check(
@@ -54,7 +54,7 @@ const fn restricted_check(
 }
 
 /// All checks in upstream's order: baseline checks by name, then restricted checks by name.
-pub(super) const CHECKS: &[Check] = &[
+pub(crate) const CHECKS: &[Check] = &[
     baseline_check("appArmorProfile", &[(0, check_app_armor)]),
     baseline_check("capabilities_baseline", &[(0, check_baseline_capabilities)]),
     baseline_check("hostNamespaces", &[(0, check_host_namespaces)]),
