@@ -161,6 +161,7 @@ pub mod controllers;
 mod ctl;
 mod dashboard;
 pub mod etcd;
+mod federation;
 mod ingress;
 mod logging;
 mod membership;

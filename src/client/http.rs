@@ -390,6 +390,10 @@ impl Client for Http {
         self.request_json(Method::GET, &object_path(target)?, None).await
     }
 
+    async fn get_with_parameters(&self, target: &Target, query: &[(&str, &str)]) -> Result<Value> {
+        self.request_json(Method::GET, &with_query(request_path(target), query), None).await
+    }
+
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
         let list = self.request_json(Method::GET, &list_path(target, options, false), None).await?;
         let revision = meta::resource_version(&list).parse().unwrap_or(0);

@@ -11,6 +11,8 @@ pub mod fake;
 pub(crate) mod fan_out;
 pub mod http;
 pub mod kubeconfig;
+pub(crate) mod member;
+pub(crate) mod member_clients;
 pub mod node;
 pub(crate) mod node_feed;
 pub(crate) mod request_metrics;
@@ -217,8 +219,8 @@ pub trait Client: Send + Sync + 'static {
         options: &DeleteOptions,
         list_options: &ListOptions,
     ) -> Result<()>;
-    /// Reads from an aggregated API with its own query parameters, such as `metricLabelSelector`. Only
-    /// the clients of a master's components support this.
+    /// Reads from an aggregated API with its own query parameters, such as `metricLabelSelector`. Not
+    /// every client supports this.
     #[doc(hidden)]
     async fn get_with_parameters(
         &self,

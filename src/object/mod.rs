@@ -9,6 +9,7 @@ pub(crate) mod annotations;
 pub(crate) mod cel;
 pub(crate) mod csr;
 pub(crate) mod dns_config;
+pub(crate) mod federation;
 #[cfg(test)]
 mod fuzz;
 pub mod gvk;
@@ -19,6 +20,7 @@ pub(crate) mod names;
 pub(crate) mod node_identity;
 pub mod patch;
 pub(crate) mod pod_resources;
+pub(crate) mod pod_security;
 pub mod quantity;
 pub(crate) mod queue;
 pub mod quota;

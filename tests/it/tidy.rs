@@ -22,6 +22,7 @@ const LAYERS: &[&[&str]] = &[
         "monitoring",
         "logging",
         "dashboard",
+        "federation",
         "ctl",
         "membership",
         "backup",

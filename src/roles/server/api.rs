@@ -139,7 +139,7 @@ pub(super) fn component_client_factory(api: &Arc<Api>) -> components::Clients {
             user = crate::api::authn::service_account::user(namespace, account, "");
         } else if name.starts_with("system:node:") {
             user.groups.push("system:nodes".to_owned());
-        } else if name == manifests::USER {
+        } else if name == manifests::USER || name == crate::federation::USER {
             user.groups.push(MASTERS.to_owned());
         }
         let agent = name.rsplit(':').next().unwrap_or(name).to_owned();

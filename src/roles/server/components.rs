@@ -28,7 +28,7 @@ use crate::roles::{node, settings};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
-use crate::{backup, runtime, scheduler};
+use crate::{backup, federation, runtime, scheduler};
 
 /// Creates an API client for the named user. If a Raft term is given, the client's writes are fenced:
 /// they fail once that term has ended.
@@ -90,7 +90,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 12] = [
+const ALL: [(&str, Placement, Start); 13] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -101,6 +101,7 @@ const ALL: [(&str, Placement, Start); 12] = [
     ("controllers", Placement::Leader, |deps, tasks| Box::pin(start_controllers(deps, tasks))),
     ("ingress", Placement::Leader, |deps, tasks| Box::pin(start_ingress_control(deps, tasks))),
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
+    ("federation", Placement::Leader, |deps, tasks| Box::pin(start_federation(deps, tasks))),
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
@@ -233,6 +234,18 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
     };
     let evictor = deps.client(scheduler::rebalance::USER);
     scheduler::rebalance::start_with_scheduler(context, evictor, tasks);
+    Ok(())
+}
+
+async fn start_federation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let kinds = deps.kinds.clone();
+    let resource_of = Arc::new(move |group: &str, kind: &str| {
+        let served = kinds().into_iter().find(|it| it.gvr.group == group && it.kind == kind)?;
+        Some((served.gvr, served.namespaced))
+    });
+    let (informers, clock) = (deps.informers.clone(), deps.clock.clone());
+    let client = deps.client(federation::USER);
+    federation::start(federation::Dependencies { client, informers, clock, resource_of }, tasks);
     Ok(())
 }
 

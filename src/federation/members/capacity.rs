@@ -1,0 +1,115 @@
+//! Measures a cluster's capacity from paged lists of its nodes and pods, which are not kept.
+
+use std::collections::HashSet;
+
+use serde_json::json;
+
+use crate::client::{ListOptions, SharedClient, Target};
+use crate::object::pod_resources::{ResourceField, reserved_amounts};
+use crate::object::quantity::Quantity;
+use crate::object::quota::{Amounts, amounts};
+use crate::object::status::Result;
+use crate::object::{Gvr, Status, Value, meta};
+
+/// Small enough that decoding a page does not hold up an async worker.
+const PAGE_OBJECTS: u64 = 200;
+const UNFINISHED_PODS: &str = "status.phase!=Succeeded,status.phase!=Failed";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Capacity {
+    pub cpu_millis: i64,
+    pub memory_bytes: i64,
+    pub pods: i64,
+}
+
+impl Capacity {
+    fn of(amounts: &Amounts) -> Self {
+        Self {
+            cpu_millis: amounts.get("cpu").map_or(0, Quantity::millis),
+            memory_bytes: amounts.get("memory").map_or(0, Quantity::units),
+            pods: amounts.get("pods").map_or(0, Quantity::units),
+        }
+    }
+
+    /// Returns `allocatable` minus `requested` of a Cluster's status.
+    pub(super) fn free_in_status(status: &Value) -> Self {
+        let [all, used] = ["allocatable", "requested"].map(|it| Self::of(&amounts(status.get(it))));
+        Self {
+            cpu_millis: all.cpu_millis.saturating_sub(used.cpu_millis).max(0),
+            memory_bytes: all.memory_bytes.saturating_sub(used.memory_bytes).max(0),
+            pods: all.pods.saturating_sub(used.pods).max(0),
+        }
+    }
+
+    fn add(&mut self, more: Self) {
+        self.cpu_millis = self.cpu_millis.saturating_add(more.cpu_millis);
+        self.memory_bytes = self.memory_bytes.saturating_add(more.memory_bytes);
+        self.pods = self.pods.saturating_add(more.pods);
+    }
+
+    fn to_resource_list(self) -> Value {
+        json!({
+            "cpu": Quantity::from_millis(self.cpu_millis).to_string(),
+            "memory": Quantity::from_bytes(self.memory_bytes).to_string(),
+            "pods": self.pods.to_string(),
+        })
+    }
+}
+
+/// Returns the fields of a Cluster's status that describe its nodes and capacity.
+pub(super) async fn measure(client: &SharedClient) -> Result<Value> {
+    let (mut nodes, mut ready_nodes, mut usable) = (0_u64, 0_u64, HashSet::new());
+    let (mut allocatable, mut requested) = (Capacity::default(), Capacity::default());
+    for_each(client, "nodes", "", &mut |node| {
+        nodes += 1;
+        ready_nodes += u64::from(is_ready(node));
+        if is_ready(node) && accepts_pods(node) {
+            allocatable.add(Capacity::of(&amounts(node["status"].get("allocatable"))));
+            usable.insert(meta::name(node).to_owned());
+        }
+    })
+    .await?;
+    if !usable.is_empty() {
+        for_each(client, "pods", UNFINISHED_PODS, &mut |pod| {
+            if usable.contains(meta::text(pod, &["spec", "nodeName"])) {
+                let requests = Capacity::of(&reserved_amounts(pod, ResourceField::Requests));
+                requested.add(Capacity { pods: 1, ..requests });
+            }
+        })
+        .await?;
+    }
+    Ok(json!({"nodes": nodes, "readyNodes": ready_nodes,
+        "allocatable": allocatable.to_resource_list(), "requested": requested.to_resource_list()}))
+}
+
+fn is_ready(node: &Value) -> bool {
+    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
+}
+
+fn accepts_pods(node: &Value) -> bool {
+    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+    node["spec"]["unschedulable"] != true && taints.all(|it| it["effect"] == "PreferNoSchedule")
+}
+
+async fn for_each(
+    client: &SharedClient,
+    resource: &str,
+    field_selector: &str,
+    visit: &mut (dyn FnMut(&Value) + Send),
+) -> Result<()> {
+    let target = Target::all(&Gvr::new("", "v1", resource), "");
+    let field_selector = field_selector.to_owned();
+    let mut options = ListOptions { field_selector, limit: PAGE_OBJECTS, ..ListOptions::default() };
+    loop {
+        let page = client.list(&target, &options).await?;
+        for item in &page.items {
+            visit(&serde_json::from_slice(item).map_err(Status::internal)?);
+        }
+        if page.continue_token.is_empty() {
+            return Ok(());
+        }
+        options.continue_token = page.continue_token;
+        tokio::task::yield_now().await;
+    }
+}
