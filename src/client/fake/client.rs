@@ -1,6 +1,8 @@
 //! The [`Client`] implementation of the fake API server.
 
 use super::*;
+use crate::object::patch::apply;
+use crate::object::schema;
 
 pub(super) struct FakeClient {
     pub server: FakeServer,
@@ -47,6 +49,55 @@ impl FakeClient {
                 Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success", "code": 201}))
             }
             _ => Err(Status::no_such_path()),
+        }
+    }
+
+    fn insert(&self, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Value> {
+        let inner = &self.server.inner;
+        let mut state = inner.state.lock();
+        state.check_namespace(target)?;
+        if let Some(namespace) = &target.namespace {
+            meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
+        }
+        let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
+        if meta::name(&object).is_empty() && !prefix.is_empty() {
+            let name = format!("{prefix}{}", ids::suffix(ids::SUFFIX_LENGTH));
+            meta::set(&mut object, &["metadata", "name"], name);
+        }
+        if meta::name(&object).is_empty() {
+            return Err(Status::bad_request("name or generateName is required"));
+        }
+        if state.exists(&target.gvr, &object) {
+            return Err(Status::already_exists(&target.gvr, meta::name(&object)));
+        }
+        for server_owned in ["uid", "creationTimestamp", "resourceVersion", "deletionTimestamp"] {
+            meta::remove(&mut object, &["metadata", server_owned]);
+        }
+        self.server.set_uid_and_timestamp(&mut object);
+        rules::prepare_create(&target.gvr, &mut object, &mut state.addresses);
+        if options.dry_run {
+            return Ok(object);
+        }
+        Ok(inner.store_object(&mut state, &target.gvr, object))
+    }
+
+    /// Performs a server-side apply of a built-in kind. Other writes do not record their field managers.
+    fn apply(&self, target: &Target, body: &Value, options: &WriteOptions) -> Result<Value> {
+        let root = meta::gvk(body).and_then(|gvk| schema::builtin().root(&gvk));
+        let root = root.ok_or_else(|| Status::bad_request("an apply needs a known kind"))?;
+        let live = self.server.inner.state.lock().find(target).ok();
+        let manager = apply::Manager {
+            name: options.field_manager.clone(),
+            api_version: meta::text(body, &["apiVersion"]).to_owned(),
+            subresource: target.subresource.clone(),
+            time: self.server.inner.clock.now(),
+            reset: Vec::new(),
+        };
+        let live = live.as_ref().map(|stored| &stored.value);
+        let object = apply::apply(root, live, body, &manager, options.force)?;
+        match live {
+            Some(_) => self.replace(target, object, options.dry_run),
+            None => self.insert(target, object, options),
         }
     }
 
@@ -166,33 +217,7 @@ impl Client for FakeClient {
         if !target.subresource.is_empty() {
             return self.post_subresource(target, &body);
         }
-        let mut object = body;
-        let inner = &self.server.inner;
-        let mut state = inner.state.lock();
-        state.check_namespace(target)?;
-        if let Some(namespace) = &target.namespace {
-            meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
-        }
-        let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
-        if meta::name(&object).is_empty() && !prefix.is_empty() {
-            let name = format!("{prefix}{}", ids::suffix(ids::SUFFIX_LENGTH));
-            meta::set(&mut object, &["metadata", "name"], name);
-        }
-        if meta::name(&object).is_empty() {
-            return Err(Status::bad_request("name or generateName is required"));
-        }
-        if state.exists(&target.gvr, &object) {
-            return Err(Status::already_exists(&target.gvr, meta::name(&object)));
-        }
-        for server_owned in ["uid", "creationTimestamp", "resourceVersion", "deletionTimestamp"] {
-            meta::remove(&mut object, &["metadata", server_owned]);
-        }
-        self.server.set_uid_and_timestamp(&mut object);
-        rules::prepare_create(&target.gvr, &mut object, &mut state.addresses);
-        if options.dry_run {
-            return Ok(object);
-        }
-        Ok(inner.store_object(&mut state, &target.gvr, object))
+        self.insert(target, body, options)
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
@@ -208,6 +233,9 @@ impl Client for FakeClient {
         options: &WriteOptions,
     ) -> Result<Value> {
         self.admit("patch", target, &body)?;
+        if kind == PatchKind::Apply {
+            return self.apply(target, &body, options);
+        }
         let mut object = self.server.inner.state.lock().find(target)?.value.clone();
         rules::patch(&mut object, kind, &body)?;
         // The patched object keeps the resource version that was read, unless the patch sets one, so a

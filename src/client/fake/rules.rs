@@ -163,10 +163,14 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
     let mut merged = match subresource {
         "" => new,
         // Upstream's status strategies also preserve metadata, except that some accept finalizers and
-        // annotations. No controller under test relies on those exceptions.
+        // annotations. Only propagated workloads rely on that.
         "status" => {
             let mut merged = old.clone();
             copy_field(&new, &mut merged, &["status"]);
+            let mut keys = [old, &new].into_iter().filter_map(meta::annotations).flatten();
+            if keys.any(|(key, _)| key.starts_with(crate::object::federation::GROUP)) {
+                copy_field(&new, &mut merged, &["metadata", "annotations"]);
+            }
             merged
         }
         "finalize" => {
@@ -328,10 +332,7 @@ pub(super) fn patch(object: &mut Value, kind: PatchKind, body: &Value) -> Result
             };
             patch::strategic::apply(root, object, body)?
         }
-        PatchKind::Apply => {
-            let text = "the fake server does not support server-side apply";
-            return Err(Status::unsupported_media_type(text));
-        }
+        PatchKind::Apply => return Err(Status::internal("an apply needs its field manager")),
     };
     Ok(())
 }

@@ -1,0 +1,260 @@
+//! What each member has, and what it is still to be sent.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
+
+use super::copy::{LiveCopy, Progress};
+use super::delivery::Link;
+use super::dependencies;
+use super::key::{Id, Key, Resource};
+use super::manifest::Manifest;
+use super::plan::{Problem, Step, View};
+use super::record::Kinds;
+use crate::object::GroupKind;
+
+/// How long the first list of a member's copies may hold back an object's status and its share on the hub.
+pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(5);
+/// The most dependencies of former revisions that an unfinished rollout keeps.
+const FORMER_REFERENCES_MAX: usize = 256;
+
+/// A write that a member is due.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Order {
+    Apply(Arc<Manifest>, Option<i64>),
+    Scale(i64),
+    Delete,
+}
+
+/// One object in one member.
+#[derive(Default)]
+pub(super) struct Slot {
+    pub copy: Option<Arc<LiveCopy>>,
+    pub order: Option<Order>,
+    /// Why the order has failed.
+    pub problem: Option<Problem>,
+    /// What the last apply asked for, and the content and replicas that it resulted in. They differ if the
+    /// member adds defaults, or has mutating admission.
+    pub applied: Option<[(u64, Option<i64>); 2]>,
+    is_wanted: bool,
+    /// The dependencies of the wanted copy.
+    needs: Vec<Key>,
+}
+
+impl Slot {
+    /// Whether an order would change anything.
+    pub(super) fn requires(&self, order: &Order) -> bool {
+        match (order, &self.copy) {
+            (Order::Apply(..), None) => true,
+            (_, None) => false,
+            (_, Some(copy)) if copy.is_deleting => false,
+            (Order::Apply(manifest, replicas), Some(copy)) => {
+                let (wanted, live) = ((manifest.digest, *replicas), (copy.content, copy.replicas));
+                !copy.has_revision(manifest)
+                    || (wanted != live && self.applied != Some([wanted, live]))
+            }
+            (Order::Scale(replicas), Some(copy)) => copy.replicas != Some(*replicas),
+            (Order::Delete, Some(_)) => true,
+        }
+    }
+}
+
+/// The copies of one kind in one member.
+pub(super) struct Copies {
+    pub slots: HashMap<Key, Slot>,
+    /// The resource that is being watched, and what stops the watch.
+    pub watch: Option<(Arc<Resource>, DropGuard)>,
+    pub is_synced: bool,
+    pub revision: u64,
+    /// Since when the first list has been due.
+    pub since: Instant,
+}
+
+impl Default for Copies {
+    fn default() -> Self {
+        Self {
+            slots: HashMap::new(),
+            watch: None,
+            is_synced: false,
+            revision: 0,
+            since: Instant::now(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct MemberState {
+    pub kinds: BTreeMap<GroupKind, Copies>,
+    /// Set while the member is ready and has kinds.
+    pub link: Option<Link>,
+    /// The Cluster's UID, and the kinds that are recorded in it.
+    pub record: Option<(String, Kinds)>,
+    /// For each dependency, the placed objects that name it.
+    needed_by: HashMap<Key, Vec<Key>>,
+    /// For each dependency, the number of copies that name it.
+    users: HashMap<Key, usize>,
+}
+
+/// What has to be looked at again after a change of a [`MemberState`].
+#[derive(Default)]
+pub(super) struct Effects {
+    pub objects: Vec<Key>,
+    /// Whether the member got the first object of a kind, or lost the last.
+    pub are_kinds_changed: bool,
+}
+
+impl MemberState {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.kinds.values().flat_map(|copies| copies.slots.keys())
+    }
+
+    pub(super) fn slot_mut(&mut self, key: &Id) -> Option<&mut Slot> {
+        self.kinds.get_mut(&key.kind)?.slots.get_mut(key)
+    }
+
+    pub(super) fn dependents(&self, key: &Id) -> &[Key] {
+        self.needed_by.get(key).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns for how long the first list of a kind has been due, or `None` if it has arrived.
+    pub(super) fn unlisted_for(&self, kind: &GroupKind) -> Option<Duration> {
+        self.kinds.get(kind).filter(|it| !it.is_synced).map(|it| it.since.elapsed())
+    }
+
+    pub(super) fn view(&self, key: &Id) -> View {
+        let slot = self.kinds.get(&key.kind).and_then(|copies| copies.slots.get(key));
+        let is_needed = self.needed_by.contains_key(key);
+        let Some(slot) = slot else { return View { is_needed, ..View::default() } };
+        let may_hide_users = |(kind, copies): (&GroupKind, &Copies)| {
+            !copies.is_synced && dependencies::can_refer(kind) && *kind != key.kind
+        };
+        View {
+            copy: slot.copy.clone(),
+            is_needed,
+            is_used: self.users.contains_key(key)
+                || (dependencies::is_dependency(&key.kind)
+                    && self.kinds.iter().any(may_hide_users)),
+            problem: slot.problem.clone(),
+        }
+    }
+
+    /// Turns a step of a plan into an order, if the member needs one.
+    pub(super) fn follow(&mut self, key: &Key, step: &Step, effects: &mut Effects) {
+        if matches!(step, Step::Run(..) | Step::Wait(..)) && self.slot_mut(key).is_none() {
+            effects.are_kinds_changed |= !self.kinds.contains_key(&key.kind);
+            self.kinds
+                .entry(key.kind.clone())
+                .or_default()
+                .slots
+                .insert(key.clone(), Slot::default());
+        }
+        let Some(copies) = self.kinds.get_mut(&key.kind) else { return };
+        let Some(slot) = copies.slots.get_mut(key) else { return };
+        let (order, needs) = match step {
+            Step::Remove => (Some(Order::Delete), Some(&[][..])),
+            Step::Keep => (None, None),
+            Step::Run(manifest, replicas) => {
+                (Some(Order::Apply(manifest.clone(), *replicas)), Some(&manifest.references[..]))
+            }
+            Step::Wait(manifest, replicas) => {
+                (replicas.map(Order::Scale), Some(&manifest.references[..]))
+            }
+        };
+        slot.is_wanted = *step != Step::Remove;
+        let order = order.filter(|order| copies.is_synced && slot.requires(order));
+        if order.is_none() {
+            slot.problem = None;
+        } else if let Some(link) = self.link.as_ref().filter(|_| order != slot.order) {
+            link.queue.add(key.clone());
+        }
+        slot.order = order;
+        if let Some(needs) = needs.filter(|needs| slot.needs != *needs) {
+            let old = std::mem::replace(&mut slot.needs, needs.to_vec());
+            self.index_needs(key, &old, needs, effects);
+        }
+        self.forget_if_unused(key, effects);
+    }
+
+    fn index_needs(&mut self, key: &Key, old: &[Key], new: &[Key], effects: &mut Effects) {
+        for dependency in new.iter().filter(|it| !old.contains(it)) {
+            let dependents = self.needed_by.entry(dependency.clone()).or_default();
+            dependents.push(key.clone());
+            if dependents.len() == 1 {
+                effects.objects.push(dependency.clone());
+            }
+        }
+        for dependency in old.iter().filter(|it| !new.contains(it)) {
+            let Some(dependents) = self.needed_by.get_mut(dependency) else { continue };
+            dependents.retain(|it| it != key);
+            if dependents.is_empty() {
+                self.needed_by.remove(dependency);
+                effects.objects.push(dependency.clone());
+            }
+        }
+    }
+
+    fn forget_if_unused(&mut self, key: &Id, effects: &mut Effects) {
+        let Some(copies) = self.kinds.get_mut(&key.kind) else { return };
+        if copies.slots.get(key).is_some_and(|slot| !slot.is_wanted && slot.copy.is_none()) {
+            copies.slots.remove(key);
+            effects.are_kinds_changed |= copies.slots.is_empty();
+        }
+    }
+
+    /// Records a copy, or its absence, as of a resource version. An older state than the known one is
+    /// ignored: responses to our writes overtake the watch.
+    pub(super) fn observe(
+        &mut self,
+        key: &Key,
+        mut copy: Option<LiveCopy>,
+        version: u64,
+        effects: &mut Effects,
+    ) {
+        let Some(copies) = self.kinds.get_mut(&key.kind) else { return };
+        let slot = copies.slots.entry(key.clone()).or_default();
+        if slot.copy.as_ref().is_some_and(|old| old.resource_version > version) {
+            return;
+        }
+        let old = slot.copy.take();
+        // The pods of the former revision may still restart.
+        if let Some((old, new)) = old.as_ref().zip(copy.as_mut())
+            && new.progress != Progress::Done
+            && old.references.len() <= FORMER_REFERENCES_MAX
+        {
+            new.references.extend(old.references.iter().cloned());
+            new.references.sort();
+            new.references.dedup();
+        }
+        for dependency in copy.iter().flat_map(|it| &it.references) {
+            *self.users.entry(dependency.clone()).or_default() += 1;
+        }
+        for dependency in old.iter().flat_map(|it| &it.references) {
+            let Some(count) = self.users.get_mut(dependency) else { continue };
+            *count -= 1;
+            if *count == 0 {
+                self.users.remove(dependency);
+                effects.objects.push(dependency.clone());
+            }
+        }
+        slot.copy = copy.map(Arc::new);
+        self.forget_if_unused(key, effects);
+    }
+
+    /// Stops the watches and drops the orders. The copies remain, as the last known state.
+    pub(super) fn disconnect(&mut self) {
+        self.link = None;
+        self.kinds.values_mut().for_each(Copies::stop);
+    }
+}
+
+impl Copies {
+    pub(super) fn stop(&mut self) {
+        *self = Self { slots: std::mem::take(&mut self.slots), ..Self::default() };
+        for slot in self.slots.values_mut() {
+            (slot.order, slot.problem) = (None, None);
+        }
+    }
+}

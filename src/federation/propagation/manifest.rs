@@ -1,0 +1,211 @@
+//! Builds the copy of a hub object that a cluster gets.
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::dependencies;
+use super::key::{Key, Resource};
+use crate::object::federation::{HUB_LABEL, workload};
+use crate::object::{Map, Value, meta, patch};
+
+/// The annotation of a copy with the [`Manifest::digest`] that it was made from.
+pub(super) const REVISION: &str = "federation.clusterd.io/revision";
+
+/// The annotation of a copy with the UID of the hub's object.
+pub(super) const ORIGIN: &str = "federation.clusterd.io/origin";
+
+/// Prefixes of the annotations that describe an object's life in one cluster.
+const LOCAL_ANNOTATIONS: [&str; 13] = [
+    "federation.clusterd.io/",
+    "kubectl.kubernetes.io/last-applied-configuration",
+    "deployment.kubernetes.io/",
+    "deprecated.daemonset.template.generation",
+    "pv.kubernetes.io/",
+    "volume.kubernetes.io/",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "batch.kubernetes.io/job-tracking",
+    "clusterd.io/manifest",
+    // A member's own rollback would be undone as drift.
+    "clusterd.io/auto-rollback",
+    "clusterd.io/rolled-back",
+    "clusterd.io/completed-revision",
+    "control-plane.alpha.kubernetes.io/leader",
+];
+
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// What the clusters with the same overrides should have, apart from their share of the replicas.
+#[derive(Debug)]
+pub(super) struct Manifest {
+    pub value: Value,
+    /// The UID of the hub's object.
+    pub origin: String,
+    /// Covers everything but `spec.replicas`.
+    pub digest: u64,
+    /// The replicas that an override sets, which replace the cluster's share.
+    pub fixed_replicas: Option<i64>,
+    pub references: Vec<Key>,
+}
+
+impl PartialEq for Manifest {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest == other.digest && self.origin == other.origin
+    }
+}
+
+impl Manifest {
+    /// Applies JSON patches, each with the name of its OverridePolicy, to the [`portable`] form of an object.
+    pub(super) fn new(
+        resource: &Resource,
+        object: &Value,
+        patches: &[(&str, &[Value])],
+    ) -> Result<Self, String> {
+        let (mut value, origin) =
+            (portable(resource, object.clone()), meta::uid(object).to_owned());
+        let (total, mut sets_replicas) = (replicas(&value), false);
+        for (policy, operations) in patches {
+            sets_replicas |= operations.iter().any(|it| it["path"] == "/spec/replicas");
+            value =
+                patch::json::apply(&value, &Value::from(operations.to_vec())).map_err(|error| {
+                    format!(
+                        "OverridePolicy {policy}: {}",
+                        describe(operations, &value, error.message)
+                    )
+                })?;
+        }
+        let fixed_replicas = replicas(&value).filter(|own| sets_replicas || Some(*own) != total);
+        let references = dependencies::references(resource, &value);
+        Ok(Self { digest: digest(&mut value), value, origin, fixed_replicas, references })
+    }
+
+    pub(super) fn with_replicas(&self, replicas: Option<i64>) -> Value {
+        let mut value = self.value.clone();
+        if let Some(replicas) = replicas {
+            meta::set(&mut value, &["spec", "replicas"], replicas);
+        }
+        value
+    }
+
+    /// Returns what is applied in a member.
+    pub(super) fn body(&self, replicas: Option<i64>, hub_id: &str) -> Value {
+        let (mut body, revision) = (self.with_replicas(replicas), format!("{:016x}", self.digest));
+        meta::set(&mut body, &["metadata", "labels", HUB_LABEL], hub_id);
+        meta::set(&mut body, &["metadata", "annotations", REVISION], revision);
+        meta::set(&mut body, &["metadata", "annotations", ORIGIN], self.origin.as_str());
+        body
+    }
+}
+
+/// Names the operation at which a patch fails. The API's own message does not.
+fn describe(operations: &[Value], object: &Value, otherwise: String) -> String {
+    let mut object = object.clone();
+    for operation in operations {
+        match patch::json::apply(&object, &json!([operation])) {
+            Ok(patched) => object = patched,
+            Err(_) => {
+                let (op, path) = (meta::text(operation, &["op"]), meta::text(operation, &["path"]));
+                return format!("cannot {op} {path}; check that the object has this path");
+            }
+        }
+    }
+    otherwise
+}
+
+pub(super) fn replicas(object: &Value) -> Option<i64> {
+    object["spec"]["replicas"].as_i64()
+}
+
+/// Hashes an object without its `spec.replicas`, and leaves it as it was.
+pub(super) fn digest(object: &mut Value) -> u64 {
+    let replicas = meta::remove(object, &["spec", "replicas"]);
+    let hash = Sha256::digest(serde_json::to_vec(object).unwrap_or_default());
+    if let Some(replicas) = replicas {
+        meta::set(object, &["spec", "replicas"], replicas);
+    }
+    hash.iter().take(8).fold(0, |digest, byte| (digest << 8) | u64::from(*byte))
+}
+
+/// Removes from an object what its own cluster has added or allocated.
+pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
+    let mut old = meta::remove(&mut object, &["metadata"]).unwrap_or_default();
+    let mut take_without = |field: &str, prefixes: &[&str]| {
+        let mut map = match meta::remove(&mut old, &[field]) {
+            Some(Value::Object(map)) => map,
+            _ => Map::new(),
+        };
+        map.retain(|key, _| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
+        map
+    };
+    // Both maps are always there, so that an override can add a key.
+    let labels = take_without("labels", &[HUB_LABEL]);
+    let annotations = take_without("annotations", &LOCAL_ANNOTATIONS);
+    let mut metadata = json!({"name": old["name"], "labels": labels, "annotations": annotations});
+    if resource.is_namespaced {
+        metadata["namespace"] = old["namespace"].clone();
+    }
+    meta::set(&mut object, &["metadata"], metadata);
+    meta::remove(&mut object, &["status"]);
+    match resource.built_in() {
+        "Service" => strip_service(&mut object, &old["managedFields"]),
+        "Job" => strip_job(&mut object),
+        "Pod" => strip_pod(&mut object),
+        "PersistentVolumeClaim" => remove_from_spec(&mut object, &["volumeName"]),
+        "PersistentVolume" => {
+            meta::remove(&mut object, &["spec", "claimRef", "uid"]);
+            meta::remove(&mut object, &["spec", "claimRef", "resourceVersion"]);
+        }
+        "ServiceAccount" => drop(meta::remove(&mut object, &["secrets"])),
+        "Namespace" => drop(meta::remove(&mut object, &["spec"])),
+        _ => {}
+    }
+    object
+}
+
+fn remove_from_spec(object: &mut Value, fields: &[&str]) {
+    for field in fields {
+        meta::remove(object, &["spec", field]);
+    }
+}
+
+fn strip_service(service: &mut Value, managed_fields: &Value) {
+    if service["spec"]["clusterIP"] != "None" {
+        remove_from_spec(service, &["clusterIP"]);
+    }
+    remove_from_spec(service, &["clusterIPs", "ipFamilies", "healthCheckNodePort"]);
+    let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut);
+    for port in ports.into_iter().flatten() {
+        // A node port that somebody chose has a field manager, and an allocated one has none.
+        let item = format!(r#"k:{{"port":{},"protocol":{}}}"#, port["port"], port["protocol"]);
+        let path = ["fieldsV1", "f:spec", "f:ports", &item, "f:nodePort"];
+        let mut managers = managed_fields.as_array().into_iter().flatten();
+        if !managers.any(|manager| meta::at(manager, &path).is_some()) {
+            meta::remove(port, &["nodePort"]);
+        }
+    }
+}
+
+fn strip_job(job: &mut Value) {
+    // The hub deletes the Job, and with it the copies. A copy that deleted itself would run again.
+    remove_from_spec(job, &["ttlSecondsAfterFinished"]);
+    if job["spec"]["suspend"] == false {
+        // The member's queues may suspend it.
+        remove_from_spec(job, &["suspend"]);
+    }
+    if job["spec"]["manualSelector"] != true {
+        remove_from_spec(job, &["selector"]);
+        for label in JOB_UID_LABELS {
+            meta::remove(job, &["metadata", "labels", label]);
+            meta::remove(job, &["spec", "template", "metadata", "labels", label]);
+        }
+    }
+}
+
+fn strip_pod(pod: &mut Value) {
+    remove_from_spec(pod, &["nodeName", "priority", "ephemeralContainers"]);
+    if let Some(Value::Array(mut gates)) = meta::remove(pod, &["spec", "schedulingGates"]) {
+        gates.retain(|gate| gate["name"] != workload::GATE);
+        if !gates.is_empty() {
+            meta::set(pod, &["spec", "schedulingGates"], gates);
+        }
+    }
+}

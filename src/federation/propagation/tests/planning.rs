@@ -1,0 +1,106 @@
+//! The pure parts: manifests, dependencies and the hub's place in a plan.
+
+use serde_json::json;
+
+use super::super::dependencies::{is_local, references};
+use super::super::key::{Id, Resource, group_kind};
+use super::super::manifest::{Manifest, portable};
+use super::super::plan::{Site, Snapshot, Step, plan};
+use super::{deployment, gvr, object, two_to_one};
+use crate::federation::hub::HubShare;
+use crate::object::Value;
+use crate::object::federation::{PropagationSpec, SECRET_TYPE};
+
+fn resource(group: &str, kind: &str) -> Resource {
+    Resource { kind: group_kind(group, kind), gvr: gvr(kind), is_namespaced: true }
+}
+
+#[test]
+fn a_service_loses_what_was_allocated_and_keeps_what_was_chosen() {
+    let chosen =
+        json!({"f:spec": {"f:ports": {r#"k:{"port":80,"protocol":"TCP"}"#: {"f:nodePort": {}}}}});
+    let port =
+        |port: u16, node_port: u16| json!({"port": port, "protocol": "TCP", "nodePort": node_port});
+    let service = json!({
+        "metadata": {"uid": "1", "finalizers": ["x"], "managedFields": [{"fieldsV1": chosen}]},
+        "spec": {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ports": [port(80, 30080), port(81, 31111)]},
+        "status": {},
+    });
+    let copy = portable(&resource("", "Service"), object("Service", "web", service));
+    let metadata = json!({"labels": {}, "annotations": {}});
+    let spec = json!({"ports": [port(80, 30080), {"port": 81, "protocol": "TCP"}]});
+    assert_eq!(copy, object("Service", "web", json!({"metadata": metadata, "spec": spec})));
+}
+
+#[test]
+fn a_job_loses_its_generated_selector() {
+    let labels =
+        json!({"app": "x", "controller-uid": "1", "batch.kubernetes.io/controller-uid": "1"});
+    let template = json!({"metadata": {"labels": labels}});
+    let spec = json!({"selector": {}, "ttlSecondsAfterFinished": 1, "template": template});
+    let copy = portable(&resource("batch", "Job"), object("Job", "x", json!({"spec": spec})));
+    assert_eq!(copy["spec"], json!({"template": {"metadata": {"labels": {"app": "x"}}}}));
+}
+
+#[test]
+fn all_references_of_a_pod_are_found() {
+    let env = json!([{"valueFrom": {"secretKeyRef": {"name": "key"}}}]);
+    let sources =
+        json!([{"configMap": {"name": "kube-root-ca.crt"}}, {"configMap": {"name": "map"}}]);
+    let spec = json!({
+        "serviceAccountName": "robot",
+        "imagePullSecrets": [{"name": "key"}],
+        "initContainers": [{"env": env}],
+        "volumes": [{"secret": {"secretName": "tls"}}, {"projected": {"sources": sources}}],
+    });
+    let found = references(&resource("", "Pod"), &object("Pod", "x", json!({"spec": spec})));
+    let found: Vec<String> = found.iter().map(ToString::to_string).collect();
+    assert_eq!(found, ["ConfigMap/map", "Secret/key", "Secret/tls", "ServiceAccount/robot"]);
+}
+
+#[test]
+fn credentials_for_clusters_stay_on_the_hub() {
+    let key = Id::key(&group_kind("", "Secret"), "kube-system", "x");
+    assert!(is_local(&key, &json!({"type": SECRET_TYPE})));
+    assert!(!is_local(&key, &json!({"type": "Opaque"})));
+}
+
+#[test]
+fn an_override_may_fix_the_replicas_and_names_a_missing_path() {
+    let build = |path: &str| {
+        let patch = [json!({"op": "replace", "path": path, "value": 6})];
+        Manifest::new(&resource("apps", "Deployment"), &deployment(6), &[("east", &patch[..])])
+    };
+    assert_eq!(build("/spec/replicas").unwrap().fixed_replicas, Some(6));
+    assert!(
+        build("/spec/a/b")
+            .unwrap_err()
+            .starts_with("OverridePolicy east: cannot replace /spec/a/b")
+    );
+}
+
+#[test]
+fn the_hub_gets_a_share_but_serves_until_the_members_do() {
+    let policy: PropagationSpec = serde_json::from_value(two_to_one()).unwrap();
+    let sites = [
+        Site { name: "hub", is_hub: true, ..Site::default() },
+        Site { name: "a", ..Site::default() },
+    ];
+    let share_of_hub = |object: &Value| {
+        let snapshot = Snapshot {
+            resource: &resource("apps", "Deployment"),
+            object,
+            policy: Some(&policy),
+            overrides: &[],
+            namespace_labels: None,
+            sites: &sites,
+        };
+        let plan = plan(&snapshot);
+        assert!(matches!(plan.steps[..], [Step::Run(_, Some(2)), Step::Run(_, Some(4))]));
+        plan.placed(&snapshot).hub
+    };
+    let mut web = deployment(6);
+    assert!(matches!(share_of_hub(&web), HubShare::Run(copy) if copy["spec"]["replicas"] == 2));
+    web["status"] = json!({"readyReplicas": 6});
+    assert!(matches!(share_of_hub(&web), HubShare::Keep));
+}
