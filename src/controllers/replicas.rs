@@ -321,7 +321,9 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let postponed = self.postponed.lock().remove(key);
-        let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
+        let Some(set) = pass.local_workload(self.sets.get_by_key(key))? else {
+            return Ok(Action::Await);
+        };
         let selector = set.selector();
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len());

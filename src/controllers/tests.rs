@@ -90,6 +90,42 @@ impl Cluster {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_hub_runs_only_its_share_and_leaves_the_status_alone() {
+    use crate::object::federation::workload::{HUB_COPY, HubCopy, hub_status};
+
+    let cluster = Cluster::start();
+    for gvr in [Deployment::gvr(), StatefulSet::gvr(), DaemonSet::gvr(), Job::gvr()] {
+        let labels = json!({"app": gvr.resource});
+        let spec = |replicas: i32| {
+            let template = json!({"metadata": {"labels": labels},
+                "spec": {"containers": [{"name": "c", "image": "i"}]}});
+            json!({"replicas": replicas, "parallelism": replicas, "podManagementPolicy": "Parallel",
+                "selector": {"matchLabels": labels}, "template": template})
+        };
+        let metadata = json!({"namespace": "ns", "name": gvr.resource, "generation": 1});
+        cluster.server.put(&gvr, json!({"metadata": metadata, "spec": spec(0)}));
+        let mut object = cluster.server.all(&gvr).remove(0);
+        object["spec"] = spec(6);
+        // Undecided, excluded, one replica, and excluded again.
+        let shares = [(Value::Null, 0), (Value::Null, 0), (spec(1), 1), (Value::Null, 0)];
+        for (generation, (spec, wanted)) in (0..).zip(shares) {
+            let copy = HubCopy { generation, spec, ..HubCopy::default() };
+            meta::set(&mut object, &["metadata", "annotations", HUB_COPY], copy.encode());
+            cluster.server.put(&gvr, object);
+            sleep(Duration::from_secs(5)).await;
+            let mut pods = cluster.server.all(&Pod::gvr());
+            pods.retain(|pod| pod["metadata"]["labels"]["app"] == labels["app"]);
+            pods.retain(|pod| !meta::is_deleting(pod));
+            assert_eq!(pods.len(), wanted, "{} in step {generation}", gvr.resource);
+            object = cluster.server.all(&gvr).remove(0);
+            assert!(object["status"].is_null(), "{object}");
+            assert!(wanted == 0 || hub_status(&object) != json!({}), "{object}");
+        }
+    }
+    cluster.tasks.shutdown().await;
+}
+
 /// Returns the visits that various changes cause, beside `others` applications in the same namespace.
 async fn visits_beside(others: usize) -> Vec<usize> {
     let cluster = Cluster::start();

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 
+use super::hub_view::HubView;
 use super::informer::Informers;
 use super::recorder::{EventType, Recorder};
 use super::{MetadataRef, Object, ObjectKey};
@@ -163,6 +164,7 @@ impl Executor {
             written: Mutex::default(),
             objects: 0.into(),
             is_busy: false,
+            hub_view: HubView::default(),
         }
     }
 }
@@ -179,6 +181,7 @@ pub struct Pass {
     written: Mutex<Vec<CompletedWrite>>,
     objects: AtomicUsize,
     is_busy: bool,
+    hub_view: HubView,
 }
 
 impl Pass {
@@ -198,7 +201,12 @@ impl Pass {
                 Ok(self.record_write(&target, response))
             }
             Change::Update { target, object } => {
-                let response = client.update(&target, object, &write).await?;
+                let response = match self.hub_view.behind(&object) {
+                    Some(viewed) => {
+                        Box::pin(self.hub_view.update(client, &target, viewed, &object)).await?
+                    }
+                    None => client.update(&target, object, &write).await?,
+                };
                 Ok(self.record_write(&target, response))
             }
             Change::Patch { target, kind, body } => {
@@ -223,6 +231,20 @@ impl Pass {
                 Ok(Value::Null)
             }
         }
+    }
+
+    /// Returns what this cluster runs of a workload. That is the workload itself, unless it is propagated:
+    /// then it is the hub's copy, to which this reconcile's updates go, or `None` until it has been placed.
+    pub(crate) fn local_workload<T: Object>(
+        &self,
+        workload: Option<Arc<T>>,
+    ) -> Result<Option<Arc<T>>> {
+        self.hub_view.open(workload)
+    }
+
+    /// Whether the workload of [`Self::local_workload`] runs only in other clusters.
+    pub(crate) fn runs_elsewhere(&self) -> bool {
+        self.hub_view.is_excluded()
     }
 
     /// Applies changes in order and stops at the first error.

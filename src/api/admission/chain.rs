@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::{Operation, Plugin, Request, policy, webhook};
+use super::{Operation, Plugin, Request, federation, policy, webhook};
 use crate::api::bootstrap::apiserver_user;
 use crate::api::context::Attributes;
 use crate::api::state::Api;
@@ -132,6 +132,9 @@ pub(crate) async fn validate(
     validate_built_in(plugins, request).await?;
     if is_internal(request) {
         return Ok(());
+    }
+    if federation::is_policy(request) {
+        Box::pin(federation::check_policy_author(cx.api, request)).await?;
     }
     policy::validate(cx, request).await?;
     webhook::validate(cx, request).await

@@ -5,6 +5,7 @@
 
 mod certificates;
 pub(crate) mod chain;
+mod federation;
 mod ingress_class;
 mod limit_ranger;
 pub(crate) mod matching;
@@ -123,6 +124,7 @@ pub fn plugins(
         Arc::new(certificates::CertificateSubjectRestriction),
         Arc::new(ingress_class::DefaultIngressClass::new(objects())),
         Arc::new(pod_resize::PodResizeValidator(objects())),
+        Arc::new(federation::PropagatedWorkloads(objects())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
 }

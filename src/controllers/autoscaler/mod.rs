@@ -6,6 +6,7 @@
 //! not scale down before a whole stabilization window has passed.
 
 mod behavior;
+mod members;
 mod metrics;
 mod plan;
 mod replicas;
@@ -17,11 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler};
+use k8s_openapi::api::core::v1::ReplicationController;
 use parking_lot::Mutex;
 
 use super::{Kinds, ServedKind};
 use crate::client::Target;
+use crate::client::member_clients::MemberClients;
+use crate::object::federation::workload::HUB_COPY;
 use crate::object::selector::Selector;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
@@ -46,6 +51,9 @@ const WORKERS: usize = 16;
 pub(super) struct AutoscalerController {
     autoscalers: Informer<HorizontalPodAutoscaler>,
     pods: Informer<CachedPod>,
+    /// Has the caches of the workload controllers.
+    informers: Informers,
+    members: MemberClients,
     kinds: Kinds,
     clock: SharedClock,
     states: Mutex<BTreeMap<ObjectKey, AutoscalerState>>,
@@ -78,7 +86,8 @@ impl AutoscalerController {
     /// Creates the controller. `kinds` provides API discovery, to find the scale subresource of any kind.
     pub(super) fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         let (autoscalers, pods) = (informers.of(), informers.of());
-        Self { autoscalers, pods, kinds, clock, states: Mutex::default() }
+        let (members, informers) = (informers.member_clients(), informers.clone());
+        Self { autoscalers, pods, informers, members, kinds, clock, states: Mutex::default() }
     }
 
     /// Runs `change` on an autoscaler's state. A recreated autoscaler or a new target starts a new one.
@@ -177,6 +186,23 @@ impl AutoscalerController {
             .collect()
     }
 
+    /// Returns an autoscaler's target if it is propagated to other clusters.
+    fn propagated_target(&self, autoscaler: &HorizontalPodAutoscaler) -> Option<Value> {
+        fn find<T: Object>(informers: &Informers, key: &ObjectKey) -> Option<Value> {
+            let object = informers.of::<T>().get_by_key(key)?;
+            object.annotation(HUB_COPY).map(|_| object.to_value())
+        }
+        let target = &autoscaler.spec.scale_target_ref;
+        let find = match (target.api_version.as_deref()?, target.kind.as_str()) {
+            ("apps/v1", "Deployment") => find::<Deployment>,
+            ("apps/v1", "StatefulSet") => find::<StatefulSet>,
+            ("apps/v1", "ReplicaSet") => find::<ReplicaSet>,
+            ("v1", "ReplicationController") => find::<ReplicationController>,
+            _ => return None,
+        };
+        find(&self.informers, &ObjectKey::new(autoscaler.namespace(), target.name.as_str()))
+    }
+
     /// Reads the metrics and decides whether to change the replica count.
     async fn decide_from_metrics(
         &self,
@@ -192,14 +218,23 @@ impl AutoscalerController {
             namespace: autoscaler.namespace(),
             pod_selector: &selector,
         };
-        let mut readings = Vec::new();
-        for metric in autoscaler.spec.metrics.iter().flatten() {
-            readings.push(reader.read(metric).await);
+        let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
+        let mut sample = members::Sample { pods, readings: Vec::new() };
+        for metric in metrics {
+            sample.readings.push(reader.read(metric).await);
         }
+        let pod_weight = match self.propagated_target(autoscaler) {
+            Some(target) => {
+                members::add_members(&mut sample, &target, metrics, &reader, &self.members).await
+            }
+            None => 1.0,
+        };
+        let members::Sample { pods, readings } = sample;
         let workload = Workload {
             desired_replicas: replicas_in(scale, "spec"),
             observed_replicas: replicas_in(scale, "status"),
             pods: &pods,
+            pod_weight,
             tolerance: behavior::tolerance(&autoscaler.spec),
             now: self.clock.now(),
         };

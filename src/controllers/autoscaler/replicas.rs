@@ -31,6 +31,8 @@ pub(super) struct Workload<'a> {
     /// `status.replicas` of the Scale.
     pub observed_replicas: i32,
     pub pods: &'a [Arc<CachedPod>],
+    /// How many replicas one of `pods` stands for. It is 1 unless the target is propagated.
+    pub pod_weight: f64,
     /// The ratios of a metric to its target that cause no scaling.
     pub tolerance: RangeInclusive<f64>,
     pub now: Timestamp,
@@ -274,7 +276,7 @@ impl Workload<'_> {
             all = all.plus(PodTotals { usage, ..groups.missing });
         }
         let ratio = all.ratio_to(target);
-        let replicas = to_replicas(ratio * all.count as f64);
+        let replicas = to_replicas(ratio * (all.count as f64 * self.pod_weight));
         let is_reversed = match measured_ratio > 1.0 {
             true => ratio < 1.0 || replicas < current,
             false => ratio > 1.0 || replicas > current,
@@ -314,6 +316,7 @@ impl Workload<'_> {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
         }
         let is_ready = |pod: &&Arc<CachedPod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
-        Ok((to_replicas(ratio * self.pods.iter().filter(is_ready).count() as f64), current))
+        let ready = self.pods.iter().filter(is_ready).count() as f64 * self.pod_weight;
+        Ok((to_replicas(ratio * ready), current))
     }
 }

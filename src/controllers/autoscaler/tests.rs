@@ -87,6 +87,7 @@ impl Simulation {
             desired_replicas: current,
             observed_replicas: current,
             pods: &self.pods,
+            pod_weight: 1.0,
             tolerance: behavior::tolerance(&self.spec),
             now,
         };

@@ -370,7 +370,9 @@ impl Controller for CronJobController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(cron) = self.crons.get_by_key(key) else { return Ok(Action::Await) };
+        let Some(cron) = pass.local_workload(self.crons.get_by_key(key))? else {
+            return Ok(Action::Await);
+        };
         let jobs = self.jobs.owned_by(cron.uid());
         let before = cron.status.clone().unwrap_or_default();
         let mut sync = CronJobSync { pass, cron: &cron, status: before.clone() };

@@ -274,9 +274,8 @@ impl Controller for DaemonSetController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = self.sets.get_by_key(key).filter(|set| !set.is_deleting()) else {
-            return Ok(Action::Await);
-        };
+        let set = pass.local_workload(self.sets.get_by_key(key))?;
+        let Some(set) = set.filter(|set| !set.is_deleting()) else { return Ok(Action::Await) };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
         if spec.selector == LabelSelector::default() {
             let text = "This daemon set is selecting all pods. A non-empty selector is required.";
@@ -288,7 +287,8 @@ impl Controller for DaemonSetController {
         pass.record_objects(candidates.len() + self.nodes.len());
         let own = claim_objects(pass, &*set, &selector, candidates, None).await?;
         let history = self.sync_revision_history(pass, &set, spec, &own).await?;
-        let placement = Placement::new(&set, revisions::hash(&history.current));
+        let mut placement = Placement::new(&set, revisions::hash(&history.current));
+        placement.runs_elsewhere = pass.runs_elsewhere();
         let planner = Planner {
             uid: set.uid(),
             generation: set.metadata.generation.unwrap_or(0),

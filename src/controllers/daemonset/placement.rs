@@ -71,6 +71,8 @@ pub struct Placement {
     pinned_node: String,
     hash: String,
     generation: Option<String>,
+    /// Whether the DaemonSet is propagated to other clusters only, so that no node is eligible.
+    pub runs_elsewhere: bool,
 }
 
 impl Placement {
@@ -90,13 +92,13 @@ impl Placement {
             labels.insert(GENERATION_LABEL.to_owned(), generation.clone());
         }
         labels.insert(HASH.to_owned(), hash.to_owned());
-        Self { pod, pinned_node, hash: hash.to_owned(), generation }
+        Self { pod, pinned_node, hash: hash.to_owned(), generation, runs_elsewhere: false }
     }
 
     /// Decides from a node's name, labels and taints whether it should run the daemon pod.
     pub fn node_eligibility(&self, node: &Node) -> NodeEligibility {
         let elsewhere = !self.pinned_node.is_empty() && self.pinned_node != node.name();
-        if elsewhere || !node_affinity_matches(&self.pod, node) {
+        if self.runs_elsewhere || elsewhere || !node_affinity_matches(&self.pod, node) {
             return NodeEligibility::None;
         }
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref());

@@ -175,7 +175,9 @@ impl Controller for DeploymentController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(deployment) = self.deployments.get_by_key(key) else { return Ok(Action::Await) };
+        let Some(deployment) = pass.local_workload(self.deployments.get_by_key(key))? else {
+            return Ok(Action::Await);
+        };
         let Some(spec) = &deployment.spec else { return Ok(Action::Await) };
         if spec.selector == LabelSelector::default() {
             let text = "This deployment is selecting all pods. A non-empty selector is required.";

@@ -36,6 +36,7 @@ const NOT_COPIED: &[&str] = &[
     DESIRED_REPLICAS,
     MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
+    crate::object::federation::workload::PLACEMENT,
 ];
 
 /// `spec.replicas` of a ReplicaSet.

@@ -161,7 +161,7 @@ impl Controller for JobController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let job = self.jobs.get_by_key(key);
+        let job = pass.local_workload(self.jobs.get_by_key(key))?;
         let external = job.as_ref().and_then(|job| job.spec.as_ref()?.managed_by.as_deref());
         if external.is_some_and(|manager| manager != MANAGED_BY_US) {
             return Ok(Action::Await);
@@ -169,6 +169,9 @@ impl Controller for JobController {
         remove_finalizers(pass, &self.abandoned_pods(key, job.as_deref())).await?;
         let Some(job) = job.filter(|job| !is_finished(job)) else { return Ok(Action::Await) };
         let Some(spec) = &job.spec else { return Ok(Action::Await) };
+        if pass.runs_elsewhere() && self.pods.count_owned_by(job.uid()) == 0 {
+            return Ok(Action::Await);
+        }
         let known = ["NonIndexed", "Indexed"];
         if spec.completion_mode.as_deref().is_some_and(|mode| !known.contains(&mode)) {
             let text = "Skipped Job sync because completion mode is unknown".to_owned();

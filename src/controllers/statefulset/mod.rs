@@ -272,7 +272,9 @@ impl Controller for StatefulSetController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
+        let Some(set) = pass.local_workload(self.sets.get_by_key(key))? else {
+            return Ok(Action::Await);
+        };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
         let selector = selector_of(&spec.selector);
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::{CacheSync, Informer};
 use crate::client::SharedClient;
+use crate::client::member_clients::MemberClients;
 use crate::object::Gvr;
 use crate::reconcile::Object;
 use crate::stdx::tasks::Tasks;
@@ -22,6 +23,7 @@ struct InformerFactory {
     client: SharedClient,
     tasks: Tasks,
     started: Mutex<StartedInformers>,
+    members: MemberClients,
 }
 
 #[derive(Default)]
@@ -35,8 +37,8 @@ struct StartedInformers {
 impl Informers {
     /// Creates a factory whose informers read through `client` and run under `tasks`.
     pub fn new(client: SharedClient, tasks: &Tasks) -> Self {
-        let started = Mutex::default();
-        Self { inner: Arc::new(InformerFactory { client, tasks: tasks.clone(), started }) }
+        let (started, members) = (Mutex::default(), MemberClients::default());
+        Self { inner: Arc::new(InformerFactory { client, tasks: tasks.clone(), started, members }) }
     }
 
     /// Returns the shared informer of a type, for all namespaces.
@@ -90,6 +92,11 @@ impl Informers {
     /// Returns the shared informers of a resource: one for each type as which it is cached.
     pub(crate) fn all_for_resource(&self, gvr: &Gvr) -> Vec<Arc<dyn CacheSync>> {
         self.inner.started.lock().by_resource.get(gvr).cloned().unwrap_or_default()
+    }
+
+    /// The clients with which the components of a hub read its members.
+    pub(crate) fn member_clients(&self) -> MemberClients {
+        self.inner.members.clone()
     }
 
     /// The client that the informers list and watch with.
