@@ -112,11 +112,11 @@ def admin_tls(process: subprocess.Popen[bytes], work: Path) -> ssl.SSLContext:
     return tls
 
 
-def start_clusterd(stack: ExitStack, work: Path, program: str, port: int) -> Server:
+def start_clusterd(stack: ExitStack, work: Path, program: str, port: int, *flags: str) -> Server:
     """Starts a master without a node."""
     kubeconfig = work / "kubeconfig"
     command = [program, "server", "--disable-agent", "--node-name=bench", "--node-ip=127.0.0.1"]
-    command += ["--bind-address=127.0.0.1", f"--https-port={port}"]
+    command += ["--bind-address=127.0.0.1", f"--https-port={port}", *flags]
     command += [f"--data-dir={work}/data", f"--write-kubeconfig={kubeconfig}"]
     process = spawn(stack, work / "clusterd.log", command)
     return Server("clusterd", process, port, admin_tls(process, work), kubeconfig)

@@ -70,6 +70,16 @@ need_engine() {
   need docker:docker-cli
 }
 
+# Installs upstream's control plane in $CACHE/kubernetes/bin, which must be on PATH, if micromamba is there.
+need_upstream() {
+  if ! command -v kube-apiserver >/dev/null && command -v micromamba >/dev/null; then
+    step "Installing upstream's control plane"
+    micromamba create --quiet --yes --prefix "$CACHE/kubernetes" --channel conda-forge \
+      kubernetes-server=1.34 etcd
+  fi
+  command -v kube-apiserver >/dev/null
+}
+
 # Also as root, because few others may use its socket. A subshell, because as_root ends the shell
 # where there is no sudo, and nobody would read why.
 docker_answers() { docker version >/dev/null 2>&1 || (as_root docker version) >/dev/null 2>&1; }

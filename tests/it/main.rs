@@ -15,6 +15,7 @@ mod e2e;
 mod etcd;
 mod export;
 mod extensions;
+mod federation;
 mod federation_access;
 mod flow_control;
 mod gateway;
