@@ -30,7 +30,7 @@ fn expression(kind: u32, data: &[u8]) -> Vec<u8> {
 }
 
 fn concatenation(types: &[DataType]) -> Vec<u8> {
-    let parts = types.iter().map(|part| match part {
+    let mut parts = types.iter().map(|part| match part {
         // ip daddr
         DataType::Address => expression(PAYLOAD, &numbers(&[12, 12])),
         // meta l4proto
@@ -40,15 +40,19 @@ fn concatenation(types: &[DataType]) -> Vec<u8> {
         // numgen random mod 1 offset 0
         DataType::Number => expression(NUMGEN, &numbers(&[1, 1, 0])),
     });
-    expression(CONCATENATION, &list(parts))
+    match types {
+        [_] => parts.next().unwrap_or_default(),
+        _ => expression(CONCATENATION, &list(parts)),
+    }
 }
 
 /// Returns the user data of a map. nft supports at most four parts in a key.
 pub(super) fn encode_map_types(key: &[DataType], value: &[DataType]) -> Vec<u8> {
     const KEY_TYPEOF: usize = 3;
     const DATA_TYPEOF: usize = 4;
+    const BIG_ENDIAN: u32 = 2;
     // A concatenation has no byte order of its own.
-    let byte_orders = numbers(&[0, 0]);
+    let byte_orders = numbers(&[0, if value == [DataType::Address] { BIG_ENDIAN } else { 0 }]);
     let (key, value) = (concatenation(key), concatenation(value));
     [byte_orders, attribute(KEY_TYPEOF, &key), attribute(DATA_TYPEOF, &value)].concat()
 }

@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::affinity;
 use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
+use super::{affinity, all_ports};
 use crate::net::ipvs;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::ruleset::{self, Element, TableId};
@@ -149,7 +149,7 @@ impl Kernel {
     pub fn read_elements(&mut self) -> Result<Elements> {
         let mut found = Elements::new();
         for set in Set::ALL {
-            for (key, data) in nft::elements(&mut self.socket, TABLE, set.name())? {
+            for (key, data) in all_ports::read_set(&mut self.socket, set)? {
                 found.insert((set, key), Value::from_data(&data));
             }
         }
@@ -161,7 +161,7 @@ impl Kernel {
         let mut elements = Elements::new();
         for set in Set::ALL {
             // The table or the set may not exist.
-            let found = nft::elements(&mut self.socket, TABLE, set.name()).unwrap_or_default();
+            let found = all_ports::read_set(&mut self.socket, set).unwrap_or_default();
             elements
                 .extend(found.into_iter().map(|(key, data)| ((set, key), Value::from_data(&data))));
         }
@@ -187,7 +187,7 @@ impl Kernel {
         }
         affinity::add_rules(&mut expected, &self.picks);
         let sets = id.set_names(&mut self.socket)?;
-        let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS]);
+        let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]);
         Ok(expected_sets.all(|spec| sets.iter().any(|name| name == spec.name))
             && ruleset::have_same_structure(&found, &expected.into_chains()))
     }

@@ -17,7 +17,7 @@
 //! `allowed`. A `hostPort` is a node port, or an address and port, with one endpoint. Each node serves
 //! cluster DNS itself; while its process is down, the chain `pick-K-local-1-spare` fails over to other nodes.
 //!
-//! The port 0 stands for all ports of a cluster IP, which are forwarded unchanged.
+//! The port 0 stands for all ports of a cluster IP, which are forwarded unchanged (see `all_ports`).
 //!
 //! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `net::ipvs`.
 
@@ -25,7 +25,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use super::affinity;
+use super::{affinity, all_ports};
 use crate::net::ipvs;
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
@@ -203,7 +203,7 @@ pub(super) fn replace_for_mode(
     ipvs_placeholder: Option<Ipv4Addr>,
 ) {
     transaction.add_table().delete_table().add_table();
-    for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS]).enumerate() {
+    for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]).enumerate() {
         transaction.add_set(spec, index as u32 + 1);
     }
     transaction.add_chain(&ranges.layout_chain(), None);
@@ -253,11 +253,6 @@ fn load_frontend_key(rule: &mut Expr<'_>) {
     rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
 }
 
-/// Like [`load_frontend_key`], with the port 0.
-fn load_all_ports_key(rule: &mut Expr<'_>) {
-    rule.destination_address(register(1)).protocol(register(2)).port_zero(register(3));
-}
-
 /// Adds the chain that drops clients outside `loadBalancerSourceRanges`. It has one rule per prefix
 /// length, so a CIDR is one element of the plain set `allowed`. Few connections reach this chain.
 fn add_source_ranges_chain(transaction: &mut Transaction) {
@@ -288,7 +283,7 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.dispatch("nodeports", register(2));
     });
     transaction.add_rule("services", |rule| {
-        load_all_ports_key(rule);
+        rule.destination_address(register(1)).protocol(register(2)).port_zero(register(3));
         rule.dispatch("services", register(1));
     });
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
@@ -444,9 +439,9 @@ fn add_all_ports_rule(transaction: &mut Transaction, chain: &str, pick: Endpoint
     let plain = EndpointSelectionChain { slots: pick.slots, ..EndpointSelectionChain::default() };
     if pick == plain && pick.slots > 0 {
         transaction.add_rule(chain, |rule| {
-            load_all_ports_key(rule);
-            rule.random(0, pick.slots, register(4));
-            rule.find("endpoints", register(1), register(4));
+            rule.destination_address(register(1)).protocol(register(2));
+            rule.random(0, pick.slots, register(3));
+            rule.find(all_ports::MAP.name, register(1), register(4));
             rule.translate_destination_address(register(4));
         });
     }

@@ -7,6 +7,7 @@
 //! merged elements to IPVS.
 
 mod affinity;
+mod all_ports;
 pub mod conntrack;
 pub mod health;
 pub mod kernel;

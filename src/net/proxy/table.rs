@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 
+use super::all_ports;
 use super::layout::{EndpointSelectionChain, Set};
 use super::plan::{ElementKey, Elements, Value};
 use crate::net::nft::{Data, Transaction};
@@ -142,16 +143,32 @@ impl Table {
 pub fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
         let changes = || delta.iter().filter(move |((other, _), _)| *other == set);
-        let removed: Vec<_> = changes()
+        let removed = changes()
             .filter(|(_, (before, _))| before.is_some())
-            .map(|((_, key), _)| (key.clone(), Data::None))
-            .collect();
+            .map(|(element, _)| (element, Data::None));
+        let [removed, removed_all_ports] = split_by_map(removed);
         transaction.delete_elements(set.name(), &removed);
-        let new: Vec<_> = changes()
-            .filter_map(|((_, key), (_, after))| Some((key.clone(), after.as_ref()?.data())))
-            .collect();
+        transaction.delete_elements(all_ports::MAP.name, &removed_all_ports);
+        let new =
+            changes().filter_map(|(element, (_, after))| Some((element, after.as_ref()?.data())));
+        let [new, new_all_ports] = split_by_map(new);
         transaction.add_elements(set.name(), &new);
+        transaction.add_elements(all_ports::MAP.name, &new_all_ports);
     }
+}
+
+/// Returns the elements of their own set, and those that the kernel has in [`all_ports::MAP`].
+fn split_by_map<'a>(
+    elements: impl Iterator<Item = (&'a ElementKey, Data)>,
+) -> [Vec<(Vec<u8>, Data)>; 2] {
+    let (mut own, mut moved) = (Vec::new(), Vec::new());
+    for (element, data) in elements {
+        match all_ports::encode(element, &data) {
+            Some(encoded) => moved.push(encoded),
+            None => own.push((element.1.clone(), data)),
+        }
+    }
+    [own, moved]
 }
 
 #[cfg(test)]

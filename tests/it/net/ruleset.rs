@@ -106,6 +106,33 @@ fn a_saved_ruleset_loads_and_works() {
 }
 
 #[test]
+fn an_annotated_cluster_ip_forwards_undeclared_ports() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut service = state(json!({"clusterIP": "10.43.1.4"}), &cluster.endpoints[..2]);
+    std::sync::Arc::make_mut(&mut service.service).metadata.annotations =
+        Some([("clusterd.io/all-ports".to_owned(), "true".to_owned())].into());
+    cluster.node.sync(vec![(ObjectKey::new("default", "all"), Some(service))]).unwrap();
+    let file = cluster.node.host.data.path().join("saved.nft");
+    std::fs::write(&file, cluster.nft("list ruleset")).unwrap();
+    cluster.nft("flush ruleset");
+    cluster.nft(&format!("-f {}", file.display()));
+    assert!(fetch(&cluster.client, "10.43.1.4:8080").is_ok(), "with the restored table");
+    cluster.node.proxy.lock().request_resync();
+    cluster.node.sync(Vec::new()).unwrap();
+    // The first pod is an endpoint, and also reaches itself.
+    for client in [&cluster.client, &cluster.pods[0], &cluster.node.host.space] {
+        let server = |_| fetch(client, "10.43.1.4:8080").unwrap().remove(0);
+        let servers: std::collections::BTreeSet<char> = (0..40).map(server).collect();
+        assert_eq!(String::from_iter(servers), "ab");
+    }
+    assert!(fetch(&cluster.client, "10.43.1.4:80").is_err(), "the port is not translated");
+    assert!(
+        fetch(&cluster.client, "10.43.1.2:8080").is_err(),
+        "other Services have only their ports"
+    );
+}
+
+#[test]
 fn every_external_change_is_repaired() {
     let Some(mut cluster) = Cluster::new() else { return };
     let (sticky, rules) = (cluster.sticky_endpoints(), cluster.rules());
