@@ -29,9 +29,10 @@
 //! | L5 | `monitoring` | scraping, sample storage, PromQL, rules and alerts, remote write |
 //! | L5 | `logging` | log collection, index, search and export |
 //! | L5 | `dashboard` | the web dashboard: embedded files and sessions |
+//! | L5 | `federation` | member clusters, propagation of objects, aggregated status |
 //! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
 //! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
-//! | L5 | `ctl` | the command-line client |
+//! | L5 | `ctl` | the command-line client, with the Compose loader and converter |
 //! | L6 | [`roles`] [`config`] | command line, configuration and wiring |
 //!
 //! L5 modules never import each other. They communicate through API objects and the traits of
@@ -110,6 +111,14 @@
 //! - **Autoscaling**: `controllers::autoscaler` reads only the metrics APIs. `monitoring::metrics_api` serves
 //!   the custom and external ones from scraped series, unless an adapter's APIService exists.
 //! - **Export**: `monitoring::remote_write` and `logging::export` send from each node.
+//!
+//! # Federation, stacks and queues
+//!
+//! - **Federation**: on the leader, `federation::propagation` applies copies to members. Workload controllers
+//!   see only the hub's share (`reconcile::hub_view`). Any master forwards requests (`api::member_proxy`).
+//! - **Stacks** exist only in the client: `ctl::compose` loads the files, and `ctl::stack` applies ordinary
+//!   objects. `controllers::deployment::rollback` and `scheduler::rebalance` follow annotations.
+//! - **Queues**: `controllers::queues` admits a Job by a condition, and `scheduler::gangs` binds its pods.
 //!
 //! # Large clusters
 //!
