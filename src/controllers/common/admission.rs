@@ -25,15 +25,35 @@ pub(crate) fn changed_at(job: &Job) -> Option<Timestamp> {
     Some(condition(job)?.last_transition_time.as_ref()?.0)
 }
 
-/// The message of a true condition. It is the only record of what was granted.
-pub(crate) fn grant_message(queue: &str, pods: i32) -> String {
-    format!("Admitted by queue {queue} with parallelism {pods}")
+/// What a queue has granted. Its only record is the message of the true condition.
+pub(crate) struct Grant<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) pods: i32,
+    /// The nodes on which room was reserved for another Job, separated by spaces.
+    pub(crate) avoided_nodes: &'a str,
 }
 
-fn parse_grant(message: &str) -> Option<(&str, i32)> {
-    let (queue, pods) =
-        message.strip_prefix("Admitted by queue ")?.split_once(" with parallelism ")?;
-    Some((queue, pods.parse().ok()?))
+const AVOIDING: &str = ", avoiding the nodes ";
+
+impl<'a> Grant<'a> {
+    fn of(job: &'a Job) -> Option<Self> {
+        let message = condition(job).filter(|it| it.status == "True")?.message.as_deref()?;
+        let (message, avoided_nodes) = message.split_once(AVOIDING).unwrap_or((message, ""));
+        let (queue, pods) =
+            message.strip_prefix("Admitted by queue ")?.split_once(" with parallelism ")?;
+        Some(Self { queue, pods: pods.parse().ok()?, avoided_nodes })
+    }
+
+    pub(crate) fn message(&self) -> String {
+        let Self { queue, pods, avoided_nodes } = self;
+        let avoiding = if avoided_nodes.is_empty() { "" } else { AVOIDING };
+        format!("Admitted by queue {queue} with parallelism {pods}{avoiding}{avoided_nodes}")
+    }
+}
+
+/// The nodes that the pods of this admission must not use.
+pub(crate) fn avoided_nodes(job: &Job) -> Vec<&str> {
+    Grant::of(job).map_or("", |grant| grant.avoided_nodes).split_whitespace().collect()
 }
 
 /// How many pods the Job runs at once after so many have succeeded.
@@ -54,9 +74,7 @@ pub(crate) fn succeeded(job: &Job) -> i32 {
 
 /// Whether the Job may run. An admission lapses when the Job names another queue or wants more pods.
 pub(crate) fn is_admitted(job: &Job) -> bool {
-    let granted = condition(job).filter(|it| it.status == "True");
-    let grant = granted.and_then(|it| parse_grant(it.message.as_deref()?));
-    grant.is_some_and(|(queue, pods)| {
-        queue_of(job) == Some(queue) && wanted_pods(job, succeeded(job)) <= pods
+    Grant::of(job).is_some_and(|grant| {
+        queue_of(job) == Some(grant.queue) && wanted_pods(job, succeeded(job)) <= grant.pods
     })
 }

@@ -96,7 +96,7 @@ pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>], now: Timestamp) 
         planner.sync_running_job();
     }
     planner.track_finished_pods();
-    queued::mark_gang(job, &mut planner.plan);
+    queued::constrain_pods(job, &mut planner.plan);
     planner.plan
 }
 

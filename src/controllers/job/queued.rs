@@ -2,6 +2,7 @@
 //! gang for the scheduler.
 
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
 use super::plan::{BURST_PODS, Plan};
 use crate::controllers::common::admission;
@@ -13,10 +14,14 @@ pub(super) fn waits_in(job: &Job) -> Option<&str> {
     admission::queue_of(job).filter(|_| !admission::is_admitted(job))
 }
 
-/// Annotates the planned pods, so that the scheduler binds all of them or none.
-pub(super) fn mark_gang(job: &Job, plan: &mut Plan) {
+/// Tells the scheduler to bind all planned pods or none, and not to use room that is reserved.
+pub(super) fn constrain_pods(job: &Job, plan: &mut Plan) {
     if plan.create.is_empty() || admission::queue_of(job).is_none() {
         return;
+    }
+    let avoided = admission::avoided_nodes(job);
+    if !avoided.is_empty() {
+        plan.create.iter_mut().for_each(|pod| avoid_nodes(pod, &avoided));
     }
     let size = match plan.create.len() {
         BURST_PODS => admission::wanted_pods(job, admission::succeeded(job)),
@@ -30,5 +35,24 @@ pub(super) fn mark_gang(job: &Job, plan: &mut Plan) {
         let annotations = pod.metadata.annotations.get_or_insert_default();
         annotations.insert(GANG.to_owned(), format!("{}-{admitted_at}", job.uid()));
         annotations.insert(GANG_SIZE.to_owned(), size.to_string());
+    }
+}
+
+fn avoid_nodes(pod: &mut Pod, nodes: &[&str]) {
+    let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
+    let affinity = affinity.node_affinity.get_or_insert_default();
+    let required =
+        affinity.required_during_scheduling_ignored_during_execution.get_or_insert_default();
+    if required.node_selector_terms.is_empty() {
+        required.node_selector_terms.push(NodeSelectorTerm::default());
+    }
+    // A field requirement takes only one value.
+    let other_than = |node: &&str| NodeSelectorRequirement {
+        key: "metadata.name".to_owned(),
+        operator: "NotIn".to_owned(),
+        values: Some(vec![(*node).to_owned()]),
+    };
+    for term in &mut required.node_selector_terms {
+        term.match_fields.get_or_insert_default().extend(nodes.iter().map(other_than));
     }
 }

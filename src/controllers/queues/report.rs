@@ -10,9 +10,9 @@ use serde_json::json;
 use super::demand::HOST_PORT;
 use super::plan::{Plan, Usage, Wait};
 use super::resource::{Queue, format_amount};
-use super::survey::{NOT_SCHEDULED, OVERDUE, QueuedJob, RETRY_AFTER, State, Survey};
+use super::survey::{NOT_SCHEDULED, OVERDUE, QueuedJob, RECLAIMING, RETRY_AFTER, State, Survey};
 use crate::client::PatchKind;
-use crate::controllers::common::admission::{self, ADMITTED};
+use crate::controllers::common::admission::{self, ADMITTED, Grant};
 use crate::controllers::job::new_job_condition;
 use crate::object::{Map, Value};
 use crate::reconcile::{Change, EventType, Object};
@@ -52,9 +52,10 @@ struct Tally {
 }
 
 #[derive(Clone, Copy)]
-enum Verdict {
+enum Verdict<'a> {
     Unchanged,
-    Admit,
+    /// With the nodes to avoid.
+    Admit(&'a [usize]),
     PreemptFor(usize),
     Wait(Wait),
     Unplaceable,
@@ -73,7 +74,7 @@ struct Reporter<'a> {
 pub(super) fn report(survey: &Survey, plan: &Plan, now: Timestamp) -> Report {
     let mut verdicts = vec![Verdict::Unchanged; survey.jobs.len()];
     plan.unplaceable.iter().for_each(|job| verdicts[*job] = Verdict::Unplaceable);
-    plan.admit.iter().for_each(|job| verdicts[*job] = Verdict::Admit);
+    plan.admit.iter().for_each(|(job, avoided)| verdicts[*job] = Verdict::Admit(avoided));
     plan.waits.iter().for_each(|(job, wait)| verdicts[*job] = Verdict::Wait(*wait));
     plan.preempt.iter().for_each(|(job, other)| verdicts[*job] = Verdict::PreemptFor(*other));
     let mut reporter = Reporter {
@@ -110,16 +111,19 @@ impl Reporter<'_> {
         &mut self.tallies[job.queue.unwrap_or(self.survey.queues.len())]
     }
 
-    fn report_job(&mut self, number: usize, verdict: Verdict) {
+    fn report_job(&mut self, number: usize, verdict: Verdict<'_>) {
         let survey = self.survey;
         let job = &survey.jobs[number];
         let queue = admission::queue_of(&job.job).unwrap_or_default();
         let condition = admission::condition(&job.job);
         let is_granted = condition.is_some_and(|it| it.status == "True");
         match (job.state, verdict) {
-            (_, Verdict::Admit) => {
+            (_, Verdict::Admit(avoided)) => {
                 self.tally(job).admitted += 1;
-                let message = admission::grant_message(queue, job.wanted_pods());
+                let names: Vec<&str> = avoided.iter().map(|at| survey.nodes[*at].name()).collect();
+                let message =
+                    Grant { queue, pods: job.wanted_pods(), avoided_nodes: &names.join(" ") }
+                        .message();
                 self.write(job, "True", &(ADMITTED, message), None);
             }
             (_, Verdict::PreemptFor(other)) => {
@@ -238,7 +242,7 @@ impl Reporter<'_> {
         match wait {
             Wait::Capacity => ("NoRoom", format!("Waiting for room on the nodes for {}", pods())),
             Wait::Reclaiming => {
-                ("Reclaiming", "Waiting for the pods that occupy its room to stop".to_owned())
+                (RECLAIMING, "Waiting for the pods that occupy its room to stop".to_owned())
             }
             Wait::Stopping => ("Stopping", "Waiting for its earlier pods to stop".to_owned()),
             Wait::AtLimit(at) => {

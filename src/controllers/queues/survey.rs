@@ -19,6 +19,8 @@ use crate::reconcile::{CachedPod, Object};
 
 /// A pod that still exists this long after its grace period is no longer expected to stop soon.
 pub(super) const OVERDUE: SignedDuration = SignedDuration::from_secs(30);
+/// The reason of a Job that waits only for pods to stop.
+pub(super) const RECLAIMING: &str = "Reclaiming";
 /// The reason with which an admission ends if pods did not start although there was room.
 pub(super) const NOT_SCHEDULED: &str = "PodsNotScheduled";
 /// How long such a Job stays out of its queue.
@@ -73,6 +75,7 @@ pub(super) struct Survey {
     pub(super) queues: Vec<Arc<Queue>>,
     /// Oldest first.
     pub(super) jobs: Vec<QueuedJob>,
+    pub(super) nodes: Vec<Arc<Node>>,
     pub(super) resources: Vec<String>,
     pub(super) capacity: Vector,
 }
@@ -116,7 +119,13 @@ pub(super) fn survey(
     let offers = nodes.iter().map(|node| node.status.as_ref()?.allocatable.as_ref());
     let allocatable: Vec<Amounts> = offers.map(predicates::amounts).collect();
     let resources = resource_names(&allocatable, &jobs);
-    let mut survey = Survey { queues, jobs, capacity: vec![0; resources.len()], resources };
+    let mut survey = Survey {
+        queues,
+        jobs,
+        nodes: nodes.clone(),
+        capacity: vec![0; resources.len()],
+        resources,
+    };
     let mut snapshot = Snapshot::default();
     for (node, amounts) in nodes.iter().zip(&allocatable) {
         let mut room = survey.vector(amounts);
@@ -129,7 +138,7 @@ pub(super) fn survey(
     }
     snapshot.capacity = survey.capacity.clone();
     survey.count_pods(&pods, &nodes, &mut snapshot.nodes, now);
-    survey.fill_queues(&nodes, &mut snapshot);
+    survey.fill_queues(&mut snapshot);
     (survey, snapshot)
 }
 
@@ -217,7 +226,8 @@ impl Survey {
         }
     }
 
-    fn fill_queues(&self, nodes: &[Arc<Node>], snapshot: &mut Snapshot) {
+    fn fill_queues(&self, snapshot: &mut Snapshot) {
+        let nodes = &self.nodes;
         let state = |queue: &Arc<Queue>| QueueState {
             weight: queue.weight(),
             guarantee: self.bounds(&queue.guarantee()),
@@ -232,7 +242,7 @@ impl Survey {
             let Some(queue) = job.queue.filter(|_| is_planned) else { continue };
             let (demand, actual) = (&job.demand, job.pods.requests.as_ref());
             let key = (Arc::as_ptr(demand), actual.map(Rc::as_ptr));
-            let shape = *shapes.entry(key).or_insert_with(|| {
+            let mut shape = *shapes.entry(key).or_insert_with(|| {
                 let allowed = allowed.entry(&demand.constraints_key).or_insert_with(|| {
                     (0..nodes.len()).filter(|at| demand.allows(&nodes[*at])).collect()
                 });
@@ -247,13 +257,27 @@ impl Survey {
             let queue = &mut snapshot.queues[queue];
             if job.state == State::Waiting {
                 let gang = Gang { job: number, shape, pods: job.wanted_pods().into() };
-                queue.waiting.push(Waiting { gang, is_stopping: job.pods.are_stopping });
+                let reason = admission::condition(&job.job).and_then(|it| it.reason.as_deref());
+                let was_reclaiming = reason == Some(RECLAIMING);
+                queue.waiting.push(Waiting {
+                    gang,
+                    is_stopping: job.pods.are_stopping,
+                    was_reclaiming,
+                });
                 continue;
             }
             // The status counts a succeeded pod only after several writes.
             let succeeded = admission::succeeded(&job.job).max(job.pods.succeeded);
             let placed = job.pods.placed.len() as i64;
             let pods = i64::from(admission::wanted_pods(&job.job, succeeded)).max(placed);
+            let avoided =
+                if pods > placed { admission::avoided_nodes(&job.job) } else { Vec::new() };
+            if !avoided.is_empty() {
+                let narrower =
+                    snapshot.shapes[shape].without(|at| avoided.contains(&nodes[at].name()));
+                shape = snapshot.shapes.len();
+                snapshot.shapes.push(narrower);
+            }
             queue.admitted.push(Admitted {
                 gang: Gang { job: number, shape, pods },
                 placed: job.pods.placed.clone(),

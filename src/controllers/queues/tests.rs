@@ -173,6 +173,25 @@ async fn a_job_whose_pods_get_no_node_gives_its_room_back_and_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn later_pods_are_kept_off_a_node_with_reserved_room() {
+    let cluster = Cluster::start();
+    let status = json!({"allocatable": {"cpu": "1", "memory": "8Gi", "pods": "100"}});
+    cluster.server.put(&Node::gvr(), json!({"metadata": {"name": "small"}, "status": status}));
+    cluster.submit("first", "a", 1, cpus(2));
+    wait(3).await;
+    cluster.run_pods("first", "Running").await;
+    cluster.submit("large", "b", 1, cpus(4));
+    cluster.submit("later", "a", 1, cpus(1));
+    wait(3).await;
+    let affinity = &cluster.pods("later")[0]["spec"]["affinity"]["nodeAffinity"];
+    assert_eq!(
+        affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"],
+        json!([{"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["n"]}]}])
+    );
+    cluster.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn limits_and_limit_ranges_count_as_requests() {
     let cluster = Cluster::start();
     let limits = json!([{"type": "Container", "defaultRequest": {"cpu": "2", "memory": "1Gi"}}]);

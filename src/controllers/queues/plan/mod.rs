@@ -11,12 +11,14 @@ pub(super) mod room;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
 use room::{NodeRoom, Shape, Vector, When, add};
 
 /// The most Jobs that one pass admits or preempts for.
 pub(super) const ADMISSIONS_MAX: usize = 1024;
+/// The most nodes that an admitted Job can be told to avoid.
+const AVOIDED_NODES_MAX: usize = 32;
 
 /// The pods of a Job.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +44,8 @@ pub(super) struct Waiting {
     pub(super) gang: Gang,
     /// Whether pods of an earlier admission still exist.
     pub(super) is_stopping: bool,
+    /// Whether it last waited for [`Wait::Reclaiming`].
+    pub(super) was_reclaiming: bool,
 }
 
 /// Amounts of some of the resources.
@@ -93,7 +97,8 @@ pub(super) struct Usage {
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) admit: Vec<usize>,
+    /// Each Job, with the nodes that its pods must avoid because room is reserved on them.
+    pub(super) admit: Vec<(usize, Vec<usize>)>,
     /// Each victim, with the Job for which it is preempted.
     pub(super) preempt: Vec<(usize, usize)>,
     /// The waiting Jobs that were considered. The others are behind one of them.
@@ -130,16 +135,25 @@ struct Planner {
     /// By shape: how many pods could ever fit, and at most how many fit now.
     slots_ever: Vec<Option<i64>>,
     slots_now_max: Vec<i64>,
+    /// The requests of all admitted pods that have no node yet.
+    unbound: Vector,
+    reserved_nodes: BTreeSet<usize>,
     steps: usize,
     plan: Plan,
 }
 
-pub(super) fn plan(snapshot: Snapshot) -> Plan {
+pub(super) fn plan(mut snapshot: Snapshot) -> Plan {
+    // A Job that has preempted keeps its turn. Otherwise its victim could take the room back.
+    for queue in &mut snapshot.queues {
+        queue.waiting.sort_by_key(|waiting| !waiting.was_reclaiming);
+    }
     let zero = vec![0; snapshot.capacity.len()];
     let mut planner = Planner {
         progress: Vec::new(),
         claims: zero.clone(),
+        unbound: zero.clone(),
         available: zero,
+        reserved_nodes: BTreeSet::new(),
         slots_ever: vec![None; snapshot.shapes.len()],
         slots_now_max: vec![i64::MAX; snapshot.shapes.len()],
         snapshot,
@@ -223,12 +237,16 @@ impl Planner {
             for index in 0..self.snapshot.queues[queue].waiting.len() {
                 let gang = self.snapshot.queues[queue].waiting[index].gang;
                 let demand = self.demand(gang);
-                if !covers(&self.snapshot.queues[queue].guarantee, &wanted, &demand) {
+                if self.obstacle(queue, gang, &demand).is_some() {
+                    continue;
+                }
+                let QueueState { guarantee, limit, .. } = &self.snapshot.queues[queue];
+                if !covers(guarantee, &wanted, &demand)
+                    || exceeded(limit, &wanted, &demand).is_some()
+                {
                     break;
                 }
-                if self.could_fit(gang.shape, gang.pods) {
-                    add(&mut wanted, &demand, 1);
-                }
+                add(&mut wanted, &demand, 1);
             }
             let mut claim = self.zero();
             for (at, _) in &self.snapshot.queues[queue].guarantee {
@@ -280,20 +298,64 @@ impl Planner {
             self.slots_now_max[gang.shape] = slots;
             return None;
         }
+        add(&mut self.unbound, &shape.requests, gang.pods);
         Some(room::place(nodes, shape, gang.pods))
     }
 
-    fn reserve(&mut self, gang: Gang) {
-        room::reserve(&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape], gang.pods);
+    /// The scheduler does not know the reservations, and prefers nodes that are draining. So pods that
+    /// could take reserved room must avoid those nodes, which are also returned.
+    fn place_beside_reservations(&mut self, gang: Gang) -> Option<(Vec<(usize, i64)>, Vec<usize>)> {
+        let (nodes, shape) = (&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape]);
+        let reserved = self.reserved_nodes.iter().copied();
+        let reserved: Vec<usize> =
+            reserved.filter(|it| shape.nodes.binary_search(it).is_ok()).collect();
+        if !reserved
+            .iter()
+            .any(|it| nodes[*it].is_endangered_by(&shape.requests, gang.pods, &self.unbound))
+        {
+            return Some((self.try_to_place(gang)?, Vec::new()));
+        }
+        let shape = shape.without(|node| self.reserved_nodes.contains(&node));
+        if reserved.len() > AVOIDED_NODES_MAX
+            || room::count_slots(nodes, &shape, When::Now, gang.pods) < gang.pods
+        {
+            return None;
+        }
+        Some((room::place(nodes, &shape, gang.pods), reserved))
     }
 
-    /// The queue's place in the order of admission, if it has another Job. The bits of a share that is
-    /// not negative sort like the share.
-    fn turn_of(&self, queue: usize) -> Option<Reverse<(bool, u64, usize, usize)>> {
-        let (state, progress) = (&self.snapshot.queues[queue], &self.progress[queue]);
-        let gang = state.waiting.get(progress.next)?.gang;
-        let borrows = !covers(&state.guarantee, &progress.usage, &self.demand(gang));
-        Some(Reverse((borrows, self.share(queue, &progress.usage).to_bits(), gang.job, queue)))
+    fn reserve(&mut self, gang: Gang) {
+        let Snapshot { nodes, shapes, .. } = &mut self.snapshot;
+        room::reserve(nodes, &shapes[gang.shape], gang.pods, &mut self.reserved_nodes);
+    }
+
+    /// Returns why a Job cannot run whatever room becomes free.
+    fn obstacle(&mut self, queue: usize, gang: Gang, demand: &[i64]) -> Option<Wait> {
+        match exceeded(&self.snapshot.queues[queue].limit, &self.zero(), demand) {
+            Some(resource) => Some(Wait::ExceedsLimit(resource)),
+            None => (!self.could_fit(gang.shape, gang.pods)).then_some(Wait::DoesNotFit),
+        }
+    }
+
+    /// Passes the Jobs that cannot run, and returns the next one's place in the order of admission. The
+    /// bits of a share that is not negative sort like the share.
+    fn turn_of(&mut self, queue: usize) -> Option<Reverse<(bool, bool, u64, usize, usize)>> {
+        loop {
+            let Waiting { gang, was_reclaiming, .. } =
+                *self.snapshot.queues[queue].waiting.get(self.progress[queue].next)?;
+            let (demand, usage) = (self.demand(gang), &self.progress[queue].usage);
+            let borrows = !covers(&self.snapshot.queues[queue].guarantee, usage, &demand);
+            // A reservation for such a Job would keep room idle for as long as the others have work.
+            let claimed = self.claimed_by_others(queue, &demand).filter(|_| borrows);
+            let wait =
+                self.obstacle(queue, gang, &demand).or(claimed.map(Wait::GuaranteedToOthers));
+            let Some(wait) = wait else {
+                let share = self.share(queue, &self.progress[queue].usage);
+                return Some(Reverse((borrows, !was_reclaiming, share.to_bits(), gang.job, queue)));
+            };
+            self.plan.waits.push((gang.job, wait));
+            self.progress[queue].next += 1;
+        }
     }
 
     /// Decides about the queue's next Job. Returns whether the Job after it may be considered.
@@ -301,18 +363,14 @@ impl Planner {
         let waiting = self.snapshot.queues[queue].waiting[self.progress[queue].next];
         let Err(wait) = self.try_to_admit(queue, waiting) else { return true };
         self.plan.waits.push((waiting.gang.job, wait));
-        !matches!(wait, Wait::Capacity | Wait::AtLimit(_) | Wait::Stopping)
+        // The first Job may be placed in the room reclaimed for the second, so they must be alike.
+        let requests = |it: &Waiting| &self.snapshot.shapes[it.gang.shape].requests;
+        let next = self.snapshot.queues[queue].waiting.get(self.progress[queue].next + 1);
+        wait == Wait::Reclaiming && next.is_some_and(|next| requests(next) == requests(&waiting))
     }
 
     fn try_to_admit(&mut self, queue: usize, waiting: Waiting) -> Result<(), Wait> {
         let (gang, demand) = (waiting.gang, self.demand(waiting.gang));
-        if let Some(resource) = exceeded(&self.snapshot.queues[queue].limit, &self.zero(), &demand)
-        {
-            return Err(Wait::ExceedsLimit(resource));
-        }
-        if !self.could_fit(gang.shape, gang.pods) {
-            return Err(Wait::DoesNotFit);
-        }
         let (state, progress) = (&self.snapshot.queues[queue], &self.progress[queue]);
         if waiting.is_stopping {
             return Err(Wait::Stopping);
@@ -325,19 +383,19 @@ impl Planner {
         }
         let is_guaranteed = covers(&state.guarantee, &progress.usage, &demand);
         if !progress.is_reclaiming
-            && let Some(placed) = self.try_to_place(gang)
+            && let Some((placed, avoided)) = self.place_beside_reservations(gang)
         {
             self.snapshot.queues[queue].admitted.push(Admitted { gang, placed, unplaced: 0 });
             add(&mut self.progress[queue].usage, &demand, 1);
-            self.plan.admit.push(gang.job);
+            self.plan.admit.push((gang.job, avoided));
             self.steps += 1;
             return Ok(());
         }
-        // A reservation for this Job would keep room idle for as long as the others have work.
-        if !is_guaranteed && let Some(resource) = self.claimed_by_others(queue, &demand) {
-            return Err(Wait::GuaranteedToOthers(resource));
-        }
-        let fits_soon = self.reclaim(queue, gang, is_guaranteed);
+        // If only a reservation keeps it from starting, there is nothing to reclaim.
+        let shape = &self.snapshot.shapes[gang.shape];
+        let is_held_back = !self.progress[queue].is_reclaiming
+            && room::count_slots(&self.snapshot.nodes, shape, When::Now, gang.pods) >= gang.pods;
+        let fits_soon = !is_held_back && self.reclaim(queue, gang, is_guaranteed);
         self.reserve(gang);
         if !fits_soon {
             return Err(Wait::Capacity);

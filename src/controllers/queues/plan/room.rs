@@ -2,6 +2,7 @@
 //!
 //! Resources are numbered, and an amount of each is a [`Vector`].
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 pub(crate) type Vector = Vec<i64>;
@@ -20,6 +21,13 @@ pub(crate) struct Shape {
     pub(crate) nodes: Rc<[usize]>,
 }
 
+impl Shape {
+    pub(crate) fn without(&self, is_excluded: impl Fn(usize) -> bool) -> Self {
+        let nodes = self.nodes.iter().copied().filter(|node| !is_excluded(*node)).collect();
+        Self { requests: self.requests.clone(), nodes }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRoom {
     /// What no pod requests.
@@ -30,6 +38,8 @@ pub(crate) struct NodeRoom {
     pub(crate) available: Vector,
     /// What this pass keeps for Jobs that wait.
     reserved: Vector,
+    /// What this pass has subtracted from `free` for pods that the scheduler may put elsewhere.
+    planned: Vector,
 }
 
 /// The moment for which room is counted. All but `Ever` leave out reservations.
@@ -47,7 +57,19 @@ impl NodeRoom {
     pub(crate) fn new(allocatable: Vector) -> Self {
         let zero = vec![0; allocatable.len()];
         let free = allocatable.clone();
-        Self { free, releasing: zero.clone(), available: allocatable, reserved: zero }
+        let (releasing, reserved) = (zero.clone(), zero.clone());
+        Self { free, releasing, available: allocatable, reserved, planned: zero }
+    }
+
+    /// Whether the scheduler could put some of these pods, after the `unbound` ones, into reserved room.
+    pub(super) fn is_endangered_by(&self, requests: &[i64], pods: i64, unbound: &[i64]) -> bool {
+        let room = |at: usize| {
+            self.free[at].saturating_add(self.planned[at]).saturating_add(self.releasing[at])
+        };
+        let requested = || (0..requests.len()).filter(|at| requests[*at] > 0);
+        let pods = requested().map(|at| room(at) / requests[at]).fold(pods, i64::min);
+        let left = |at: usize| (room(at) - pods * requests[at]).saturating_sub(unbound[at]);
+        pods > 0 && requested().any(|at| self.reserved[at] > left(at).max(0))
     }
 
     /// How many pods with these requests fit.
@@ -88,6 +110,7 @@ pub(super) fn place(nodes: &mut [NodeRoom], shape: &Shape, mut pods: i64) -> Vec
         let count = nodes[*node].slots(When::Now, &shape.requests).min(pods);
         if count > 0 {
             add(&mut nodes[*node].free, &shape.requests, -count);
+            add(&mut nodes[*node].planned, &shape.requests, count);
             placed.push((*node, count));
             pods -= count;
         }
@@ -97,7 +120,12 @@ pub(super) fn place(nodes: &mut [NodeRoom], shape: &Shape, mut pods: i64) -> Vec
 
 /// Keeps room for pods that do not all fit yet. The room that is free stays so, and the rest is always
 /// on the first nodes, which therefore drain: each pass finds at least as many slots as the one before.
-pub(super) fn reserve(nodes: &mut [NodeRoom], shape: &Shape, mut pods: i64) {
+pub(super) fn reserve(
+    nodes: &mut [NodeRoom],
+    shape: &Shape,
+    mut pods: i64,
+    used: &mut BTreeSet<usize>,
+) {
     for when in [When::Now, When::Soon, When::Drained] {
         for node in shape.nodes.iter() {
             if pods == 0 {
@@ -105,6 +133,7 @@ pub(super) fn reserve(nodes: &mut [NodeRoom], shape: &Shape, mut pods: i64) {
             }
             let count = nodes[*node].slots(when, &shape.requests).min(pods);
             add(&mut nodes[*node].reserved, &shape.requests, count);
+            used.extend((count > 0).then_some(*node));
             pods -= count;
         }
     }

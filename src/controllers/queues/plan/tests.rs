@@ -30,6 +30,7 @@ struct World {
     nodes: Vec<[i64; 2]>,
     queues: Vec<QueueState>,
     jobs: Vec<TestJob>,
+    waits: Vec<(usize, Wait)>,
     admissions: usize,
     preemptions: usize,
 }
@@ -72,7 +73,11 @@ impl World {
                 Phase::Running(placed) => {
                     queue.admitted.push(Admitted { gang, placed: placed.clone(), unplaced: 0 });
                 }
-                _ => queue.waiting.push(Waiting { gang, is_stopping }),
+                _ => queue.waiting.push(Waiting {
+                    gang,
+                    is_stopping,
+                    was_reclaiming: self.waits.contains(&(number, Wait::Reclaiming)),
+                }),
             }
         }
         for queue in &mut snapshot.queues {
@@ -85,14 +90,17 @@ impl World {
     fn step(&mut self) -> (Plan, bool) {
         let Snapshot { mut nodes, shapes, .. } = self.snapshot();
         let plan = plan(self.snapshot());
-        let mut has_changed = !plan.admit.is_empty() || !plan.preempt.is_empty();
+        let mut has_changed =
+            !plan.admit.is_empty() || !plan.preempt.is_empty() || plan.waits != self.waits;
+        self.waits = plan.waits.clone();
         for job in self.jobs.iter_mut().filter(|job| matches!(job.phase, Phase::Stopping(_))) {
             (job.phase, has_changed) = (Phase::Waiting, true);
         }
-        for number in &plan.admit {
+        for (number, avoided) in &plan.admit {
             let job = &mut self.jobs[*number];
-            // The planner may have kept the first nodes for another Job, so any others are as good.
-            let placed = room::place(&mut nodes, &shapes[*number], job.pods);
+            // Like the scheduler, this knows nothing of reservations.
+            let shape = shapes[*number].without(|node| avoided.contains(&node));
+            let placed = room::place(&mut nodes, &shape, job.pods);
             if placed.iter().map(|(_, pods)| pods).sum::<i64>() == job.pods {
                 self.admissions += 1;
                 (job.phase, job.admitted_at) = (Phase::Running(placed), self.admissions);
@@ -251,6 +259,18 @@ fn a_reservation_leaves_other_room_to_later_jobs() {
     world.submit(1, 1, 1, [1, 8]);
     world.submit(2, 5, 1, [1, 0]);
     assert_eq!(world.running(), [1, 0, 2]);
+}
+
+#[test]
+fn later_jobs_avoid_the_node_that_drains_for_a_large_pod() {
+    let mut world = World::new(&[[4, 100]; 2], 3);
+    world.submit(0, 2, 1, [2, 1]);
+    world.submit(0, 1, 1, [1, 1]);
+    world.settle();
+    world.finish_oldest();
+    world.submit(1, 1, 1, [4, 1]);
+    let small = world.submit(2, 1, 1, [1, 1]);
+    assert_eq!(world.step().0.admit, [(small, vec![0])]);
 }
 
 #[test]
