@@ -61,6 +61,7 @@ pub(super) async fn create(member: &dyn Client, name: &str) -> anyhow::Result<St
     if is_lasting(&granted, jiff::Timestamp::now()) {
         return Ok(meta::text(&granted, &["status", "token"]).to_owned());
     }
+    eprintln!("The member limits the lifetime of requested tokens, so a token Secret is used.");
     let waited = tokio::time::timeout(TOKEN_TIMEOUT, token_from_secret(member, name)).await;
     waited.ok().with_context(|| {
         format!(
