@@ -242,6 +242,8 @@ impl Reflector {
                     tracing::debug!(resource, error = %status, "falling back to a paginated list");
                     *self.must_list.lock() = true;
                 }
+                // A kube-apiserver answers so if its etcd is too old for streaming lists.
+                Err(status) if status.code == 500 => {}
                 other => return other.map_err(Error::InitialList),
             }
         }
