@@ -7,7 +7,7 @@ use crate::client::Target;
 use crate::object::{GroupKind, Gvr, Value, raw_json};
 
 /// An object of the hub, and its copies. The API version is not part of it.
-#[derive(Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Id {
     pub kind: GroupKind,
     /// "" for a cluster-scoped object.
@@ -36,6 +36,12 @@ impl Id {
 impl fmt::Display for Id {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}/{}", self.kind.kind, self.name)
+    }
+}
+
+impl fmt::Debug for Id {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{self}", self.namespace)
     }
 }
 

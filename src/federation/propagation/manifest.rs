@@ -149,7 +149,13 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
         "Service" => strip_service(&mut object, &old["managedFields"]),
         "Job" => strip_job(&mut object),
         "Pod" => strip_pod(&mut object),
-        "PersistentVolumeClaim" => remove_from_spec(&mut object, &["volumeName"]),
+        "PersistentVolumeClaim" => {
+            remove_from_spec(&mut object, &["volumeName"]);
+            strip_default(&mut object, "storageClassName", &old["managedFields"]);
+        }
+        "" if resource.gvr.group_resource() == "ingresses.networking.k8s.io" => {
+            strip_default(&mut object, "ingressClassName", &old["managedFields"]);
+        }
         "PersistentVolume" => {
             meta::remove(&mut object, &["spec", "claimRef", "uid"]);
             meta::remove(&mut object, &["spec", "claimRef", "resourceVersion"]);
@@ -164,6 +170,16 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
 fn remove_from_spec(object: &mut Value, fields: &[&str]) {
     for field in fields {
         meta::remove(object, &["spec", field]);
+    }
+}
+
+/// Removes a class that admission has filled in, so that each cluster uses its own default. Such a field has
+/// no field manager.
+fn strip_default(object: &mut Value, field: &str, managed_fields: &Value) {
+    let step = format!("f:{field}");
+    let owns = |manager: &Value| manager["fieldsV1"]["f:spec"].get(&step).is_some();
+    if managed_fields.as_array().is_some_and(|managers| !managers.iter().any(owns)) {
+        remove_from_spec(object, &[field]);
     }
 }
 

@@ -24,6 +24,10 @@ use crate::object::{Gvk, Map, Value, meta, time};
 use crate::reconcile::errors::{is_transient, transient_conflict};
 use crate::reconcile::{EventType, Object};
 
+/// How long the workloads of a deleted policy stay as they are. `kubectl delete -f` deletes them a moment
+/// after the policy, and the hub must not start them in between.
+const RELEASE_DELAY: Duration = Duration::from_secs(3);
+
 /// Returns the policy that places an object. One that names it goes first, and then the first by name.
 fn best_policy(
     mut policies: Vec<Arc<PropagationPolicy>>,
@@ -73,6 +77,11 @@ impl Propagation {
         // Its controller's copies create their own.
         let policy = policy.filter(|_| meta::controller_of(&object).is_none());
         if policy.is_none() && !is_needed {
+            if workload::is_claimed(&object)
+                && let Some(delay) = self.release_delay(&key, &source)
+            {
+                return Ok(Some(delay));
+            }
             self.release(&key, &resource, &source, object).await?;
             self.withdraw(&key, epoch);
             return Ok(None);
@@ -97,6 +106,19 @@ impl Propagation {
         drop(state);
         self.report_dependency(key, Vec::new());
         self.report(key, None, epoch);
+    }
+
+    /// Returns what is left of the [`RELEASE_DELAY`].
+    fn release_delay(&self, key: &Id, source: &SourceObject) -> Option<Duration> {
+        let (policies, now) =
+            (self.context.policies.list(&key.namespace), self.context.clock.now());
+        let left = |policy: &Arc<PropagationPolicy>| {
+            let age =
+                now.duration_since(policy.metadata.deletion_timestamp.as_ref()?.0).unsigned_abs();
+            let selects = policy.spec.resources.iter().any(|it| source.matches(key, it));
+            (selects && age < RELEASE_DELAY).then(|| RELEASE_DELAY - age)
+        };
+        policies.iter().filter_map(left).max()
     }
 
     /// Makes an object that no policy selects an ordinary one of the hub again.
@@ -163,6 +185,11 @@ impl Propagation {
         };
         self.report_dependency(key, Vec::new());
         if let Some(patience) = patience {
+            // A new leader leaves the policy's status alone until it knows better.
+            if self.state.lock().reports.is_settled(&policy.key()) {
+                let outcome = Outcome { is_pending: true, problems: plan.problems };
+                self.record_events(&object, self.report(key, Some((policy.key(), outcome)), epoch));
+            }
             return Ok(Some(plan.recheck.map_or(patience, |it| it.min(patience))));
         }
         let mut result = Ok(());

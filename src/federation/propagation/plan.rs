@@ -291,7 +291,8 @@ impl Plan {
         }
         // A workload that served on the hub before it had a policy does so until the members take over.
         let object = snapshot.object;
-        let is_serving = object["status"]["readyReplicas"].as_i64().is_some_and(|ready| ready > 0);
+        let is_ready = |field: &str| object["status"][field].as_i64().is_some_and(|it| it > 0);
+        let is_serving = is_ready("readyReplicas") || is_ready("numberReady");
         if is_serving && !workload::is_claimed(object) && (!are_members_done || self.is_incomplete)
         {
             hub = HubShare::Keep;

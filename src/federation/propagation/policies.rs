@@ -56,6 +56,11 @@ impl Reports {
         keys
     }
 
+    /// Whether all objects of a policy have been planned since it last changed.
+    pub(super) fn is_settled(&self, policy: &ObjectKey) -> bool {
+        self.enqueued.contains_key(policy) && !self.unplanned.contains_key(policy)
+    }
+
     fn take(&mut self, key: &Key) -> Option<(ObjectKey, Outcome)> {
         let policy = self.policy_of.remove(key)?;
         let objects = self.outcomes.get_mut(&policy)?;
@@ -180,7 +185,7 @@ impl Propagation {
             }
             self.enqueue(keys);
         }
-        !state.reports.unplanned.contains_key(&key)
+        state.reports.is_settled(&key)
     }
 }
 

@@ -126,6 +126,11 @@ impl Fleet {
     async fn restart(&mut self) {
         self.tasks.shutdown().await;
         self.tasks = Tasks::new();
+        // A new leader reads the Clusters again, with what the former one has recorded in them.
+        for member in self.members.list() {
+            let client = member.connection.as_ref().map(|it| it.client.clone());
+            self.set_member(member.name(), member.health, client);
+        }
         let (client, clock) = (self.hub.client(), self.clock.clone());
         let informers = Informers::new(client.clone(), &self.tasks);
         let context = Context {
@@ -430,4 +435,18 @@ async fn a_pod_that_was_replaced_meanwhile_runs_again() {
     fleet.connect("b");
     pass(3).await;
     assert_ne!(uid(), first);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hub_does_not_start_a_workload_that_is_deleted_with_its_policy() {
+    let fleet = Fleet::with_policy(two_to_one()).await;
+    pass(3).await;
+    let before = find(&fleet.hub, "Deployment", "web");
+    delete(&fleet.hub, "PropagationPolicy", "web").await;
+    pass(1).await;
+    assert_eq!(find(&fleet.hub, "Deployment", "web"), before);
+    delete(&fleet.hub, "Deployment", "web").await;
+    pass(1).await;
+    assert_eq!(fleet.replicas(), json!([null, null]));
+    assert_eq!(find(&fleet.hub, "PropagationPolicy", "web"), None);
 }

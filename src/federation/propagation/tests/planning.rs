@@ -104,3 +104,13 @@ fn the_hub_gets_a_share_but_serves_until_the_members_do() {
     web["status"] = json!({"readyReplicas": 6});
     assert!(matches!(share_of_hub(&web), HubShare::Keep));
 }
+
+#[test]
+fn a_claim_keeps_only_a_class_that_somebody_chose() {
+    for (owned, class) in [("f:storageClassName", json!("fast")), ("f:resources", Value::Null)] {
+        let metadata = json!({"managedFields": [{"fieldsV1": {"f:spec": {owned: {}}}}]});
+        let claim = json!({"metadata": metadata, "spec": {"storageClassName": "fast"}});
+        let copy = portable(&resource("", "PersistentVolumeClaim"), claim);
+        assert_eq!(copy["spec"]["storageClassName"], class);
+    }
+}
