@@ -69,7 +69,7 @@ pub(super) struct Copies {
     pub watch: Option<(Arc<Resource>, DropGuard)>,
     pub is_synced: bool,
     pub revision: u64,
-    /// Since when the first list has been due.
+    /// When the last list arrived, or since when the first has been due.
     pub since: Instant,
 }
 
@@ -119,9 +119,9 @@ impl MemberState {
         self.needed_by.get(key).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Returns for how long the first list of a kind has been due, or `None` if it has arrived.
-    pub(super) fn unlisted_for(&self, kind: &GroupKind) -> Option<Duration> {
-        self.kinds.get(kind).filter(|it| !it.is_synced).map(|it| it.since.elapsed())
+    /// Returns for how long the list of a kind has been due, or `None` if a plan from this time has seen it.
+    pub(super) fn unlisted_for(&self, kind: &GroupKind, planned: Instant) -> Option<Duration> {
+        self.kinds.get(kind).filter(|it| !it.was_listed_at(planned)).map(|it| it.since.elapsed())
     }
 
     pub(super) fn view(&self, key: &Id) -> View {
@@ -141,8 +141,15 @@ impl MemberState {
         }
     }
 
-    /// Turns a step of a plan into an order, if the member needs one.
-    pub(super) fn follow(&mut self, key: &Key, step: &Step, effects: &mut Effects) {
+    /// Turns a step of a plan into an order, if the member needs one. A plan that is older than the list
+    /// of the copies gives no order. That list has enqueued the object again.
+    pub(super) fn follow(
+        &mut self,
+        key: &Key,
+        step: &Step,
+        planned: Instant,
+        effects: &mut Effects,
+    ) {
         if matches!(step, Step::Run(..) | Step::Wait(..)) && self.slot_mut(key).is_none() {
             effects.are_kinds_changed |= !self.kinds.contains_key(&key.kind);
             self.kinds
@@ -152,6 +159,7 @@ impl MemberState {
                 .insert(key.clone(), Slot::default());
         }
         let Some(copies) = self.kinds.get_mut(&key.kind) else { return };
+        let is_listed = copies.was_listed_at(planned);
         let Some(slot) = copies.slots.get_mut(key) else { return };
         let (order, needs) = match step {
             Step::Remove => (Some(Order::Delete), Some(&[][..])),
@@ -164,7 +172,7 @@ impl MemberState {
             }
         };
         slot.is_wanted = *step != Step::Remove;
-        let order = order.filter(|order| copies.is_synced && slot.requires(order));
+        let order = order.filter(|order| is_listed && slot.requires(order));
         if order.is_none() {
             slot.problem = None;
         } else if let Some(link) = self.link.as_ref().filter(|_| order != slot.order) {
@@ -251,6 +259,10 @@ impl MemberState {
 }
 
 impl Copies {
+    fn was_listed_at(&self, time: Instant) -> bool {
+        self.is_synced && self.since <= time
+    }
+
     pub(super) fn stop(&mut self) {
         *self = Self { slots: std::mem::take(&mut self.slots), ..Self::default() };
         for slot in self.slots.values_mut() {

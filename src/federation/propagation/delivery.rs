@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::json;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::copies::{Effects, MemberState, Order};
@@ -338,7 +339,7 @@ impl Sink for CopySink {
             let Some(copies) = member.kinds.get_mut(kind) else { return };
             // After a break, the versions may be those of a cluster that was restored or rebuilt.
             let version = if copies.is_synced { revision } else { u64::MAX };
-            (copies.is_synced, copies.revision) = (true, revision);
+            (copies.is_synced, copies.revision, copies.since) = (true, revision, Instant::now());
             for key in copies.slots.keys() {
                 listed.entry(key.clone()).or_default();
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::clusters::is_abandoned;
 use super::copies::{Effects, LIST_PATIENCE};
@@ -45,6 +46,7 @@ fn best_policy(
 
 impl Propagation {
     pub(super) async fn sync_object(self: &Arc<Self>, key: Key) -> Result<Requeue> {
+        let started = Instant::now();
         let (resource, source, epoch, is_needed) = {
             let state = self.state.lock();
             // Its list enqueues the object again.
@@ -71,7 +73,7 @@ impl Propagation {
         let object =
             object.filter(|it| !meta::is_deleting(it) && !dependencies::is_local(&key, it));
         let Some((source, object)) = source.zip(object) else {
-            self.withdraw(&key, epoch);
+            self.withdraw(&key, epoch, started);
             return Ok(None);
         };
         // Its controller's copies create their own.
@@ -83,7 +85,7 @@ impl Propagation {
                 return Ok(Some(delay));
             }
             self.release(&key, &resource, &source, object).await?;
-            self.withdraw(&key, epoch);
+            self.withdraw(&key, epoch, started);
             return Ok(None);
         }
         let members = self.context.members.changes();
@@ -96,11 +98,11 @@ impl Propagation {
     }
 
     /// Orders the deletion of all copies.
-    fn withdraw(&self, key: &Key, epoch: u64) {
+    fn withdraw(&self, key: &Key, epoch: u64, started: Instant) {
         let mut state = self.state.lock();
         for (name, member) in &mut state.members {
             let mut effects = Effects::default();
-            member.follow(key, &Step::Remove, &mut effects);
+            member.follow(key, &Step::Remove, started, &mut effects);
             self.follow_up(name, effects);
         }
         drop(state);
@@ -155,10 +157,7 @@ impl Propagation {
         policy: Option<Arc<PropagationPolicy>>,
         epoch: u64,
     ) -> Result<Requeue> {
-        let mut members = self.context.members.list();
-        members.retain(|member| !is_abandoned(member));
-        // The hub's ReplicaSets are the history of a rollout, so it has the first turn.
-        members.sort_by_key(|member| !member.is_hub());
+        let (started, members) = (Instant::now(), self.members_in_turn());
         let sites = self.sites(key, &members);
         let namespace = policy.as_ref().map_or(key.namespace.as_str(), |it| it.namespace());
         let mut override_policies = self.context.overrides.list(namespace);
@@ -176,7 +175,7 @@ impl Propagation {
         let mut plan = plan::plan(&snapshot);
         let patched =
             self.store_placement(key, resource, &object, plan.placement.as_deref()).await?;
-        let patience = self.give_orders(key, &sites, &mut plan);
+        let patience = self.give_orders(key, &sites, &mut plan, started);
         let Some(policy) = &policy else {
             plan.problems.extend(sites.iter().filter_map(|site| site.view.problem.clone()));
             self.report_dependency(key, plan.problems);
@@ -215,6 +214,14 @@ impl Propagation {
             self.objects.add_after(key.clone(), recheck);
         }
         result.map(|()| None)
+    }
+
+    fn members_in_turn(&self) -> Vec<Arc<Member>> {
+        let mut members = self.context.members.list();
+        members.retain(|member| !is_abandoned(member));
+        // The hub's ReplicaSets are the history of a rollout, so it has the first turn.
+        members.sort_by_key(|member| !member.is_hub());
+        members
     }
 
     fn sites<'a>(&self, key: &Id, members: &'a [Arc<Member>]) -> Vec<Site<'a>> {
@@ -281,6 +288,7 @@ impl Propagation {
         key: &Key,
         sites: &[Site],
         plan: &mut Plan,
+        started: Instant,
     ) -> Option<Duration> {
         let (mut patience, mut kinds) = (None, Vec::new());
         let mut guard = self.state.lock();
@@ -292,11 +300,11 @@ impl Propagation {
             }
             let Some(member) = state.members.get_mut(site.name) else { continue };
             let mut effects = Effects::default();
-            member.follow(key, step, &mut effects);
+            member.follow(key, step, started, &mut effects);
             follow_ups.push((site.name, effects));
             let (Step::Run(manifest, _) | Step::Wait(manifest, _)) = step else { continue };
             let cluster = || site.name.to_owned();
-            match member.unlisted_for(&key.kind).filter(|_| site.lost_for.is_none()) {
+            match member.unlisted_for(&key.kind, started).filter(|_| site.lost_for.is_none()) {
                 Some(time) if time < LIST_PATIENCE => {
                     patience = patience.max(Some(LIST_PATIENCE - time))
                 }
