@@ -18,7 +18,7 @@ use self::kinds::{OverridePolicy, PropagationPolicy};
 use self::members::{Hub, Members};
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::federation::{
-    self, CLUSTERS, FIELD_MANAGER, GROUP, SECRET_NAMESPACE, SECRET_TYPE,
+    self, CLUSTERS, FIELD_MANAGER, GROUP, PROPAGATION_POLICIES, SECRET_NAMESPACE, SECRET_TYPE,
 };
 use crate::object::{Gvr, meta};
 use crate::reconcile::definitions::{Definition, watch_objects};
@@ -65,7 +65,6 @@ pub(crate) fn start(deps: Dependencies, tasks: &Tasks) {
     });
 }
 
-/// Federation outlasts the start of the definition's deletion, which waits for the Clusters' finalizers.
 async fn follow_definition(
     deps: Dependencies,
     definitions: Informer<Definition>,
@@ -82,7 +81,6 @@ async fn follow_definition(
         };
         let tasks = parent.child();
         let _stop_on_drop = tasks.stop_token().drop_guard();
-        let is_gone = || definitions.list("").iter().all(|it| it.uid() != definition.uid());
         let run = async {
             if !definition.is_deleting() {
                 apply_definitions(&deps.client).await?;
@@ -90,18 +88,34 @@ async fn follow_definition(
             start_components(&deps, &tasks).await?;
             std::future::pending::<anyhow::Result<()>>().await
         };
-        let gone = async {
-            while !is_gone() {
-                changes.changed().await?;
-            }
-            anyhow::Ok(())
-        };
+        let gone = wait_until_undefined(&deps.client, &definitions, definition.uid(), &tasks);
         tokio::select! {
             result = run => result?,
             result = gone => result?,
         }
         tasks.shutdown().await;
     }
+}
+
+/// Waits until the definition of Cluster with this UID has been replaced, or is gone together with that of
+/// PropagationPolicy. Deleting either waits for finalizers that only federation removes.
+async fn wait_until_undefined(
+    client: &SharedClient,
+    clusters: &Informer<Definition>,
+    uid: &str,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
+    let name = format!("{PROPAGATION_POLICIES}.{GROUP}");
+    let policies = Definition::watch(tasks, client.clone(), &name);
+    policies.synced().await;
+    let (mut cluster_changes, mut policy_changes) = (clusters.changes(), policies.changes());
+    while clusters.list("").first().map_or(!policies.is_empty(), |it| it.uid() == uid) {
+        tokio::select! {
+            changed = cluster_changes.changed() => changed?,
+            changed = policy_changes.changed() => changed?,
+        }
+    }
+    Ok(())
 }
 
 /// Brings the definitions and roles to this release's version. An unchanged one is not written.

@@ -140,6 +140,12 @@ fn a_deployment_is_divided_and_outlives_a_killed_hub() {
     hub.must("ctl delete deployment/web");
     wait_for(east, "deployment/web", "", Value::Null);
     assert_eq!(get(west, "deployment/web")["spec"]["replicas"], 1);
+
+    // The policy's finalizer is removed although Cluster is no longer defined.
+    for plural in ["clusters", "propagationpolicies"] {
+        hub.must(&format!("ctl delete crd {plural}.federation.clusterd.io"));
+        wait_for(hub, &format!("crd/{plural}.federation.clusterd.io"), "", Value::Null);
+    }
 }
 
 #[test]
