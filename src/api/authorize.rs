@@ -3,7 +3,7 @@
 //! Requests from the network and from in-process clients both use this module.
 
 use super::audit;
-use super::authz::Decision;
+use super::authz::decide;
 pub use super::authz::forbidden;
 use super::context::Attributes;
 use super::state::Api;
@@ -11,7 +11,7 @@ use crate::object::status::Result;
 
 /// Calls each authorizer in order. The first that allows or denies decides.
 pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
-    match decide(api, attrs).await {
+    match decide(&api.authorizers, attrs).await {
         Ok(_) => Ok(()),
         Err(reason) => Err(forbidden(attrs, &reason)),
     }
@@ -19,26 +19,12 @@ pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
 
 /// Like [`authorize`], for the request's own attributes. The decision goes to the audit log.
 pub(crate) async fn authorize_and_audit(api: &Api, attrs: &Attributes) -> Result<()> {
-    let decision = decide(api, attrs).await;
+    let decision = decide(&api.authorizers, attrs).await;
     if let Some(record) = audit::current_record() {
         let (Ok(reason) | Err(reason)) = &decision;
         record.record_authorization(decision.is_ok(), reason);
     }
     decision.map(drop).map_err(|reason| forbidden(attrs, &reason))
-}
-
-/// Returns the reason why a request is allowed, or as an error the reason why it is not.
-async fn decide(api: &Api, attrs: &Attributes) -> std::result::Result<String, String> {
-    let mut reasons: Vec<String> = Vec::new();
-    for authorizer in &api.authorizers {
-        match authorizer.authorize(attrs).await {
-            Decision::Allow(reason) => return Ok(reason),
-            Decision::Deny(reason) => return Err(reason),
-            Decision::NoOpinion(reason) if reason.is_empty() => {}
-            Decision::NoOpinion(reason) => reasons.push(reason),
-        }
-    }
-    Err(reasons.join("\n"))
 }
 
 #[cfg(test)]

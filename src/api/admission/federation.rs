@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Operation, Plugin, Request, append_at_path};
-use crate::api::authorize::authorize;
+use crate::api::authz::{decide, forbidden};
 use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
 use crate::api::registry::Registry;
@@ -148,7 +148,8 @@ pub(super) async fn check_policy_author(api: &Api, request: &Request) -> Result<
             if !needed.is_namespaced {
                 attributes.namespace.clear();
             }
-            if let Err(refusal) = authorize(api, &attributes).await {
+            if let Err(reason) = decide(&api.authorizers, &attributes).await {
+                let refusal = forbidden(&attributes, &reason);
                 return Err(request.forbidden(format!(
                     "spec.resources[{index}]: the author of a policy for the kind {} must be \
                      allowed to write what it sends to other clusters: {}",

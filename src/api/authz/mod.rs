@@ -116,6 +116,23 @@ fn with_selected_name(attrs: &Attributes) -> Option<Attributes> {
     Some(Attributes { name, ..attrs.clone() })
 }
 
+/// Returns the reason why a request is allowed, or as an error the reason why it is not.
+pub(crate) async fn decide(
+    authorizers: &[Arc<dyn Authorizer>],
+    attrs: &Attributes,
+) -> std::result::Result<String, String> {
+    let mut reasons: Vec<String> = Vec::new();
+    for authorizer in authorizers {
+        match authorizer.authorize(attrs).await {
+            Decision::Allow(reason) => return Ok(reason),
+            Decision::Deny(reason) => return Err(reason),
+            Decision::NoOpinion(reason) if reason.is_empty() => {}
+            Decision::NoOpinion(reason) => reasons.push(reason),
+        }
+    }
+    Err(reasons.join("\n"))
+}
+
 /// Builds the 403 for a request that no authorizer allowed, with upstream's message.
 pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
     let user = if attrs.user.name.is_empty() { ANONYMOUS } else { attrs.user.name.as_str() };
