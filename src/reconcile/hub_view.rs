@@ -10,6 +10,12 @@ use crate::object::federation::workload::{self, HUB_COPY, HubCopy};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
+/// Returns what this cluster runs of a workload, if anything. The result is only for reading and patching.
+pub(crate) fn running_copy<T: Object>(workload: Arc<T>) -> Option<Arc<T>> {
+    let view = HubView::default();
+    view.open(Some(workload)).ok()?.filter(|_| !view.is_excluded())
+}
+
 /// The propagated workload of one reconcile, if there is one.
 #[derive(Default)]
 pub(super) struct HubView(Mutex<Option<Box<Viewed>>>);

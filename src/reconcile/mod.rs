@@ -16,7 +16,7 @@ pub mod driver;
 mod encoded;
 pub(crate) mod errors;
 pub(crate) mod grants;
-mod hub_view;
+pub(crate) mod hub_view;
 pub mod informer;
 pub mod local_path;
 pub(crate) mod network_policy;

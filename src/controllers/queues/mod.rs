@@ -218,7 +218,10 @@ impl Controller for QueueController {
     }
 
     async fn reconcile(&self, _: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let mut jobs = self.jobs.by_index(&QUEUED, "");
+        // A propagated Job counts in the queues of the clusters that run it.
+        let jobs = self.jobs.by_index(&QUEUED, "").into_iter();
+        let mut jobs: Vec<_> = jobs.filter_map(reconcile::hub_view::running_copy).collect();
+        jobs.retain(|job| is_queued(job));
         let mut ranges = Vec::new();
         if !jobs.is_empty() {
             let informer = self.informers.of::<LimitRange>();
