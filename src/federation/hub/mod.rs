@@ -235,7 +235,13 @@ async fn complete_spec(
     }
     let target = Target::all(gvr, meta::namespace(object));
     let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
-    let mut created = client.create(&target, trial, &options).await?;
+    let mut created = client.create(&target, trial, &options).await.map_err(|mut error| {
+        // The trial has another name at each attempt, which would make each a new problem.
+        if let Some(details) = error.details.as_ref().filter(|it| !it.name.is_empty()) {
+            error.message = error.message.replace(&details.name, meta::name(object));
+        }
+        error
+    })?;
     Ok(created["spec"].take())
 }
 
