@@ -45,7 +45,10 @@ fn select_profiles(root: &mut Node, active: &[String]) -> Result<Pairs> {
     if let Some(services) = root.get_mut("services").and_then(Node::map_mut) {
         services.retain(|name, service| {
             let own: Vec<_> = service.items("profiles").iter().filter_map(Node::text).collect();
-            let enabled = all || own.is_empty() || own.iter().any(|name| active.contains(name));
+            // The profile "" is active when no other is.
+            let is_active =
+                |name: &String| active.contains(name) || (active.is_empty() && name.is_empty());
+            let enabled = all || own.is_empty() || own.iter().any(is_active);
             if !enabled {
                 disabled.insert(name.clone(), own[0].clone());
             }

@@ -44,7 +44,9 @@ pub(super) enum Shape {
     Refuse(&'static str),
 }
 
-const TEXTS: Shape = List(&Text);
+/// Without the empty items that unset variables leave.
+const TEXTS: Shape =
+    List(&Short(|text| Ok(if text.is_empty() { json!([]) } else { json!([text]) }), &Text));
 const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
 const PATHS: Shape = Short(|text| Ok(json!([text])), &List(&LocalPath));
 
@@ -143,7 +145,7 @@ const SERVICE: Shape = Fields(&[
     ("post_start", List(&HOOK)),
     ("pre_stop", List(&HOOK)),
     ("privileged", Flag),
-    ("profiles", TEXTS),
+    ("profiles", List(&Text)),
     ("provider", Refuse("it runs a plugin of Docker Compose, not a container")),
     ("pull_policy", Then(&Text, normalize::pull_policy)),
     ("pull_refresh_after", Warn("an image is pulled only when a container starts")),

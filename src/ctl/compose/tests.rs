@@ -140,6 +140,7 @@ fn short_forms_become_long_forms() {
         json!(["sh", "-c", "a && b", "", "c d"])
     );
     assert_eq!(web_key(r#"command: a "b\n" '\n' 2>&1"#), json!(["a", "b\n", "\\n"]));
+    assert_eq!(web_key("dns: $UNSET"), json!([]));
     assert_eq!(web_key("build: ../web/"), json!({"context": "/web"}));
     assert_eq!(web_key("healthcheck: {test: a b}"), json!({"test": ["CMD-SHELL", "a b"]}));
 
@@ -271,6 +272,7 @@ volumes: {dumps: }";
         (project.services.len(), project.volumes.len(), project.services["web"].depends_on.len())
     };
     assert_eq!(counts(b"", &[]), (1, 0, 0));
+    assert_eq!(web("profiles: ['', full]").unwrap().services.len(), 1);
     assert_eq!(counts(b"", &["*"]), (2, 1, 1));
     assert_eq!(counts(b"COMPOSE_PROFILES=a,debug", &[]), (2, 1, 1));
     assert_eq!(counts(b"COMPOSE_PROFILES=debug", &["other"]), (1, 0, 0));
