@@ -24,8 +24,6 @@ pub(super) const STACK_LABEL: &str = "stack.clusterd.io/name";
 pub(super) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
 /// The annotation with a hash of a Job's spec, which cannot be updated.
 const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
-const AUTO_ROLLBACK: &str = "clusterd.io/auto-rollback";
-const ROLLED_BACK: &str = "clusterd.io/rolled-back";
 
 /// Returns a label of an object, or "".
 pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {

@@ -7,12 +7,14 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::convert::{External, Manifests};
-use super::{ROLLED_BACK, SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, items, kind, label};
+use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, items, kind, label};
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
 };
 use crate::ctl::output;
 use crate::ctl::session::Session;
+use crate::object::quantity::Quantity;
+use crate::object::rollout::ROLLED_BACK;
 use crate::object::status::{self, Status};
 use crate::object::{Value, meta};
 
@@ -21,6 +23,7 @@ const NETWORK: [&str; 2] = ["services", "networkpolicies.networking.k8s.io"];
 const DATA: [&str; 2] = ["secrets", "configmaps"];
 const CLAIMS: &str = "persistentvolumeclaims";
 const FIELD_MANAGER: &str = "clusterd-stack";
+const DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Lists objects of several resources. An empty `namespace` means all.
@@ -66,6 +69,23 @@ fn needs_replacement(live: &Value, wanted: &Value) -> bool {
         "Service" => is_headless(live) != is_headless(wanted),
         _ => false,
     }
+}
+
+/// Returns the object to apply. An existing claim keeps its class, and never shrinks.
+fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
+    const CLASS: [&str; 2] = ["spec", "storageClassName"];
+    const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
+    let mut object = wanted.clone();
+    if let Some(live) = live.filter(|live| kind(live) == "PersistentVolumeClaim") {
+        if let Some(class) = meta::at(live, &CLASS) {
+            meta::set(&mut object, &CLASS, class.clone());
+        }
+        let bytes = |claim: &Value| Quantity::parse(meta::text(claim, &SIZE)).map(|it| it.units());
+        if bytes(wanted).is_ok_and(|wanted| bytes(live).is_ok_and(|live| live > wanted)) {
+            meta::set(&mut object, &SIZE, meta::text(live, &SIZE));
+        }
+    }
+    object
 }
 
 /// A stack in a cluster.
@@ -122,8 +142,9 @@ impl Stack<'_> {
                     errors.insert(format!("{name} exists and is not part of this stack"));
                 }
                 Some(live) if needs_replacement(&live, object) => {}
-                _ => {
-                    let result = self.patch(&target, PatchKind::Apply, object.clone(), true).await;
+                live => {
+                    let object = adapted_to(live.as_ref(), object);
+                    let result = self.patch(&target, PatchKind::Apply, object, true).await;
                     errors.extend(result.err().map(|status| format!("{name}: {}", status.message)));
                 }
             }
@@ -157,11 +178,10 @@ impl Stack<'_> {
         let live = if_found(self.session.get(&target).await)?;
         if let Some(live) = live.as_ref().filter(|live| needs_replacement(live, object)) {
             self.delete(live, Propagation::Foreground).await?;
-            while if_found(self.session.get(&target).await)?.is_some() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            self.wait_until_gone(live).await?;
         }
-        let applied = self.patch(&target, PatchKind::Apply, object.clone(), false).await;
+        let adapted = adapted_to(live.as_ref(), object);
+        let applied = self.patch(&target, PatchKind::Apply, adapted, false).await;
         let applied = applied.with_context(|| format!("cannot apply {}", display_name(object)))?;
         if live.is_none_or(|live| annotation(&live, ROLLED_BACK).is_empty()) {
             return Ok(applied);
@@ -179,25 +199,43 @@ impl Stack<'_> {
         Ok(())
     }
 
-    async fn delete_and_report(&self, object: &Value) -> Result<()> {
-        self.delete(object, Propagation::Background).await?;
+    async fn wait_until_gone(&self, object: &Value) -> Result<()> {
+        let (target, started) = (self.target(object).await?, tokio::time::Instant::now());
+        while if_found(self.session.get(&target).await)?.is_some() {
+            let name = display_name(object);
+            ensure!(started.elapsed() < DELETION_TIMEOUT, "{name} is still being deleted");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn delete_and_report(&self, object: &Value, propagation: Propagation) -> Result<()> {
+        self.delete(object, propagation).await?;
         output::print(&format!("{} deleted\n", display_name(object)))
     }
 
     /// Deletes what the services no longer need, and with `prune` the services that the file no longer has.
     pub(super) async fn delete_obsolete(&self, manifests: &Manifests, prune: bool) -> Result<()> {
         let services: BTreeSet<&str> = manifests.all().map(|it| label(it, SERVICE_LABEL)).collect();
-        let mut kept = BTreeSet::new();
+        let (mut kept, mut deleted) = (BTreeSet::new(), Vec::new());
         for live in self.list(&[&WORKLOADS[..], &NETWORK[..]].concat()).await? {
             let service = label(&live, SERVICE_LABEL);
             if !is_ours(&live) || manifests.all().any(|wanted| is_same(wanted, &live)) {
                 continue;
             }
             if prune || services.contains(service) {
-                self.delete_and_report(&live).await?;
+                let has_pods = live["spec"]["template"].is_object();
+                let propagation =
+                    if has_pods { Propagation::Foreground } else { Propagation::Background };
+                self.delete_and_report(&live, propagation).await?;
+                deleted.push(live.clone());
             } else if kept.insert(service.to_owned()) {
                 eprintln!("Warning: {service} is no longer in the file; --prune removes it");
             }
+        }
+        // A renamed service must not start while its old pod has the volume or the port.
+        for object in &deleted {
+            self.wait_until_gone(object).await?;
         }
         Ok(())
     }
@@ -228,7 +266,7 @@ impl Stack<'_> {
             if kind(object) == "PersistentVolumeClaim" && !with_volumes {
                 output::print(&format!("{} kept; --volumes deletes it\n", display_name(object)))?;
             } else {
-                self.delete_and_report(object).await?;
+                self.delete_and_report(object, Propagation::Background).await?;
             }
         }
         let deadline = tokio::time::Instant::now() + wait;
@@ -248,4 +286,21 @@ fn is_ours(object: &Value) -> bool {
 
 pub(crate) fn namespace(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_claim_keeps_its_class_and_only_grows() {
+        let claim = |class: &str, size: &str| {
+            json!({"kind": "PersistentVolumeClaim", "spec":
+                {"storageClassName": class, "resources": {"requests": {"storage": size}}}})
+        };
+        let live = claim("fast", "5Gi");
+        assert_eq!(adapted_to(Some(&live), &claim("slow", "1Gi")), live);
+        assert_eq!(adapted_to(Some(&live), &claim("slow", "10Gi")), claim("fast", "10Gi"));
+        assert_eq!(adapted_to(None, &claim("slow", "1Gi")), claim("slow", "1Gi"));
+    }
 }

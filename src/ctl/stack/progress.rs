@@ -1,6 +1,7 @@
 //! Derives the state of a service from its workload and pods. Pure functions.
 
-use super::{AUTO_ROLLBACK, ROLLED_BACK, annotation, items, kind};
+use super::{annotation, items, kind};
+use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::{Value, meta};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

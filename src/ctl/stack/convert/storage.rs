@@ -230,6 +230,9 @@ impl Converter<'_> {
             Some("slave" | "rslave") => Some("HostToContainer"),
             _ => None,
         };
+        if propagation == Some("Bidirectional") && !self.service.privileged {
+            self.refuse(key, "shared propagation needs privileged: true; or use rslave");
+        }
         let volume = json!({"hostPath": {"path": source}});
         if !mount.bind.create_host_path {
             self.warn(key, "a node that lacks this path creates it as a directory");

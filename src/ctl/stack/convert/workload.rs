@@ -2,10 +2,11 @@
 
 use serde_json::json;
 
-use super::{Converter, Workload, seconds, short_hash};
+use super::{Converter, Workload, object_name, seconds, short_hash};
 use crate::ctl::compose::model::{Service, UpdateConfig};
-use crate::ctl::stack::{AUTO_ROLLBACK, SPEC_HASH};
+use crate::ctl::stack::SPEC_HASH;
 use crate::object::Value;
+use crate::object::rollout::AUTO_ROLLBACK;
 
 /// Swarm's default for `update_config.monitor`, in milliseconds.
 const MONITOR: u64 = 5_000;
@@ -132,6 +133,11 @@ impl Converter<'_> {
             // A rolling update starts the new pod while the old one terminates, and may still write.
             let recreates = stops_first && service.deploy.replicas.unwrap_or(1) <= 1;
             spec["strategy"] = if recreates { json!({"type": "Recreate"}) } else { rolling };
+            let key = ("Service".to_owned(), object_name(self.name));
+            if let Some(internal) = self.output.objects.get_mut(&key).filter(|_| recreates) {
+                // There is no other pod to prefer, and peers may need each other to become healthy.
+                internal["spec"]["publishNotReadyAddresses"] = json!(true);
+            }
             // Without the field, `scale` and an autoscaler keep their number.
             if let Some(replicas) = service.deploy.replicas {
                 spec["replicas"] = json!(replicas);
