@@ -96,7 +96,7 @@ def wait_until(what: str, holds: Callable[[], bool]) -> float:
     while not holds():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting until {what}")
-        time.sleep(0.1)
+        time.sleep(0.25)
     return time.monotonic()
 
 

@@ -199,7 +199,9 @@ mod tests {
         let metadata = json!({"namespace": "ns", "name": format!("{gang}{number}"),
             "annotations": {GANG: gang, GANG_SIZE: "3"}});
         let container = json!({"name": "c", "resources": {"requests": {"cpu": "2"}}});
-        server.put(&Pod::gvr(), json!({"metadata": metadata, "spec": {"containers": [container]}}));
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata,
+            "spec": {"containers": [container]}});
+        server.put(&Pod::gvr(), pod);
         sleep(Duration::from_secs(1)).await;
     }
 

@@ -284,7 +284,8 @@ impl Reporter<'_> {
         };
         if is_needed && self.explanations < EXPLANATIONS_MAX {
             self.explanations += 1;
-            self.write(job, "False", why, None);
+            let event = Change::event(&*job.job, EventType::Normal, why.0, why.1.clone());
+            self.write(job, "False", why, Some(event));
         }
     }
 
