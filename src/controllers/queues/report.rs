@@ -221,7 +221,9 @@ impl Reporter<'_> {
             self.plan_again_at(self.now + OVERDUE);
         }
         // While its pods stop, the condition says why they do.
-        if wait != Wait::Stopping {
+        let reason = admission::condition(&job.job).and_then(|it| it.reason.as_deref());
+        let is_being_preempted = job.pods.are_stopping && reason == Some("Preempted");
+        if wait != Wait::Stopping && !is_being_preempted {
             self.explain(job, &why);
         }
     }

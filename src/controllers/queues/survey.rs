@@ -67,7 +67,7 @@ pub(super) struct PodSummary {
     /// Whether a pod was created since the Job was admitted.
     were_created: bool,
     succeeded: i32,
-    are_stopping: bool,
+    pub(super) are_stopping: bool,
 }
 
 /// What the planner's numbers stand for.
