@@ -137,7 +137,7 @@ impl<'a> Planner<'a> {
         let revision = self.next_revision();
         let set = &mut self.sets[index].set;
         // Upstream keeps the previous rollout's condition when an old ReplicaSet is used again. Automatic
-        // rollback needs the deadline to start anew.
+        // rollback needs the deadline to restart.
         let restarts =
             super::rollback::is_enabled(self.deployment) && sets::revision(set) < revision;
         sets::annotate_new_replica_set(self.deployment, set, revision, false);
