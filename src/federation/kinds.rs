@@ -1,14 +1,14 @@
 //! The federation kinds as informers cache them.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
 use serde::{Deserialize, Serialize};
 
 use crate::object::Value;
 use crate::object::federation::{self, ClusterSpec, OverrideSpec, PropagationSpec};
+use crate::reconcile::custom_kind;
 
 macro_rules! kind {
-    ($name:ident, $spec:ty, $plural:expr, $scope:ty) => {
+    ($name:ident, $spec:ty, $plural:expr, $scope:ident) => {
         #[derive(Clone, Debug, Default, Deserialize, Serialize)]
         #[serde(default)]
         pub(crate) struct $name {
@@ -17,26 +17,7 @@ macro_rules! kind {
             pub status: Value,
         }
 
-        impl k8s_openapi::Resource for $name {
-            const API_VERSION: &'static str = federation::API_VERSION;
-            const GROUP: &'static str = federation::GROUP;
-            const KIND: &'static str = stringify!($name);
-            const VERSION: &'static str = federation::VERSION;
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = $scope;
-        }
-
-        impl k8s_openapi::Metadata for $name {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
+        custom_kind!($name, "federation.clusterd.io", "v1alpha1", $plural, $scope);
     };
 }
 

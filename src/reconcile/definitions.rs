@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use super::reflector::{self, Scope, Sink};
-use super::{Informer, Object};
+use super::{Informer, Object, custom_kind};
 use crate::client::{SharedClient, Target};
 use crate::object::{Gvr, Value};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -35,25 +35,9 @@ struct DefinitionVersion {
     served: bool,
 }
 
-impl k8s_openapi::Resource for Definition {
-    const API_VERSION: &'static str = "apiextensions.k8s.io/v1";
-    const GROUP: &'static str = "apiextensions.k8s.io";
-    const KIND: &'static str = "CustomResourceDefinition";
-    const VERSION: &'static str = "v1";
-    const URL_PATH_SEGMENT: &'static str = "customresourcedefinitions";
-    type Scope = k8s_openapi::ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for Definition {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
+custom_kind! {
+    Definition as "CustomResourceDefinition", "apiextensions.k8s.io", "v1", "customresourcedefinitions",
+    ClusterResourceScope
 }
 
 impl Definition {

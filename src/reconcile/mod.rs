@@ -18,6 +18,7 @@ pub(crate) mod errors;
 pub(crate) mod grants;
 pub(crate) mod hub_view;
 pub mod informer;
+mod kinds;
 pub mod local_path;
 pub(crate) mod network_policy;
 pub mod predicates;
@@ -42,6 +43,7 @@ pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
 pub(crate) use encoded::Encoded;
 pub use informer::{CacheEntry, Informer, InformerEvent, Informers};
+pub(crate) use kinds::custom_kind;
 pub use queue::Queue;
 pub use recorder::{EventType, Recorder};
 

@@ -16,7 +16,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::definitions::Definition;
 use crate::reconcile::informer::{CacheSync, Informer, Subscription};
 use crate::reconcile::predicates::Amounts;
-use crate::reconcile::{self, Action, Controller, Object, ObjectKey};
+use crate::reconcile::{self, Action, Controller, Object, ObjectKey, custom_kind};
 
 pub(super) const DEFINITION_NAME: &str = "queues.scheduling.clusterd.io";
 const DEFINITION: &str = include_str!("definition.json");
@@ -31,26 +31,7 @@ pub(super) struct Queue {
     pub(super) status: Value,
 }
 
-impl k8s_openapi::Resource for Queue {
-    const API_VERSION: &'static str = "scheduling.clusterd.io/v1alpha1";
-    const GROUP: &'static str = "scheduling.clusterd.io";
-    const KIND: &'static str = "Queue";
-    const VERSION: &'static str = "v1alpha1";
-    const URL_PATH_SEGMENT: &'static str = "queues";
-    type Scope = k8s_openapi::ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for Queue {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
+custom_kind!(Queue, "scheduling.clusterd.io", "v1alpha1", "queues", ClusterResourceScope);
 
 impl Queue {
     pub(super) fn weight(&self) -> u32 {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::GROUP;
 use super::conditions::Condition;
 use crate::object::Value;
-use crate::reconcile::ObjectKey;
+use crate::reconcile::{ObjectKey, custom_kind};
 
 /// The fields of an object that have no field in its struct.
 pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
@@ -20,8 +20,8 @@ pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
 /// Defines a struct that an informer can cache.
 macro_rules! resource {
     (
-        $(#[$doc:meta])* $name:ident, $group:literal, $kind:literal, $plural:literal,
-        $scope:ident, $spec:ty, $status:ty
+        $(#[$doc:meta])* $name:ident, $kind:literal, $plural:literal, $scope:ident,
+        $spec:ty, $status:ty
     ) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -33,45 +33,26 @@ macro_rules! resource {
             pub(super) status: $status,
         }
 
-        impl k8s_openapi::Resource for $name {
-            const API_VERSION: &'static str = concat!($group, "/v1");
-            const GROUP: &'static str = $group;
-            const KIND: &'static str = $kind;
-            const VERSION: &'static str = "v1";
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = k8s_openapi::$scope;
-        }
-
-        impl k8s_openapi::Metadata for $name {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
+        custom_kind!($name as $kind, "gateway.networking.k8s.io", "v1", $plural, $scope);
     };
 }
 
 resource! {
-    GatewayClass, "gateway.networking.k8s.io", "GatewayClass", "gatewayclasses",
+    GatewayClass, "GatewayClass", "gatewayclasses",
     ClusterResourceScope, ClassSpec, ClassStatus
 }
 resource! {
-    Gateway, "gateway.networking.k8s.io", "Gateway", "gateways",
+    Gateway, "Gateway", "gateways",
     NamespaceResourceScope, GatewaySpec, GatewayStatus
 }
 resource! {
     /// An HTTPRoute or a GRPCRoute, which differ only in their matches. Requests for one take their
     /// resource from [`RouteKind`].
-    RouteObject, "gateway.networking.k8s.io", "HTTPRoute", "httproutes",
+    RouteObject, "HTTPRoute", "httproutes",
     NamespaceResourceScope, RouteSpec, RouteStatus
 }
 resource! {
-    ReferenceGrant, "gateway.networking.k8s.io", "ReferenceGrant", "referencegrants",
+    ReferenceGrant, "ReferenceGrant", "referencegrants",
     NamespaceResourceScope, GrantSpec, Value
 }
 

@@ -4,40 +4,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use crate::object::Value;
+use crate::reconcile::custom_kind;
 
-/// Defines a kind of which an informer caches the metadata and one untyped field.
+/// Defines a kind of which an informer caches the metadata and the untyped spec.
 macro_rules! untyped_kind {
-    ($name:ident, $field:ident, $group:literal, $plural:literal, $scope:ident) => {
+    ($name:ident, $plural:literal) => {
         #[derive(Clone, Debug, Default, Deserialize, Serialize)]
         #[serde(default)]
         pub(crate) struct $name {
             pub(crate) metadata: ObjectMeta,
-            pub(crate) $field: Value,
+            pub(crate) spec: Value,
         }
 
-        impl k8s_openapi::Resource for $name {
-            const API_VERSION: &'static str = concat!($group, "/v1");
-            const GROUP: &'static str = $group;
-            const KIND: &'static str = stringify!($name);
-            const VERSION: &'static str = "v1";
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = k8s_openapi::$scope;
-        }
-
-        impl k8s_openapi::Metadata for $name {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
+        custom_kind!($name, "monitoring.coreos.com", "v1", $plural, NamespaceResourceScope);
     };
 }
 
-untyped_kind! { ServiceMonitor, spec, "monitoring.coreos.com", "servicemonitors", NamespaceResourceScope }
-untyped_kind! { PodMonitor, spec, "monitoring.coreos.com", "podmonitors", NamespaceResourceScope }
-untyped_kind! { PrometheusRule, spec, "monitoring.coreos.com", "prometheusrules", NamespaceResourceScope }
+untyped_kind!(ServiceMonitor, "servicemonitors");
+untyped_kind!(PodMonitor, "podmonitors");
+untyped_kind!(PrometheusRule, "prometheusrules");
