@@ -78,6 +78,8 @@ struct FakeServerState {
     compacted: u64,
     log: VecDeque<Request>,
     gate: Option<Gate>,
+    /// The error with which streaming lists end.
+    streaming_list_error: Option<Status>,
     addresses: u32,
 }
 
@@ -170,6 +172,12 @@ impl FakeServer {
     /// Removes the hook installed by `set_gate`, so that it rejects no more writes.
     pub fn clear_gate(&self) {
         self.inner.state.lock().gate = None;
+    }
+
+    /// Makes streaming lists fail with this error, or succeed again.
+    #[cfg(test)]
+    pub(crate) fn set_streaming_list_error(&self, error: Option<Status>) {
+        self.inner.state.lock().streaming_list_error = error;
     }
 
     /// Returns the logged writes, oldest first, and clears the log.

@@ -204,6 +204,9 @@ impl Client for FakeClient {
                 .map_err(|_| Status::bad_request(format!("invalid revision {revision:?}")))?,
         };
         if options.send_initial_events {
+            if let Some(error) = self.server.inner.state.lock().streaming_list_error.clone() {
+                return Ok(futures::stream::iter([Err(error)]).boxed());
+            }
             let resource_version = from;
             first.push(WatchEvent::Bookmark { resource_version, initial_events_end: true });
         }

@@ -101,3 +101,26 @@ async fn a_long_list_is_complete_and_shrinks_again() {
     let names: Vec<String> = maps.list("").iter().map(|map| map.name().to_owned()).collect();
     assert_eq!((maps.len(), names.join(" ").as_str()), (3, "3 5000 7"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_internal_error_of_a_streaming_list_leads_to_a_paged_list() {
+    let (server, tasks) = (FakeServer::new(SystemClock::shared()), Tasks::new());
+    let put = |name: usize| {
+        let metadata = json!({"namespace": "a", "name": name.to_string()});
+        server.put(&ConfigMap::gvr(), json!({"metadata": metadata}));
+    };
+    let wait = || tokio::time::sleep(std::time::Duration::from_secs(120));
+    // Two pages.
+    (0..501).for_each(put);
+    server.set_streaming_list_error(Some(crate::object::Status::unavailable("starting")));
+    let maps = Informers::new(server.client(), &tasks).of::<ConfigMap>();
+    wait().await;
+    assert_eq!(maps.len(), 0);
+    server.set_streaming_list_error(Some(crate::object::Status::internal("etcd is too old")));
+    wait().await;
+    assert_eq!(maps.len(), 501);
+    put(501);
+    wait().await;
+    assert_eq!(maps.len(), 502, "a watch follows the list");
+    tasks.shutdown().await;
+}
