@@ -6,8 +6,8 @@
 //! chain does not DNAT the connection but marks it for IPVS (`rules`).
 //!
 //! DNAT remains for what IPVS cannot do: node ports on 127.0.0.1, and the pods and the host as clients of
-//! `externalTrafficPolicy: Local`. It also serves host ports, cluster DNS, and any frontend whose virtual
-//! service cannot be created.
+//! `externalTrafficPolicy: Local`. It also serves host ports, cluster DNS, cluster IPs that forward all
+//! ports, and any frontend whose virtual service cannot be created.
 //!
 //! The kernel holds all state. A flag labels our virtual services, and others are never changed.
 
@@ -112,10 +112,8 @@ impl IpvsSync {
     pub(crate) fn sync(&mut self, desired: &Table, changes: &Delta) -> Delta {
         let (now, mut frontends, mut delta) = (Instant::now(), BTreeSet::new(), Delta::new());
         for (element, (_, value)) in changes {
-            let frontend = plan::frontend_of(element);
-            frontends.extend(frontend);
-            let has_address = frontend.is_some_and(|frontend| !frontend.address.is_unspecified());
-            if !(has_address && FRONTEND_SETS.contains(&element.0)) {
+            frontends.extend(plan::frontend_of(element));
+            if plan::bypasses_ipvs(element) {
                 self.nftables.set_element(element, value.clone(), &mut delta);
             }
         }

@@ -26,6 +26,8 @@ pub(super) struct VirtualService {
 }
 
 /// Returns the frontend whose virtual service an element affects. A node port has the address 0.0.0.0.
+///
+/// A cluster IP that forwards all ports has none: IPVS accepts the port 0 only with session affinity.
 pub(super) fn frontend_of((set, key): &ElementKey) -> Option<Frontend> {
     let key = match set {
         Set::Services | Set::Endpoints | Set::Sticky | Set::Refused => key.clone(),
@@ -37,8 +39,14 @@ pub(super) fn frontend_of((set, key): &ElementKey) -> Option<Frontend> {
     Some(Frontend {
         address: Ipv4Addr::new(a, b, c, d),
         protocol: protocols.find(|protocol| *protocol as u8 == number)?,
-        port: u16::from_be_bytes([high, low]),
+        port: Some(u16::from_be_bytes([high, low])).filter(|port| *port != 0)?,
     })
+}
+
+/// Returns whether nftables gets an element unchanged. The others go through [`virtual_service`].
+pub(super) fn bypasses_ipvs(element: &ElementKey) -> bool {
+    !FRONTEND_SETS.contains(&element.0)
+        || frontend_of(element).is_none_or(|frontend| frontend.address.is_unspecified())
 }
 
 /// Plans one address and port. Returns `None` if no Service has it.
@@ -47,10 +55,6 @@ pub(super) fn virtual_service(
     frontend: Frontend,
     node_addresses: &BTreeSet<Ipv4Addr>,
 ) -> Option<VirtualService> {
-    // nftables serves a cluster IP that forwards all ports.
-    if frontend.port == 0 {
-        return None;
-    }
     let key = frontend_key(&frontend);
     let find = |by_address: Set, by_node_port: Set| {
         let on_node = node_addresses.contains(&frontend.address);
@@ -150,18 +154,28 @@ mod tests {
     use crate::client::node::PortMapping;
     use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
     use crate::net::proxy::table::Delta;
+    use crate::object::annotations::ALL_PORTS;
     use crate::reconcile::ObjectKey;
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
 
-    fn desired_table(mut spec: serde_json::Value, endpoints: serde_json::Value) -> Table {
+    fn desired_table(spec: serde_json::Value, endpoints: serde_json::Value) -> Table {
+        annotated_table(json!({}), spec, endpoints)
+    }
+
+    fn annotated_table(
+        annotations: serde_json::Value,
+        mut spec: serde_json::Value,
+        endpoints: serde_json::Value,
+    ) -> Table {
         spec["clusterIP"] = json!("10.43.1.1");
         spec["type"] = json!("NodePort");
         spec["ports"] = json!([{"port": 80, "nodePort": 30080}]);
         let slice =
             json!({"addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints});
+        let service = json!({"metadata": {"annotations": annotations}, "spec": spec});
         let state = ServiceState {
-            service: Arc::new(serde_json::from_value(json!({"spec": spec})).unwrap()),
+            service: Arc::new(serde_json::from_value(service).unwrap()),
             slices: vec![Arc::new(serde_json::from_value(slice).unwrap())],
         };
         let node = NodeInfo { name: "here".into(), dns: [10, 43, 0, 10].into() };
@@ -201,6 +215,22 @@ mod tests {
         }
         let table = desired_table(json!({}), json!([]));
         assert_eq!(describe(&table, "192.168.7.1:30080").unwrap(), "{}", "it may still drain");
+    }
+
+    #[test]
+    fn a_cluster_ip_with_all_ports_stays_in_nftables() {
+        let table = annotated_table(json!({ALL_PORTS: "true"}), json!({}), two_endpoints());
+        let of_cluster_ip = FRONTEND_SETS.map(|set| table.with_prefix(set, &[10, 43, 1, 1]));
+        let elements: Vec<_> = of_cluster_ip.into_iter().flatten().map(|(key, _)| key).collect();
+        assert_eq!(elements.len(), 3 * 3, "a chain and two endpoints for each protocol");
+        assert!(elements.iter().all(|key| bypasses_ipvs(key) && frontend_of(key).is_none()));
+        assert_eq!(describe(&table, "10.43.1.1:80"), None);
+        let node_port = describe(&table, "192.168.7.1:30080");
+        assert_eq!(node_port.unwrap(), "{10.42.0.2:8080, 10.42.1.2:8080} pick-1");
+
+        let table = desired_table(json!({}), two_endpoints());
+        let (listed_port, _) = table.with_prefix(Set::Services, &[]).next().unwrap();
+        assert!(!bypasses_ipvs(listed_port));
     }
 
     #[test]
