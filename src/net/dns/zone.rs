@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::records::{Record, Records};
-use super::wire::{Name, kind, name, parent};
+use super::wire::{Name, kind, labels, name, parent};
 use crate::reconcile::ObjectKey;
 use crate::stdx::cidr::Cidr;
 
@@ -111,7 +111,7 @@ impl Snapshot {
         if parent(parent(query_name)?)? != &*self.pods {
             return None;
         }
-        let label = super::wire::labels(query_name).next()?;
+        let label = labels(query_name).next()?;
         let text = std::str::from_utf8(label).ok()?.replace('-', ".");
         text.parse().ok().map(Lookup::Pod)
     }
@@ -254,6 +254,10 @@ impl Zone {
     fn update_descendant_counts(&mut self, name: &Name, added: bool) {
         let mut at = parent(name);
         while let Some(ancestor) = at.filter(|ancestor| is_in_zone(ancestor, &self.snapshot.zone)) {
+            at = parent(ancestor);
+            if !self.may_be_empty_non_terminal(ancestor) {
+                continue;
+            }
             let key: Name = ancestor.into();
             let count = self.descendants.entry(key.clone()).or_default();
             *count = if added { *count + 1 } else { count.saturating_sub(1) };
@@ -263,8 +267,14 @@ impl Zone {
             if !self.owners.contains_key(&key) {
                 self.store_node(&key, None);
             }
-            at = parent(ancestor);
         }
+    }
+
+    /// Below a namespace, only names such as `_tcp.SERVICE` exist without records. Otherwise the alias
+    /// `app.example.com` would hide the real `example.com` from musl, which ends its search at NODATA.
+    fn may_be_empty_non_terminal(&self, name: &[u8]) -> bool {
+        labels(name).count() <= labels(&self.snapshot.zone).count() + 2
+            || labels(name).next().is_some_and(|label| label.starts_with(b"_"))
     }
 }
 
@@ -358,6 +368,18 @@ mod tests {
         zone.set(ObjectKey::new("default", "web"), Records::new());
         assert_eq!(zone.snapshot().len(), before);
         assert!(snapshot.len() > before, "an older snapshot does not change");
+    }
+
+    #[test]
+    fn an_alias_with_dots_does_not_create_its_parent_domains() {
+        let mut zone = test_zone();
+        let in_namespace = |text: &str| parse_dns_name(&format!("{text}.shop.svc.cluster.local"));
+        let address = BTreeSet::from([Record::A([10, 43, 1, 1].into())]);
+        let records = Records::from([(in_namespace("app.example.com"), address)]);
+        zone.set(ObjectKey::new("shop", "app"), records);
+        let snapshot = zone.snapshot();
+        assert!(matches!(snapshot.find(&in_namespace("app.example.com")), Lookup::Node(_)));
+        assert!(matches!(snapshot.find(&in_namespace("example.com")), Lookup::Nothing(_)));
     }
 
     #[test]
