@@ -20,7 +20,7 @@ use crate::api::allocate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
-use crate::object::{Map, Value, meta};
+use crate::object::{Map, Value, annotations, meta};
 
 /// The API strategy for Service. The `api::allocate` module allocates cluster IPs and node ports.
 pub(in super::super) struct Service;
@@ -149,7 +149,7 @@ impl Strategy for Service {
         if old.is_some_and(|old| old["spec"] == new["spec"] && old["status"] != new["status"]) {
             return Vec::new();
         }
-        service_warnings(new)
+        [service_warnings(new), annotations::service_warnings(new)].concat()
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
