@@ -15,6 +15,7 @@ mod tests;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
@@ -39,12 +40,13 @@ pub struct DeploymentController {
     sets: Informer<ReplicaSet>,
     pods: Informer<CachedPod>,
     clock: SharedClock,
+    started: Timestamp,
 }
 
 impl DeploymentController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (deployments, sets, pods) = (informers.of(), informers.of(), informers.of());
-        Self { deployments, sets, pods, clock }
+        Self { deployments, sets, pods, started: clock.now(), clock }
     }
 
     /// Whether an old ReplicaSet still has running pods. Only the Recreate strategy needs this.
@@ -188,8 +190,8 @@ impl Controller for DeploymentController {
         let candidates = self.sets.claimable(&key.namespace, deployment.uid(), &selector);
         let owned = claim_objects(pass, &*deployment, &selector, candidates, None).await?;
         let propagated = self.deployments.get_by_key(key).filter(|it| rollback::is_propagated(it));
-        let rollback =
-            rollback::plan(propagated.as_ref().unwrap_or(&deployment), &owned, self.clock.now());
+        let subject = propagated.as_ref().unwrap_or(&deployment);
+        let rollback = rollback::plan(subject, &owned, self.started, self.clock.now());
         let is_replaced = rollback.write.is_some();
         pass.apply_all(rollback.write.into_iter().chain(rollback.event)).await?;
         if is_replaced {

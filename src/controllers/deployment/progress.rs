@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::rollback;
 use super::scale::{max_unavailable, replicas};
 use super::sets::{available, size};
 use crate::controllers::common::duration;
@@ -149,18 +150,31 @@ pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
         && status.observed_generation >= deployment.metadata.generation
 }
 
-fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
+/// With automatic rollback, a pod must become available to count. A crashing pod is ready after each
+/// restart, which would postpone the deadline forever.
+fn has_progressed(deployment: &Deployment, old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
     let number = |value: Option<i32>| value.unwrap_or(0);
     let outdated =
         |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);
     number(new.updated_replicas) > number(old.updated_replicas)
         || outdated(new) < outdated(old)
-        || number(new.ready_replicas) > number(old.ready_replicas)
+        || (number(new.ready_replicas) > number(old.ready_replicas)
+            && !rollback::is_enabled(deployment))
         || number(new.available_replicas) > number(old.available_replicas)
 }
 
+/// How long a rollout may go without progress. Where readiness is not progress, pods that are ready get the
+/// time to become available.
+fn time_allowed(deployment: &Deployment, status: &DeploymentStatus) -> Option<Duration> {
+    let waits =
+        rollback::is_enabled(deployment) && status.ready_replicas > status.available_replicas;
+    let extension = deployment.spec.as_ref()?.min_ready_seconds.filter(|_| waits).unwrap_or(0);
+    Some(duration::from_seconds(deadline(deployment)?.saturating_add(extension)))
+}
+
 fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp) -> bool {
-    let (Some(seconds), Some(condition)) = (deadline(deployment), find(status, "Progressing"))
+    let (Some(allowed), Some(condition)) =
+        (time_allowed(deployment, status), find(status, "Progressing"))
     else {
         return false;
     };
@@ -169,7 +183,7 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
         "ProgressDeadlineExceeded" => true,
         _ => {
             let from = condition.last_update_time.as_ref();
-            from.is_some_and(|from| from.0 + duration::from_seconds(seconds) < now)
+            from.is_some_and(|from| from.0 + allowed < now)
         }
     }
 }
@@ -212,7 +226,7 @@ pub fn rollout_status(
         if is_complete(deployment, &status) {
             let new = new("True", "NewReplicaSetAvailable", "has successfully progressed.");
             set_condition(&mut status.conditions, new);
-        } else if has_progressed(base, &status) {
+        } else if has_progressed(deployment, base, &status) {
             let mut new = new("True", "ReplicaSetUpdated", "is progressing.");
             if let Some(present) = present.filter(|present| present.status == "True") {
                 new.last_transition_time = present.last_transition_time;
@@ -258,7 +272,7 @@ pub fn deadline_check_delay(
     status: &DeploymentStatus,
     now: Timestamp,
 ) -> Option<Duration> {
-    let seconds = deadline(deployment)?;
+    let allowed = time_allowed(deployment, status)?;
     let condition = find(status, "Progressing")?;
     let is_final = matches!(
         condition_reason(Some(condition)),
@@ -268,7 +282,7 @@ pub fn deadline_check_delay(
         return None;
     }
     let from = condition.last_update_time.as_ref()?.0;
-    let end = from + duration::from_seconds(seconds) + Duration::from_secs(1);
+    let end = from + allowed + Duration::from_secs(1);
     Some(
         Duration::try_from(end.duration_since(now)).unwrap_or_default().max(Duration::from_secs(1)),
     )

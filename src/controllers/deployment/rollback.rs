@@ -14,12 +14,16 @@ use serde_json::{Value, json};
 use super::progress;
 use super::sets::{self, DESIRED_REPLICAS, available, size};
 use crate::client::PatchKind;
+use crate::controllers::common::duration;
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
 use crate::reconcile::{Change, EventType, Object};
 
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 /// How long the status shows a failure before the rollback, so that clients that poll see it too.
 const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(3);
+/// The longest time for which a new leader postpones rollbacks. The deadline may have passed only because no
+/// master was running, and nodes need time to report their pods.
+const STARTUP_GRACE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Rollback {
@@ -40,7 +44,13 @@ pub(super) fn is_propagated(deployment: &Deployment) -> bool {
     deployment.status.as_ref().is_some_and(|status| progress::find(status, "Propagated").is_some())
 }
 
-pub(super) fn plan(deployment: &Deployment, owned: &[Arc<ReplicaSet>], now: Timestamp) -> Rollback {
+/// Plans the next write of a rollback. `started` is when the controller started.
+pub(super) fn plan(
+    deployment: &Deployment,
+    owned: &[Arc<ReplicaSet>],
+    started: Timestamp,
+    now: Timestamp,
+) -> Rollback {
     let only = |write| Rollback { write: Some(write), ..Rollback::default() };
     let is_marked = deployment.annotation(ROLLED_BACK).is_some();
     if deployment.is_deleting() || !(is_enabled(deployment) || is_marked) {
@@ -67,27 +77,29 @@ pub(super) fn plan(deployment: &Deployment, owned: &[Arc<ReplicaSet>], now: Time
     }
     let newest = sets::newest(deployment, owned);
     let Some(failed_at) = failure_time(deployment, newest) else { return Rollback::default() };
-    let remaining = Duration::try_from((failed_at + FAILURE_SHOWN_FOR).duration_since(now));
-    let due_in = remaining.ok().filter(|remaining| !remaining.is_zero());
+    let shown_until = failed_at + FAILURE_SHOWN_FOR;
     let warning = |reason: &str, message: &str| {
         Some(Change::event(deployment, EventType::Warning, reason, message))
     };
     let Some(target) = target.filter(|_| !is_at_target) else {
         let message = match is_at_target {
-            true => "The rollout failed, and is already of the last revision that completed.",
+            true => "The rollout failed, and its revision is the last one that completed.",
             false => "The rollout failed, and no earlier revision is known to have completed.",
         };
         // Only a recent failure is reported, so that resyncs write nothing.
-        let event = due_in.and_then(|_| warning("RollbackImpossible", message));
+        let event = warning("RollbackImpossible", message).filter(|_| now < shown_until);
         return Rollback { event, ..Rollback::default() };
     };
-    if due_in.is_some() {
+    let deadline = duration::from_seconds(progress::deadline(deployment).unwrap_or(0));
+    let due = shown_until.max(started + deadline.min(STARTUP_GRACE_MAX));
+    if now < due {
+        let due_in = Some(due.duration_since(now).unsigned_abs());
         return Rollback { due_in, ..Rollback::default() };
     }
     let message = format!(
         "{} made no progress for {}s and was rolled back to revision {}.",
         newest.map_or("The rollout".to_owned(), |set| format!("Revision {}", sets::revision(set))),
-        progress::deadline(deployment).unwrap_or(0),
+        deadline.as_secs(),
         completed_revision(target),
     );
     let write = restore(deployment, target, &message);

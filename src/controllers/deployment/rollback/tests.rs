@@ -6,6 +6,8 @@ use crate::object::{meta, patch};
 struct World {
     deployment: Deployment,
     sets: Vec<Arc<ReplicaSet>>,
+    /// When the controller started.
+    started: Timestamp,
     now: Timestamp,
     /// The images whose pods become available.
     working: Vec<&'static str>,
@@ -24,6 +26,7 @@ impl World {
         Self {
             deployment: Deployment::from_value(deployment).unwrap(),
             sets: Vec::new(),
+            started: Timestamp::UNIX_EPOCH,
             now: Timestamp::UNIX_EPOCH,
             working: vec!["one", "two"],
             events: Vec::new(),
@@ -60,10 +63,23 @@ impl World {
         let size = object["spec"]["replicas"].clone();
         let works = self.working.contains(&image_of(&object));
         let available = if works { size.clone() } else { json!(0) };
-        object["status"] = json!({"replicas": size, "availableReplicas": available});
+        object["status"] =
+            json!({"replicas": size, "readyReplicas": available, "availableReplicas": available});
         object["metadata"]["uid"] = object["metadata"]["name"].clone();
         self.sets.retain(|set| set.name() != meta::name(&object));
         self.sets.push(Arc::new(ReplicaSet::from_value(object).unwrap()));
+    }
+
+    /// Sets how many pods with this image are ready, without making them available.
+    fn set_ready(&mut self, image: &str, ready: i32) {
+        let set = self.sets.iter_mut().find(|set| image_of(&set.to_value()) == image).unwrap();
+        Arc::make_mut(set).status.as_mut().unwrap().ready_replicas = Some(ready);
+    }
+
+    /// Makes the pods with this image available.
+    fn start_pods(&mut self, image: &'static str) {
+        self.working.push(image);
+        self.sets.clone().iter().for_each(|set| self.store(set.to_value()));
     }
 
     fn apply(&mut self, change: Change) {
@@ -84,7 +100,8 @@ impl World {
     fn run(&mut self, seconds: usize) {
         for _ in 0..seconds {
             self.now += Duration::from_secs(1);
-            let Rollback { write, event, .. } = plan(&self.deployment, &self.sets, self.now);
+            let Rollback { write, event, .. } =
+                plan(&self.deployment, &self.sets, self.started, self.now);
             let has_written = write.is_some();
             write.into_iter().chain(event).for_each(|change| self.apply(change));
             if has_written {
@@ -161,6 +178,65 @@ fn one_update_can_enable_rollback_and_change_the_template() {
     assert_eq!(world.image(), "one");
 }
 
+/// Starts a rollout of `image`, whose pods do not become ready by themselves.
+fn rolling_out(image: &str) -> World {
+    let mut world = World::new(rolling(), "one");
+    world.edit(&["spec", "minReadySeconds"], json!(8));
+    world.enable();
+    world.settle();
+    world.set_image(image);
+    world.run(5);
+    world
+}
+
+#[test]
+fn pods_that_crash_after_becoming_ready_do_not_postpone_the_rollback() {
+    let mut world = rolling_out("crashing");
+    for ready in [1, 0, 1, 0, 1, 0] {
+        world.set_ready("crashing", ready);
+        world.run(3);
+    }
+    assert_eq!(world.image(), "one");
+}
+
+#[test]
+fn a_pod_that_is_ready_within_the_deadline_gets_the_time_to_become_available() {
+    let mut world = rolling_out("slow");
+    world.run(5);
+    world.set_ready("slow", 1);
+    world.run(8);
+    world.start_pods("slow");
+    assert_eq!(world.settle(), "NewReplicaSetAvailable");
+    assert_eq!(world.image(), "slow");
+}
+
+#[test]
+fn an_outage_of_the_masters_rolls_back_only_what_still_fails_afterwards() {
+    for (recovers, image) in [(true, "new"), (false, "one")] {
+        let mut world = rolling_out("new");
+        world.now += Duration::from_secs(3600);
+        world.started = world.now;
+        world.run(8);
+        if recovers {
+            world.start_pods("new");
+        }
+        assert_eq!(world.settle(), "NewReplicaSetAvailable");
+        assert_eq!(world.image(), image);
+    }
+}
+
+#[test]
+fn a_paused_deployment_is_rolled_back_only_after_it_is_resumed() {
+    let mut world = rolling_out("bad");
+    world.edit(&["spec", "paused"], json!(true));
+    assert_eq!(world.settle(), "DeploymentPaused");
+    world.edit(&["spec", "paused"], json!(false));
+    world.run(9);
+    assert_eq!(world.image(), "bad");
+    world.settle();
+    assert_eq!(world.image(), "one");
+}
+
 #[test]
 fn a_failed_rollback_stays_failed() {
     let mut world = World::new(json!({"type": "Recreate"}), "one");
@@ -211,7 +287,8 @@ fn a_propagated_deployment_follows_its_combined_status() {
         let mut combined = world.deployment.to_value();
         combined["status"] = status;
         let combined = Deployment::from_value(combined).unwrap();
-        plan(&combined, &world.sets, world.now).write.into_iter().for_each(|it| world.apply(it));
+        let write = plan(&combined, &world.sets, world.started, world.now).write;
+        write.into_iter().for_each(|it| world.apply(it));
     };
     report(&mut world, "NewReplicaSetAvailable", 3);
     world.set_image("bad");
