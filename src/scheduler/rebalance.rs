@@ -3,7 +3,7 @@
 //! This controller is part of the scheduler because it evicts a pod only if a dry run of the scheduling
 //! cycle puts the replacement on a node with at least two pods fewer. Such a move lowers the Deployment's
 //! *imbalance*, the sum of the squares of its pod counts by node, so the moves end. If a replacement lands
-//! elsewhere and the imbalance does not fall, the Deployment is left alone until the nodes change.
+//! elsewhere and the imbalance does not fall, the Deployment is left alone until it or a node changes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +24,7 @@ use crate::client::SharedClient;
 use crate::object::rollout::REBALANCE;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
+use crate::reconcile::hub_view::running_copy;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{
     Action, CachedPod, Change, Controller, EventType, Executor, Informer, Object, ObjectKey, Queue,
@@ -96,8 +97,8 @@ struct Move {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Attempt {
-    /// A pod was evicted at this imbalance.
-    Evicted(usize),
+    /// A pod was evicted at this imbalance and generation of the Deployment.
+    Evicted { imbalance: usize, generation: Option<i64> },
     /// A disruption budget refused the eviction.
     Blocked,
 }
@@ -195,10 +196,16 @@ impl Scheduler {
 }
 
 impl Rebalancer {
+    /// The Deployment's pods, except those that cannot finish terminating because their node is down.
     fn pods_of(&self, deployment: &Deployment) -> Vec<Arc<CachedPod>> {
         let sets = self.sets.owned_by(deployment.uid());
         let pods = sets.iter().flat_map(|set| self.pods.owned_by(set.uid()));
-        pods.filter(|pod| !pod.is_terminal()).collect()
+        let is_down =
+            |node: &str| self.nodes.get("", node).is_none_or(|it| ready_since(&it).is_none());
+        pods.filter(|pod| {
+            !(pod.is_terminal() || (pod.is_deleting() && is_down(pod.node_name.as_str())))
+        })
+        .collect()
     }
 
     /// Whether no move is in progress. `pods` are the Deployment's, and are all ready.
@@ -212,11 +219,12 @@ impl Rebalancer {
     }
 
     /// The time until all of `nodes` have been ready for long enough. `None` if one is not ready.
-    fn time_until_trusted(&self, nodes: &[String], now: Timestamp) -> Option<Duration> {
+    fn time_until_eligible(&self, nodes: &[String], now: Timestamp) -> Option<Duration> {
         nodes.iter().try_fold(Duration::ZERO, |longest, name| {
-            let trusted_at = ready_since(&*self.nodes.get("", name)?)? + NODE_READY_MIN;
+            let eligible_at = ready_since(&*self.nodes.get("", name)?)? + NODE_READY_MIN;
             Some(
-                longest.max(Duration::try_from(trusted_at.duration_since(now)).unwrap_or_default()),
+                longest
+                    .max(Duration::try_from(eligible_at.duration_since(now)).unwrap_or_default()),
             )
         })
     }
@@ -231,13 +239,15 @@ impl Rebalancer {
         let (key, name, node) = (deployment.key(), pod.name(), &pod.node_name);
         match pass.apply(Change::Evict { target: pod.target() }).await {
             Ok(_) => {
-                let message =
-                    format!("Evicted pod {name} from {node}, to run on a node with fewer");
+                let message = format!(
+                    "Evicted pod {name} from {node}, because another node has fewer replicas"
+                );
                 pass.event(deployment, EventType::Normal, "Rebalancing", message);
                 let (pod_uid, started) = (pod.uid().to_owned(), Instant::now());
                 let mut state = self.state.lock();
                 state.moving = Some(Move { deployment: key.clone(), pod_uid, started });
-                state.attempts.insert(key, Attempt::Evicted(imbalance));
+                let generation = deployment.metadata.generation;
+                state.attempts.insert(key, Attempt::Evicted { imbalance, generation });
                 Ok(Action::After(SOON))
             }
             Err(status) if status.code == 429 => {
@@ -295,7 +305,8 @@ impl Controller for Rebalancer {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(deployment) = self.deployments.get_by_key(key).filter(|it| is_enabled(it)) else {
+        let enabled = self.deployments.get_by_key(key).filter(|it| is_enabled(it));
+        let Some(deployment) = enabled.and_then(running_copy) else {
             let mut state = self.state.lock();
             state.attempts.remove(key);
             state.moving.take_if(|moving| moving.deployment == *key);
@@ -322,14 +333,17 @@ impl Controller for Rebalancer {
         }
         let imbalance: usize = by_node.values().map(|pods| pods.len().pow(2)).sum();
         let attempt = self.state.lock().attempts.get(key).copied();
-        if matches!(attempt, Some(Attempt::Evicted(before)) if imbalance >= before) {
-            return Ok(Action::Await);
+        if let Some(Attempt::Evicted { imbalance: before, generation }) = attempt {
+            if imbalance >= before && generation == deployment.metadata.generation {
+                return Ok(Action::Await);
+            }
+            self.state.lock().attempts.remove(key);
         }
         let Some((pod, targets)) = scheduler.find_move(&by_node) else { return Ok(Action::Await) };
         if attempt == Some(Attempt::Blocked) && scheduler.is_guarded_by_budget(pod) {
             return Ok(Action::After(BUDGET_RETRY));
         }
-        match self.time_until_trusted(&targets, scheduler.context.clock.now()) {
+        match self.time_until_eligible(&targets, scheduler.context.clock.now()) {
             None => Ok(Action::Await),
             Some(Duration::ZERO) => self.evict(pass, &deployment, pod, imbalance).await,
             Some(delay) => Ok(Action::After(delay)),

@@ -12,6 +12,8 @@ use crate::reconcile::Informers;
 use crate::stdx::clock::SystemClock;
 
 const REPLICAS: usize = 6;
+/// A node whose kubelet does nothing.
+const LOST_NODE: &str = "lost";
 
 struct World {
     server: FakeServer,
@@ -76,9 +78,13 @@ impl World {
                 |pod: &&Value| pod["status"]["phase"] == "Running" && !meta::is_deleting(pod);
             let up = pods.iter().filter(is_up).count();
             assert!(up + 1 >= REPLICAS || self.created == 0 || self.forced_node.is_some());
-            (pods.len()..REPLICAS).for_each(|_| self.create_pod());
+            let present = pods.iter().filter(|pod| pod["spec"]["nodeName"] != LOST_NODE).count();
+            (present..REPLICAS).for_each(|_| self.create_pod());
             sleep(Duration::from_secs(1)).await;
             for mut pod in self.server.all(&Pod::gvr()) {
+                if pod["spec"]["nodeName"] == LOST_NODE {
+                    continue;
+                }
                 if meta::is_deleting(&pod) {
                     let target = Target::object(&Pod::gvr(), "ns", meta::name(&pod));
                     let now = DeleteOptions { grace_period_seconds: Some(0), ..Default::default() };
@@ -139,6 +145,35 @@ async fn a_move_that_does_not_help_is_not_repeated() {
     world.join("b", Timestamp::UNIX_EPOCH);
     world.run(200).await;
     assert_eq!(world.finish().await, ([6, 0, 0], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_the_deployment_allows_another_move() {
+    let mut world = World::start("true", json!({})).await;
+    world.forced_node = Some("a");
+    world.join("b", Timestamp::UNIX_EPOCH);
+    world.run(30).await;
+    world.forced_node = None;
+    let mut deployment = world.server.all(&Deployment::gvr()).remove(0);
+    deployment["metadata"]["generation"] = 2.into();
+    deployment["status"]["observedGeneration"] = 2.into();
+    world.server.put(&Deployment::gvr(), deployment);
+    world.run(120).await;
+    assert_eq!(world.finish().await, ([3, 3, 0], 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_terminating_pod_on_a_lost_node_does_not_stop_the_moves() {
+    let mut world = World::start("true", json!({})).await;
+    let owners = owned_by("ReplicaSet", &world.server.all(&ReplicaSet::gvr())[0]);
+    let metadata = json!({"namespace": "ns", "name": "stuck", "ownerReferences": owners,
+        "deletionTimestamp": "2000-01-01T00:00:00Z"});
+    let spec = json!({"nodeName": LOST_NODE, "containers": [{"name": "c", "image": "i"}]});
+    world.server.put(&Pod::gvr(), json!({"metadata": metadata, "spec": spec}));
+    world.server.put(&Node::gvr(), json!({"metadata": {"name": LOST_NODE}}));
+    world.join("b", Timestamp::UNIX_EPOCH);
+    world.run(120).await;
+    assert_eq!(world.finish().await, ([3, 3, 0], 3));
 }
 
 #[tokio::test(start_paused = true)]
