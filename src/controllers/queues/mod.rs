@@ -75,11 +75,11 @@ struct Pacing {
 }
 
 struct QueueController {
-    informers: Informers,
     queues: Informer<Queue>,
     jobs: Informer<Job>,
     nodes: Informer<Node>,
     pods: Informer<CachedPod>,
+    ranges: Informer<LimitRange>,
     clock: SharedClock,
     demands: Mutex<Demands>,
     /// Since when admitted Jobs have had no pods, by uid.
@@ -95,11 +95,11 @@ impl QueueController {
         jobs.add_index(&QUEUED);
         let pacing = Pacing { pause: Mutex::new(PAUSE_MIN), watches_pods: AtomicBool::new(false) };
         Self {
-            informers: informers.clone(),
             queues,
             jobs,
             nodes: informers.of(),
             pods: informers.of(),
+            ranges: informers.of(),
             clock,
             demands: Mutex::default(),
             without_pods: Mutex::default(),
@@ -108,13 +108,14 @@ impl QueueController {
         }
     }
 
-    fn decide(&self, jobs: Vec<Arc<Job>>, ranges: Vec<Arc<LimitRange>>) -> Report {
+    fn decide(&self, jobs: Vec<Arc<Job>>) -> Report {
         let (now, queues) = (self.clock.now(), self.queues.list(""));
         let needs_pods = !jobs.is_empty() && !queues.is_empty();
         let pods = if needs_pods { self.pods.list("") } else { Vec::new() };
         let mut demands = self.demands.lock();
-        demands.refresh(ranges, jobs.len());
-        let objects = Objects { queues, jobs, nodes: self.nodes.list(""), pods };
+        demands.refresh(self.ranges.list(""), jobs.len());
+        let (all_jobs, nodes) = (self.jobs.clone(), self.nodes.list(""));
+        let objects = Objects { queues, jobs, all_jobs, nodes, pods };
         let (mut survey, snapshot) = survey::survey(objects, &mut demands, now);
         survey.time_missing_pods(&mut self.without_pods.lock(), now);
         report::report(&survey, &plan::plan(snapshot), now)
@@ -179,6 +180,7 @@ impl Controller for QueueController {
             Arc::new(self.jobs.clone()),
             Arc::new(self.nodes.clone()),
             Arc::new(self.pods.clone()),
+            Arc::new(self.ranges.clone()),
         ]
     }
 
@@ -193,9 +195,10 @@ impl Controller for QueueController {
             }
         };
         let (on_queue, on_job, on_node, on_pod) = (trigger(), trigger(), trigger(), trigger());
-        let (queues, pacing) = (self.queues.clone(), self.pacing.clone());
+        let (on_range, queues, pacing) = (trigger(), self.queues.clone(), self.pacing.clone());
         vec![
             self.queues.subscribe_to_changes(move |_| on_queue(true)),
+            self.ranges.subscribe_to_changes(move |_| on_range(true)),
             self.jobs.subscribe_to_changes(move |event| {
                 on_job(event.old_and_new().any(|job| admission::queue_of(job).is_some()));
             }),
@@ -222,12 +225,7 @@ impl Controller for QueueController {
         let jobs = self.jobs.by_index(&QUEUED, "").into_iter();
         let mut jobs: Vec<_> = jobs.filter_map(reconcile::hub_view::running_copy).collect();
         jobs.retain(|job| is_queued(job));
-        let mut ranges = Vec::new();
-        if !jobs.is_empty() {
-            let informer = self.informers.of::<LimitRange>();
-            informer.synced().await;
-            ranges = informer.list("");
-        } else if self.queues.is_empty() {
+        if jobs.is_empty() && self.queues.is_empty() {
             self.pacing.watches_pods.store(false, Ordering::SeqCst);
             *self.demands.lock() = Demands::default();
             return Ok(Action::Await);
@@ -236,7 +234,7 @@ impl Controller for QueueController {
         self.pacing.watches_pods.store(true, Ordering::SeqCst);
         let (started, mut report) = (self.clock.monotonic(), Report::default());
         work_on_objects(jobs.len() + self.pods.len() + self.nodes.len(), &mut || {
-            report = self.decide(std::mem::take(&mut jobs), std::mem::take(&mut ranges));
+            report = self.decide(std::mem::take(&mut jobs));
         });
         let spent = self.clock.monotonic().saturating_sub(started);
         *self.pacing.pause.lock() = (spent * PAUSE_FACTOR).max(PAUSE_MIN);

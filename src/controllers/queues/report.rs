@@ -25,6 +25,8 @@ const EXPLANATIONS_MAX: usize = 64;
 const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 /// The same for a Job of which no pod has a node, if other pods have taken its room.
 const NO_ROOM_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
+/// A paused pass is repeated when a pod is bound, or after this time.
+const PAUSE_RETRY: SignedDuration = SignedDuration::from_secs(1);
 
 /// A change of a Job's condition, and the event to record if it succeeds.
 pub(super) type JobWrite = (Change, Option<Change>);
@@ -67,7 +69,8 @@ struct Reporter<'a> {
     /// The last one is for all queues that do not exist.
     tallies: Vec<Tally>,
     explanations: usize,
-    is_truncated: bool,
+    /// Whether the plan has considered the first Jobs of every queue.
+    is_complete: bool,
     report: Report,
 }
 
@@ -82,11 +85,14 @@ pub(super) fn report(survey: &Survey, plan: &Plan, now: Timestamp) -> Report {
         now,
         tallies: vec![Tally::default(); survey.queues.len() + 1],
         explanations: 0,
-        is_truncated: plan.is_truncated,
+        is_complete: !plan.is_truncated && !plan.is_paused,
         report: Report::default(),
     };
     if plan.is_truncated {
         reporter.plan_again_at(now);
+    } else if plan.is_paused {
+        reporter.report.depends_on_pods = true;
+        reporter.plan_again_at(now + PAUSE_RETRY);
     }
     for (number, verdict) in verdicts.into_iter().enumerate() {
         reporter.report_job(number, verdict);
@@ -158,7 +164,7 @@ impl Reporter<'_> {
             (State::Waiting, _) => {
                 self.tally(job).waiting += 1;
                 if condition.is_some_and(|it| it.reason.as_deref() != Some("Preempted"))
-                    && !self.is_truncated
+                    && self.is_complete
                 {
                     let message = format!("Older Jobs of queue {queue} go first");
                     self.explain(job, &("Queued", message));
@@ -176,6 +182,7 @@ impl Reporter<'_> {
             since.filter(|_| job.queue.is_some()).and_then(|it| it.checked_add(timeout).ok());
         if deadline.is_none_or(|deadline| deadline > self.now) {
             self.tally(job).admitted += 1;
+            self.shrink_grant(job);
             if let Some(deadline) = deadline {
                 self.report.depends_on_pods = true;
                 self.plan_again_at(deadline);
@@ -191,6 +198,14 @@ impl Reporter<'_> {
                 RETRY_AFTER.as_mins()
             );
             self.requeue(job, &(NOT_SCHEDULED, message));
+        }
+    }
+
+    /// The room that a lower parallelism frees goes to other Jobs, so raising it needs a new admission.
+    fn shrink_grant(&mut self, job: &QueuedJob) {
+        let pods = job.job.spec.as_ref().and_then(|it| it.parallelism).unwrap_or(1);
+        if let Some(grant) = Grant::of(&job.job).filter(|grant| grant.pods > pods) {
+            self.write(job, "True", &(ADMITTED, Grant { pods, ..grant }.message()), None);
         }
     }
 

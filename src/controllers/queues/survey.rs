@@ -15,7 +15,7 @@ use super::plan::{Admitted, Bounds, Gang, QueueState, Snapshot, Waiting};
 use super::resource::Queue;
 use crate::controllers::common::admission;
 use crate::reconcile::predicates::{self, Amounts};
-use crate::reconcile::{CachedPod, Object};
+use crate::reconcile::{CachedPod, Informer, Object};
 
 /// A pod that still exists this long after its grace period is no longer expected to stop soon.
 pub(super) const OVERDUE: SignedDuration = SignedDuration::from_secs(30);
@@ -25,6 +25,8 @@ pub(super) const RECLAIMING: &str = "Reclaiming";
 pub(super) const NOT_SCHEDULED: &str = "PodsNotScheduled";
 /// How long such a Job stays out of its queue.
 pub(super) const RETRY_AFTER: SignedDuration = SignedDuration::from_mins(2);
+/// How long the pods of an admitted Job may hold up other admissions by having no node.
+const RECENT: SignedDuration = SignedDuration::from_secs(5);
 /// Further host ports are left to the scheduler.
 const HOST_PORTS_MAX: usize = 16;
 
@@ -32,6 +34,7 @@ pub(super) struct Objects {
     pub(super) queues: Vec<Arc<Queue>>,
     /// The unfinished Jobs that name a queue.
     pub(super) jobs: Vec<Arc<Job>>,
+    pub(super) all_jobs: Informer<Job>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) pods: Vec<Arc<CachedPod>>,
 }
@@ -103,7 +106,7 @@ pub(super) fn survey(
     demands: &mut Demands,
     now: Timestamp,
 ) -> (Survey, Snapshot) {
-    let Objects { queues, mut jobs, nodes, pods } = objects;
+    let Objects { queues, mut jobs, all_jobs, nodes, pods } = objects;
     jobs.sort_by(|a, b| age(a).cmp(&age(b)));
     let queued = |job: Arc<Job>| {
         let name = admission::queue_of(&job).unwrap_or_default();
@@ -129,17 +132,27 @@ pub(super) fn survey(
     let mut snapshot = Snapshot::default();
     for (node, amounts) in nodes.iter().zip(&allocatable) {
         let mut room = survey.vector(amounts);
-        if demand::is_usable(node) {
-            add(&mut survey.capacity, &room, 1);
+        if !demand::is_usable(node) {
+            room.fill(0);
         }
+        add(&mut survey.capacity, &room, 1);
         let ports = survey.resources.iter().zip(&mut room);
         ports.filter(|(name, _)| name.starts_with(HOST_PORT)).for_each(|(_, room)| *room = 1);
         snapshot.nodes.push(NodeRoom::new(room));
     }
     snapshot.capacity = survey.capacity.clone();
-    survey.count_pods(&pods, &nodes, &mut snapshot.nodes, now);
-    survey.fill_queues(&mut snapshot);
+    survey.count_pods(&pods, &all_jobs, &nodes, &mut snapshot.nodes, now);
+    survey.fill_queues(&mut snapshot, now);
     (survey, snapshot)
+}
+
+/// Whether the garbage collector is about to delete the pod.
+fn has_deleted_job(pod: &CachedPod, jobs: &Informer<Job>) -> bool {
+    let owner = pod.controller().filter(|it| it.kind == "Job" && it.api_version == "batch/v1");
+    owner.is_some_and(|owner| {
+        let job = jobs.get(pod.namespace(), &owner.name);
+        job.is_none_or(|job| job.uid() != owner.uid || job.is_deleting())
+    })
 }
 
 /// The resources that nodes offer, and the host ports that Jobs want.
@@ -187,6 +200,7 @@ impl Survey {
     fn count_pods(
         &mut self,
         pods: &[Arc<CachedPod>],
+        all_jobs: &Informer<Job>,
         nodes: &[Arc<Node>],
         rooms: &mut [NodeRoom],
         now: Timestamp,
@@ -220,13 +234,15 @@ impl Survey {
                     job.pods.placed.push((node, 1));
                     job.pods.requests.get_or_insert_with(|| requests.clone());
                 }
-                _ if deadline.is_some() => add(&mut room.releasing, requests, 1),
+                _ if deadline.is_some() || has_deleted_job(pod, all_jobs) => {
+                    add(&mut room.releasing, requests, 1);
+                }
                 _ => add(&mut room.available, requests, -1),
             }
         }
     }
 
-    fn fill_queues(&self, snapshot: &mut Snapshot) {
+    fn fill_queues(&self, snapshot: &mut Snapshot, now: Timestamp) {
         let nodes = &self.nodes;
         let state = |queue: &Arc<Queue>| QueueState {
             weight: queue.weight(),
@@ -237,6 +253,7 @@ impl Survey {
         snapshot.queues = self.queues.iter().map(state).collect();
         let mut allowed: HashMap<&str, Rc<[usize]>> = HashMap::default();
         let mut shapes: HashMap<(*const Demand, Option<*const Vector>), usize> = HashMap::default();
+        let mut narrowed: HashMap<(usize, Vec<&str>), usize> = HashMap::default();
         for (number, job) in self.jobs.iter().enumerate() {
             let is_planned = matches!(job.state, State::Admitted | State::Waiting);
             let Some(queue) = job.queue.filter(|_| is_planned) else { continue };
@@ -273,15 +290,19 @@ impl Survey {
             let avoided =
                 if pods > placed { admission::avoided_nodes(&job.job) } else { Vec::new() };
             if !avoided.is_empty() {
-                let narrower =
-                    snapshot.shapes[shape].without(|at| avoided.contains(&nodes[at].name()));
-                shape = snapshot.shapes.len();
-                snapshot.shapes.push(narrower);
+                shape = *narrowed.entry((shape, avoided)).or_insert_with_key(|(shape, avoided)| {
+                    let narrower =
+                        snapshot.shapes[*shape].without(|at| avoided.contains(&nodes[at].name()));
+                    snapshot.shapes.push(narrower);
+                    snapshot.shapes.len() - 1
+                });
             }
             queue.admitted.push(Admitted {
                 gang: Gang { job: number, shape, pods },
                 placed: job.pods.placed.clone(),
                 unplaced: pods - placed,
+                is_recent: admission::changed_at(&job.job)
+                    .is_some_and(|at| now.duration_since(at).abs() < RECENT),
             });
         }
         for queue in &mut snapshot.queues {

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::client::fake::FakeServer;
-use crate::client::{PatchKind, Target, WriteOptions};
+use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::controllers::job::JobController;
 use crate::object::queue::{GANG_SIZE, QUEUE_LABEL};
 use crate::object::{Gvr, meta};
@@ -159,6 +159,46 @@ async fn an_admitted_job_cannot_grow_past_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_that_has_shrunk_cannot_take_its_room_back() {
+    let cluster = Cluster::start();
+    cluster.submit("job", "a", 4, cpus(1));
+    wait(3).await;
+    cluster.patch_job("job", json!({"spec": {"parallelism": 1}})).await;
+    assert_eq!((cluster.reason("job").as_str(), cluster.pods("job").len()), ("Admitted", 1));
+    cluster.put_queue("a", json!({"limit": {"cpu": "2"}}));
+    cluster.patch_job("job", json!({"spec": {"parallelism": 4}})).await;
+    assert_eq!((cluster.reason("job").as_str(), cluster.pods("job").len()), ("ExceedsLimit", 0));
+    cluster.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pods_of_a_deleted_job_do_not_cost_the_next_job_its_turn() {
+    let cluster = Cluster::start();
+    for (name, count) in [("first", 2), ("large", 4), ("small", 1)] {
+        cluster.submit(name, "a", 1, cpus(count));
+    }
+    wait(3).await;
+    cluster.run_pods("first", "Running").await;
+    let target = Target::object(&Job::gvr(), "ns", "first");
+    cluster.server.client().delete(&target, &DeleteOptions::default()).await.unwrap();
+    wait(3).await;
+    assert_eq!((cluster.reason("large").as_str(), cluster.pods("small").len()), ("Reclaiming", 0));
+    cluster.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_smaller_job_waits_a_few_seconds_for_a_larger_one_to_get_its_node() {
+    let cluster = Cluster::start();
+    cluster.submit("large", "a", 1, cpus(3));
+    cluster.submit("small", "a", 1, cpus(1));
+    wait(3).await;
+    assert_eq!(["large", "small"].map(|job| cluster.pods(job).len()), [1, 0]);
+    wait(6).await;
+    assert_eq!(cluster.pods("small").len(), 1);
+    cluster.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_job_whose_pods_get_no_node_gives_its_room_back_and_is_tried_again() {
     let cluster = Cluster::start();
     cluster.submit("stuck", "a", 4, cpus(1));
@@ -196,10 +236,11 @@ async fn limits_and_limit_ranges_count_as_requests() {
     let cluster = Cluster::start();
     let limits = json!([{"type": "Container", "defaultRequest": {"cpu": "2", "memory": "1Gi"}}]);
     let metadata = json!({"namespace": "ns", "name": "defaults"});
+    cluster.submit("job", "a", 1, json!({"limits": {"cpu": "500m"}}));
+    wait(3).await;
     cluster
         .server
         .put(&LimitRange::gvr(), json!({"metadata": metadata, "spec": {"limits": limits}}));
-    cluster.submit("job", "a", 1, json!({"limits": {"cpu": "500m"}}));
     wait(3).await;
     let usage = &cluster.get(&Queue::gvr(), "a")["status"]["usage"];
     assert_eq!(*usage, json!({"cpu": "500m", "memory": "1Gi", "pods": "1"}));

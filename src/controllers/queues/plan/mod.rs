@@ -11,14 +11,12 @@ pub(super) mod room;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 
-use room::{NodeRoom, Shape, Vector, When, add};
+use room::{NodeRoom, Placement, Rooms, Shape, Vector, When, add};
 
 /// The most Jobs that one pass admits or preempts for.
 pub(super) const ADMISSIONS_MAX: usize = 1024;
-/// The most nodes that an admitted Job can be told to avoid.
-const AVOIDED_NODES_MAX: usize = 32;
 
 /// The pods of a Job.
 #[derive(Clone, Copy, Debug)]
@@ -33,10 +31,11 @@ pub(super) struct Gang {
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
     pub(super) gang: Gang,
-    /// Nodes, with the number of the Job's pods on each.
-    pub(super) placed: Vec<(usize, i64)>,
+    pub(super) placed: Placement,
     /// The number of pods that have no node yet.
     pub(super) unplaced: i64,
+    /// Whether it was admitted so recently that the scheduler is probably about to bind its pods.
+    pub(super) is_recent: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -108,6 +107,8 @@ pub(super) struct Plan {
     pub(super) usage: Vec<Usage>,
     /// Whether the pass ended at [`ADMISSIONS_MAX`].
     pub(super) is_truncated: bool,
+    /// Whether the pass ended because the pods of recent admissions must get their nodes first.
+    pub(super) is_paused: bool,
 }
 
 #[derive(Default)]
@@ -127,44 +128,50 @@ struct Progress {
 }
 
 struct Planner {
-    snapshot: Snapshot,
+    capacity: Vector,
+    queues: Vec<QueueState>,
+    rooms: Rooms,
     progress: Vec<Progress>,
     /// The sums over all queues of `claim`, and over all nodes of `available`.
     claims: Vector,
     available: Vector,
-    /// By shape: how many pods could ever fit, and at most how many fit now.
-    slots_ever: Vec<Option<i64>>,
-    slots_now_max: Vec<i64>,
-    /// The requests of all admitted pods that have no node yet.
-    unbound: Vector,
-    reserved_nodes: BTreeSet<usize>,
+    /// The work that counts towards [`ADMISSIONS_MAX`].
     steps: usize,
+    /// How many Jobs were tried as victims in searches that failed.
+    tried_in_vain: usize,
     plan: Plan,
 }
 
-pub(super) fn plan(mut snapshot: Snapshot) -> Plan {
+pub(super) fn plan(snapshot: Snapshot) -> Plan {
+    let Snapshot { capacity, nodes, shapes, mut queues } = snapshot;
     // A Job that has preempted keeps its turn. Otherwise its victim could take the room back.
-    for queue in &mut snapshot.queues {
+    for queue in &mut queues {
         queue.waiting.sort_by_key(|waiting| !waiting.was_reclaiming);
     }
-    let zero = vec![0; snapshot.capacity.len()];
+    let mut available = vec![0; capacity.len()];
+    for node in &nodes {
+        for (sum, amount) in available.iter_mut().zip(&node.available) {
+            *sum = i64::saturating_add(*sum, (*amount).max(0));
+        }
+    }
     let mut planner = Planner {
+        rooms: Rooms::new(nodes, shapes, capacity.len()),
         progress: Vec::new(),
-        claims: zero.clone(),
-        unbound: zero.clone(),
-        available: zero,
-        reserved_nodes: BTreeSet::new(),
-        slots_ever: vec![None; snapshot.shapes.len()],
-        slots_now_max: vec![i64::MAX; snapshot.shapes.len()],
-        snapshot,
+        claims: vec![0; capacity.len()],
+        capacity,
+        queues,
+        available,
         steps: 0,
+        tried_in_vain: 0,
         plan: Plan::default(),
     };
     planner.count_usage();
     planner.place_admitted();
-    let queues = 0..planner.snapshot.queues.len();
+    let queues = 0..planner.queues.len();
     let mut turns: BinaryHeap<_> = queues.clone().filter_map(|at| planner.turn_of(at)).collect();
-    while let Some(Reverse((.., queue))) = turns.pop() {
+    while !planner.plan.is_paused
+        && let Some(Reverse((.., queue))) = turns.pop()
+    {
         if planner.steps >= ADMISSIONS_MAX {
             planner.plan.is_truncated = true;
             break;
@@ -193,16 +200,16 @@ fn covers(guarantee: &Bounds, usage: &[i64], demand: &[i64]) -> bool {
 
 impl Planner {
     fn zero(&self) -> Vector {
-        vec![0; self.snapshot.capacity.len()]
+        vec![0; self.capacity.len()]
     }
 
     fn demand(&self, gang: Gang) -> Vector {
-        let requests = &self.snapshot.shapes[gang.shape].requests;
+        let requests = &self.rooms.shapes[gang.shape].requests;
         requests.iter().map(|amount| amount.saturating_mul(gang.pods)).collect()
     }
 
     fn dominant(&self, usage: &[i64], weight: u32) -> Option<(usize, f64)> {
-        let pairs = usage.iter().zip(&self.snapshot.capacity).enumerate();
+        let pairs = usage.iter().zip(&self.capacity).enumerate();
         let used = pairs.filter(|(_, (used, capacity))| **used > 0 && **capacity > 0);
         // A single division makes equal fractions compare equal.
         used.map(|(at, (used, all))| (at, *used as f64 / (*all as f64 * f64::from(weight.max(1)))))
@@ -210,12 +217,12 @@ impl Planner {
     }
 
     fn share(&self, queue: usize, usage: &[i64]) -> f64 {
-        self.dominant(usage, self.snapshot.queues[queue].weight).map_or(0.0, |(_, share)| share)
+        self.dominant(usage, self.queues[queue].weight).map_or(0.0, |(_, share)| share)
     }
 
     /// Also returns the indexes of the admitted Jobs that borrow. The guarantee covers the oldest.
     fn usage_of(&self, queue: usize) -> (Usage, Vec<usize>) {
-        let state = &self.snapshot.queues[queue];
+        let state = &self.queues[queue];
         let (mut total, mut borrowed, mut borrowers) = (self.zero(), self.zero(), Vec::new());
         for (index, admitted) in state.admitted.iter().enumerate() {
             let demand = self.demand(admitted.gang);
@@ -231,16 +238,16 @@ impl Planner {
     }
 
     fn count_usage(&mut self) {
-        for queue in 0..self.snapshot.queues.len() {
+        for queue in 0..self.queues.len() {
             let (Usage { total, borrowed, .. }, borrowers) = self.usage_of(queue);
             let mut wanted = total.clone();
-            for index in 0..self.snapshot.queues[queue].waiting.len() {
-                let gang = self.snapshot.queues[queue].waiting[index].gang;
+            for index in 0..self.queues[queue].waiting.len() {
+                let gang = self.queues[queue].waiting[index].gang;
                 let demand = self.demand(gang);
                 if self.obstacle(queue, gang, &demand).is_some() {
                     continue;
                 }
-                let QueueState { guarantee, limit, .. } = &self.snapshot.queues[queue];
+                let QueueState { guarantee, limit, .. } = &self.queues[queue];
                 if !covers(guarantee, &wanted, &demand)
                     || exceeded(limit, &wanted, &demand).is_some()
                 {
@@ -249,91 +256,51 @@ impl Planner {
                 add(&mut wanted, &demand, 1);
             }
             let mut claim = self.zero();
-            for (at, _) in &self.snapshot.queues[queue].guarantee {
+            for (at, _) in &self.queues[queue].guarantee {
                 claim[*at] = wanted[*at].saturating_sub(borrowed[*at]);
             }
             add(&mut self.claims, &claim, 1);
             self.progress.push(Progress { usage: total, borrowers, claim, ..Progress::default() });
-        }
-        for node in &self.snapshot.nodes {
-            add(&mut self.available, &node.available, 1);
         }
     }
 
     /// Takes room for the pods of admitted Jobs that the scheduler has not bound yet.
     fn place_admitted(&mut self) {
         let mut pending = Vec::new();
-        for (queue, state) in self.snapshot.queues.iter().enumerate() {
+        for (queue, state) in self.queues.iter().enumerate() {
             let unplaced = state.admitted.iter().enumerate().filter(|(_, it)| it.unplaced > 0);
             pending.extend(unplaced.map(|(index, it)| (it.gang.job, queue, index)));
         }
         pending.sort_unstable();
         for (job, queue, index) in pending {
-            let admitted = &self.snapshot.queues[queue].admitted[index];
+            let admitted = &mut self.queues[queue].admitted[index];
             let rest = Gang { pods: admitted.unplaced, ..admitted.gang };
-            if let Some(placed) = self.try_to_place(rest) {
-                self.snapshot.queues[queue].admitted[index].placed.extend(placed);
+            if let Some(placed) = self.rooms.find(rest, When::Now, &[]) {
+                self.rooms.take(rest, &placed);
+                admitted.placed.extend(placed);
+                if admitted.is_recent {
+                    self.rooms.start(rest);
+                }
                 continue;
             }
             self.plan.unplaceable.push(job);
-            if self.could_fit(rest.shape, rest.pods) {
-                self.reserve(rest);
+            if !self.rooms.fits(rest, When::Ever) {
+                continue;
             }
+            // A guarantee also holds for the pods that replace those of a lost node.
+            let borrows = self.progress[queue].borrowers.binary_search(&index).is_ok();
+            if !borrows && self.steps < ADMISSIONS_MAX {
+                self.reclaim(queue, rest, true);
+            }
+            self.rooms.reserve(rest);
         }
-    }
-
-    fn could_fit(&mut self, shape: usize, pods: i64) -> bool {
-        let Snapshot { nodes, shapes, .. } = &self.snapshot;
-        let count = || room::count_slots(nodes, &shapes[shape], When::Ever, i64::MAX);
-        *self.slots_ever[shape].get_or_insert_with(count) >= pods
-    }
-
-    fn try_to_place(&mut self, gang: Gang) -> Option<Vec<(usize, i64)>> {
-        if self.slots_now_max[gang.shape] < gang.pods {
-            return None;
-        }
-        let (nodes, shape) = (&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape]);
-        let slots = room::count_slots(nodes, shape, When::Now, gang.pods);
-        if slots < gang.pods {
-            self.slots_now_max[gang.shape] = slots;
-            return None;
-        }
-        add(&mut self.unbound, &shape.requests, gang.pods);
-        Some(room::place(nodes, shape, gang.pods))
-    }
-
-    /// The scheduler does not know the reservations, and prefers nodes that are draining. So pods that
-    /// could take reserved room must avoid those nodes, which are also returned.
-    fn place_beside_reservations(&mut self, gang: Gang) -> Option<(Vec<(usize, i64)>, Vec<usize>)> {
-        let (nodes, shape) = (&mut self.snapshot.nodes, &self.snapshot.shapes[gang.shape]);
-        let reserved = self.reserved_nodes.iter().copied();
-        let reserved: Vec<usize> =
-            reserved.filter(|it| shape.nodes.binary_search(it).is_ok()).collect();
-        if !reserved
-            .iter()
-            .any(|it| nodes[*it].is_endangered_by(&shape.requests, gang.pods, &self.unbound))
-        {
-            return Some((self.try_to_place(gang)?, Vec::new()));
-        }
-        let shape = shape.without(|node| self.reserved_nodes.contains(&node));
-        if reserved.len() > AVOIDED_NODES_MAX
-            || room::count_slots(nodes, &shape, When::Now, gang.pods) < gang.pods
-        {
-            return None;
-        }
-        Some((room::place(nodes, &shape, gang.pods), reserved))
-    }
-
-    fn reserve(&mut self, gang: Gang) {
-        let Snapshot { nodes, shapes, .. } = &mut self.snapshot;
-        room::reserve(nodes, &shapes[gang.shape], gang.pods, &mut self.reserved_nodes);
     }
 
     /// Returns why a Job cannot run whatever room becomes free.
     fn obstacle(&mut self, queue: usize, gang: Gang, demand: &[i64]) -> Option<Wait> {
-        match exceeded(&self.snapshot.queues[queue].limit, &self.zero(), demand) {
+        match exceeded(&self.queues[queue].limit, &self.zero(), demand) {
             Some(resource) => Some(Wait::ExceedsLimit(resource)),
-            None => (!self.could_fit(gang.shape, gang.pods)).then_some(Wait::DoesNotFit),
+            None => (!self.rooms.fits(gang, When::Ever)).then_some(Wait::DoesNotFit),
         }
     }
 
@@ -342,9 +309,9 @@ impl Planner {
     fn turn_of(&mut self, queue: usize) -> Option<Reverse<(bool, bool, u64, usize, usize)>> {
         loop {
             let Waiting { gang, was_reclaiming, .. } =
-                *self.snapshot.queues[queue].waiting.get(self.progress[queue].next)?;
+                *self.queues[queue].waiting.get(self.progress[queue].next)?;
             let (demand, usage) = (self.demand(gang), &self.progress[queue].usage);
-            let borrows = !covers(&self.snapshot.queues[queue].guarantee, usage, &demand);
+            let borrows = !covers(&self.queues[queue].guarantee, usage, &demand);
             // A reservation for such a Job would keep room idle for as long as the others have work.
             let claimed = self.claimed_by_others(queue, &demand).filter(|_| borrows);
             let wait =
@@ -360,18 +327,24 @@ impl Planner {
 
     /// Decides about the queue's next Job. Returns whether the Job after it may be considered.
     fn consider_next(&mut self, queue: usize) -> bool {
-        let waiting = self.snapshot.queues[queue].waiting[self.progress[queue].next];
-        let Err(wait) = self.try_to_admit(queue, waiting) else { return true };
+        let waiting = self.queues[queue].waiting[self.progress[queue].next];
+        let Err(wait) = self.try_to_admit(queue, waiting) else { return !self.plan.is_paused };
         self.plan.waits.push((waiting.gang.job, wait));
-        // The first Job may be placed in the room reclaimed for the second, so they must be alike.
-        let requests = |it: &Waiting| &self.snapshot.shapes[it.gang.shape].requests;
-        let next = self.snapshot.queues[queue].waiting.get(self.progress[queue].next + 1);
-        wait == Wait::Reclaiming && next.is_some_and(|next| requests(next) == requests(&waiting))
+        let (state, progress) = (&self.queues[queue], &self.progress[queue]);
+        let next = state.waiting.get(progress.next + 1).filter(|_| wait == Wait::Reclaiming);
+        // The first Job may be placed in the room reclaimed for the second, which then preempts again.
+        // A guarantee is worth that risk: otherwise each of its Jobs would wait for a grace period.
+        let requests = |it: &Waiting| &self.rooms.shapes[it.gang.shape].requests;
+        next.is_some_and(|next| {
+            requests(next) == requests(&waiting)
+                || covers(&state.guarantee, &progress.usage, &self.demand(next.gang))
+        })
     }
 
+    /// Returns `Ok` if the Job is admitted, or if it has room but the pass is paused.
     fn try_to_admit(&mut self, queue: usize, waiting: Waiting) -> Result<(), Wait> {
         let (gang, demand) = (waiting.gang, self.demand(waiting.gang));
-        let (state, progress) = (&self.snapshot.queues[queue], &self.progress[queue]);
+        let (state, progress) = (&self.queues[queue], &self.progress[queue]);
         if waiting.is_stopping {
             return Err(Wait::Stopping);
         }
@@ -382,27 +355,36 @@ impl Planner {
             return Err(Wait::AtLimit(resource));
         }
         let is_guaranteed = covers(&state.guarantee, &progress.usage, &demand);
-        if !progress.is_reclaiming
-            && let Some((placed, avoided)) = self.place_beside_reservations(gang)
+        let fits = !progress.is_reclaiming && self.rooms.fits(gang, When::Now);
+        if fits
+            && let Some(avoided) = self.rooms.nodes_to_avoid(gang)
+            && let Some(placed) = self.rooms.find(gang, When::Now, &avoided)
         {
-            self.snapshot.queues[queue].admitted.push(Admitted { gang, placed, unplaced: 0 });
+            self.rooms.start(gang);
+            if !self.rooms.can_start_together() {
+                self.plan.is_paused = true;
+                return Ok(());
+            }
+            self.rooms.take(gang, &placed);
+            self.queues[queue].admitted.push(Admitted {
+                gang,
+                placed,
+                unplaced: 0,
+                is_recent: true,
+            });
             add(&mut self.progress[queue].usage, &demand, 1);
             self.plan.admit.push((gang.job, avoided));
             self.steps += 1;
             return Ok(());
         }
         // If only a reservation keeps it from starting, there is nothing to reclaim.
-        let shape = &self.snapshot.shapes[gang.shape];
-        let is_held_back = !self.progress[queue].is_reclaiming
-            && room::count_slots(&self.snapshot.nodes, shape, When::Now, gang.pods) >= gang.pods;
-        let fits_soon = !is_held_back && self.reclaim(queue, gang, is_guaranteed);
-        self.reserve(gang);
+        let fits_soon = !fits && self.reclaim(queue, gang, is_guaranteed);
+        self.rooms.reserve(gang);
         if !fits_soon {
             return Err(Wait::Capacity);
         }
         add(&mut self.progress[queue].usage, &demand, 1);
         self.progress[queue].is_reclaiming = true;
-        self.steps += 1;
         Err(Wait::Reclaiming)
     }
 

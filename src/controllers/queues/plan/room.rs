@@ -2,10 +2,17 @@
 //!
 //! Resources are numbered, and an amount of each is a [`Vector`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use super::{Admitted, Gang};
+
+/// The most nodes that an admitted Job can be told to avoid.
+const AVOIDED_NODES_MAX: usize = 32;
+
 pub(crate) type Vector = Vec<i64>;
+/// Nodes, with a number of pods on each.
+pub(crate) type Placement = Vec<(usize, i64)>;
 
 /// Adds `times` copies of `amounts` to `total`.
 pub(crate) fn add(total: &mut [i64], amounts: &[i64], times: i64) {
@@ -25,6 +32,10 @@ impl Shape {
     pub(crate) fn without(&self, is_excluded: impl Fn(usize) -> bool) -> Self {
         let nodes = self.nodes.iter().copied().filter(|node| !is_excluded(*node)).collect();
         Self { requests: self.requests.clone(), nodes }
+    }
+
+    pub(super) fn allows(&self, node: usize) -> bool {
+        self.nodes.binary_search(&node).is_ok()
     }
 }
 
@@ -46,6 +57,8 @@ pub(crate) struct NodeRoom {
 #[derive(Clone, Copy)]
 pub(super) enum When {
     Now,
+    /// Before any pod without a node is bound.
+    Unplanned,
     /// Once the stopping pods are gone.
     Soon,
     /// Once all admitted Jobs have finished.
@@ -62,7 +75,7 @@ impl NodeRoom {
     }
 
     /// Whether the scheduler could put some of these pods, after the `unbound` ones, into reserved room.
-    pub(super) fn is_endangered_by(&self, requests: &[i64], pods: i64, unbound: &[i64]) -> bool {
+    fn is_endangered_by(&self, requests: &[i64], pods: i64, unbound: &[i64]) -> bool {
         let room = |at: usize| {
             self.free[at].saturating_add(self.planned[at]).saturating_add(self.releasing[at])
         };
@@ -74,67 +87,185 @@ impl NodeRoom {
 
     /// How many pods with these requests fit.
     pub(super) fn slots(&self, when: When, requests: &[i64]) -> i64 {
-        let room = |at: usize| match when {
-            When::Now => self.free[at].saturating_sub(self.reserved[at]),
-            When::Soon => {
-                self.free[at].saturating_add(self.releasing[at]).saturating_sub(self.reserved[at])
+        let mut slots = i64::from(i32::MAX);
+        for (at, amount) in requests.iter().enumerate().filter(|(_, amount)| **amount > 0) {
+            let unreserved = |room: i64| room.saturating_sub(self.reserved[at]);
+            let room = match when {
+                When::Now => unreserved(self.free[at]),
+                When::Unplanned => unreserved(self.free[at].saturating_add(self.planned[at])),
+                When::Soon => unreserved(self.free[at].saturating_add(self.releasing[at])),
+                When::Drained => unreserved(self.available[at]),
+                When::Ever => self.available[at],
+            };
+            if room < *amount {
+                return 0;
             }
-            When::Drained => self.available[at].saturating_sub(self.reserved[at]),
-            When::Ever => self.available[at],
-        };
-        let requested = requests.iter().enumerate().filter(|(_, amount)| **amount > 0);
-        let slots = requested.map(|(at, amount)| room(at) / amount).min();
-        slots.unwrap_or(i64::MAX).clamp(0, i64::from(i32::MAX))
+            slots = slots.min(room / amount);
+        }
+        slots
     }
 }
 
-/// Counts the pods of a shape that fit, but may stop at `enough`.
-pub(super) fn count_slots(nodes: &[NodeRoom], shape: &Shape, when: When, enough: i64) -> i64 {
-    let mut total = 0;
-    for node in shape.nodes.iter() {
-        if total >= enough {
-            break;
-        }
-        total += nodes[*node].slots(when, &shape.requests);
-    }
-    total
+/// What the searches of a pass have shown for one shape and moment.
+#[derive(Clone, Copy, Default)]
+struct Searched {
+    /// How many of the shape's first nodes have no room.
+    full_nodes: usize,
+    slots_max: Option<i64>,
 }
 
-/// Takes room for pods that fit now. Returns how many each node gets.
-pub(super) fn place(nodes: &mut [NodeRoom], shape: &Shape, mut pods: i64) -> Vec<(usize, i64)> {
-    let mut placed = Vec::new();
-    for node in shape.nodes.iter() {
-        if pods == 0 {
-            break;
-        }
-        let count = nodes[*node].slots(When::Now, &shape.requests).min(pods);
-        if count > 0 {
-            add(&mut nodes[*node].free, &shape.requests, -count);
-            add(&mut nodes[*node].planned, &shape.requests, count);
-            placed.push((*node, count));
-            pods -= count;
-        }
-    }
-    placed
+/// The pods that were admitted a moment ago and have no node yet.
+struct Starting {
+    pods: i64,
+    /// Their largest request of each resource, and their smallest set of nodes.
+    largest: Shape,
+    are_alike: bool,
+    /// How many pods of `largest` fit without them.
+    slots: Option<i64>,
 }
 
-/// Keeps room for pods that do not all fit yet. The room that is free stays so, and the rest is always
-/// on the first nodes, which therefore drain: each pass finds at least as many slots as the one before.
-pub(super) fn reserve(
-    nodes: &mut [NodeRoom],
-    shape: &Shape,
-    mut pods: i64,
-    used: &mut BTreeSet<usize>,
-) {
-    for when in [When::Now, When::Soon, When::Drained] {
-        for node in shape.nodes.iter() {
+/// The room on all nodes during one pass.
+#[derive(Default)]
+pub(super) struct Rooms {
+    nodes: Vec<NodeRoom>,
+    pub(super) shapes: Vec<Shape>,
+    /// By [`When`] and shape. It stays true because only [`Self::release`] adds room.
+    searched: [HashMap<usize, Searched>; 5],
+    reserved_nodes: BTreeSet<usize>,
+    /// The requests of all admitted pods that have no node yet.
+    unbound: Vector,
+    starting: Option<Starting>,
+}
+
+fn count(placement: &Placement) -> i64 {
+    placement.iter().map(|(_, pods)| pods).sum()
+}
+
+impl Rooms {
+    pub(super) fn new(nodes: Vec<NodeRoom>, shapes: Vec<Shape>, resources: usize) -> Self {
+        Self { nodes, shapes, unbound: vec![0; resources], ..Self::default() }
+    }
+
+    /// Returns room on the first nodes for as many of the gang's pods as fit.
+    fn search(&mut self, gang: Gang, when: When, avoided: &[usize]) -> Placement {
+        let Shape { requests, nodes } = &self.shapes[gang.shape];
+        let searched = self.searched[when as usize].entry(gang.shape).or_default();
+        let (mut found, mut left) = (Vec::new(), gang.pods);
+        for (at, node) in nodes.iter().enumerate().skip(searched.full_nodes) {
+            if left == 0 {
+                break;
+            }
+            let pods = self.nodes[*node].slots(when, requests).min(left);
             if pods == 0 {
-                return;
+                searched.full_nodes += usize::from(at == searched.full_nodes);
+            } else if !avoided.contains(node) {
+                found.push((*node, pods));
+                left -= pods;
             }
-            let count = nodes[*node].slots(when, &shape.requests).min(pods);
-            add(&mut nodes[*node].reserved, &shape.requests, count);
-            used.extend((count > 0).then_some(*node));
-            pods -= count;
         }
+        if left > 0 && avoided.is_empty() {
+            searched.slots_max = Some(gang.pods - left);
+        }
+        found
+    }
+
+    /// Returns room for all of the gang's pods.
+    pub(super) fn find(&mut self, gang: Gang, when: When, avoided: &[usize]) -> Option<Placement> {
+        let slots_max = self.searched[when as usize].get(&gang.shape).and_then(|it| it.slots_max);
+        if slots_max.is_some_and(|slots| slots < gang.pods) {
+            return None;
+        }
+        Some(self.search(gang, when, avoided)).filter(|found| count(found) == gang.pods)
+    }
+
+    pub(super) fn fits(&mut self, gang: Gang, when: When) -> bool {
+        self.find(gang, when, &[]).is_some()
+    }
+
+    /// How many of the gang's pods fit.
+    pub(super) fn count(&mut self, gang: Gang, when: When) -> i64 {
+        count(&self.search(gang, when, &[]))
+    }
+
+    /// Takes room that is free now.
+    pub(super) fn take(&mut self, gang: Gang, placement: &Placement) {
+        let requests = &self.shapes[gang.shape].requests;
+        add(&mut self.unbound, requests, gang.pods);
+        for (node, pods) in placement {
+            add(&mut self.nodes[*node].free, requests, -pods);
+            add(&mut self.nodes[*node].planned, requests, *pods);
+        }
+    }
+
+    /// Keeps room for pods that do not all fit yet. The room that is free stays so, and the rest is always
+    /// on the first nodes, which therefore drain: each pass finds at least as many slots as the one before.
+    pub(super) fn reserve(&mut self, mut gang: Gang) {
+        for when in [When::Now, When::Soon, When::Drained] {
+            for (node, pods) in self.search(gang, when, &[]) {
+                add(&mut self.nodes[node].reserved, &self.shapes[gang.shape].requests, pods);
+                self.reserved_nodes.insert(node);
+                gang.pods -= pods;
+            }
+        }
+    }
+
+    /// The scheduler does not know the reservations, and prefers nodes that are draining. So pods that
+    /// could take reserved room must avoid the nodes with reservations. `None` if those are too many.
+    pub(super) fn nodes_to_avoid(&self, gang: Gang) -> Option<Vec<usize>> {
+        let (shape, reserved) = (&self.shapes[gang.shape], self.reserved_nodes.iter().copied());
+        let is_endangered = |node: usize| {
+            self.nodes[node].is_endangered_by(&shape.requests, gang.pods, &self.unbound)
+                && shape.allows(node)
+        };
+        if !reserved.clone().any(is_endangered) {
+            return Some(Vec::new());
+        }
+        let nodes: Vec<usize> = reserved.filter(|node| shape.allows(*node)).collect();
+        (nodes.len() <= AVOIDED_NODES_MAX).then_some(nodes)
+    }
+
+    /// Counts a gang's pods as starting.
+    pub(super) fn start(&mut self, gang: Gang) {
+        let shape = &self.shapes[gang.shape];
+        let first = || Starting { pods: 0, largest: shape.clone(), are_alike: true, slots: None };
+        let Starting { pods, largest, are_alike, slots } = self.starting.get_or_insert_with(first);
+        *pods += gang.pods;
+        *are_alike &=
+            largest.requests == shape.requests && largest.nodes.len() == shape.nodes.len();
+        for (most, amount) in largest.requests.iter_mut().zip(&shape.requests) {
+            if *most < *amount {
+                (*most, *slots) = (*amount, None);
+            }
+        }
+        if shape.nodes.len() < largest.nodes.len() {
+            (largest.nodes, *slots) = (shape.nodes.clone(), None);
+        }
+    }
+
+    /// Whether the starting pods fit in whichever order the scheduler gets them. It spreads pods, so a few
+    /// small ones can leave no node for a large one.
+    pub(super) fn can_start_together(&mut self) -> bool {
+        let Some(Starting { pods, largest, are_alike: false, slots }) = &mut self.starting else {
+            return true;
+        };
+        let on = |node: &usize| self.nodes[*node].slots(When::Unplanned, &largest.requests);
+        *pods <= *slots.get_or_insert_with(|| largest.nodes.iter().map(on).sum())
+    }
+
+    /// Counts a victim's pods as stopping, or undoes that if `sign` is -1. Returns how many more pods of
+    /// `gang` then fit.
+    pub(super) fn release(&mut self, victim: &Admitted, sign: i64, gang: Gang) -> i64 {
+        self.searched[When::Soon as usize].clear();
+        let (shape, mut gained) = (&self.shapes[gang.shape], 0);
+        for (node, pods) in &victim.placed {
+            let room = &mut self.nodes[*node];
+            let before = room.slots(When::Soon, &shape.requests);
+            add(&mut room.releasing, &self.shapes[victim.gang.shape].requests, sign * pods);
+            let change = room.slots(When::Soon, &shape.requests) - before;
+            if change != 0 && shape.allows(*node) {
+                gained += change;
+            }
+        }
+        gained
     }
 }

@@ -33,6 +33,17 @@ struct World {
     waits: Vec<(usize, Wait)>,
     admissions: usize,
     preemptions: usize,
+    /// Whether the scheduler gets the newest Job first, and puts each pod on the emptiest node.
+    spreads: bool,
+    /// The number of admitted Jobs for which the scheduler found no room.
+    displaced: usize,
+}
+
+impl Admitted {
+    fn new(gang: Gang, placed: &[(usize, i64)]) -> Self {
+        let unplaced = gang.pods - placed.iter().map(|(_, pods)| pods).sum::<i64>();
+        Self { gang, placed: placed.to_vec(), unplaced, is_recent: false }
+    }
 }
 
 impl World {
@@ -70,9 +81,7 @@ impl World {
             }
             match &job.phase {
                 Phase::Finished => {}
-                Phase::Running(placed) => {
-                    queue.admitted.push(Admitted { gang, placed: placed.clone(), unplaced: 0 });
-                }
+                Phase::Running(placed) => queue.admitted.push(Admitted::new(gang, placed)),
                 _ => queue.waiting.push(Waiting {
                     gang,
                     is_stopping,
@@ -86,9 +95,29 @@ impl World {
         snapshot
     }
 
+    /// Like the scheduler, this binds all pods or none, and knows nothing of reservations.
+    fn schedule(
+        &self,
+        nodes: &mut Vec<NodeRoom>,
+        job: usize,
+        avoided: &[usize],
+    ) -> Option<Placement> {
+        let (job, mut after, mut placed) = (&self.jobs[job], nodes.clone(), Vec::new());
+        for _ in 0..job.pods {
+            let allowed = (0..after.len()).filter(|node| !avoided.contains(node));
+            let fitting = allowed.filter(|node| after[*node].slots(When::Now, &job.requests) > 0);
+            let node =
+                fitting.min_by_key(|node| -after[*node].free[CPU] * i64::from(self.spreads))?;
+            add(&mut after[node].free, &job.requests, -1);
+            placed.push((node, 1));
+        }
+        *nodes = after;
+        Some(placed)
+    }
+
     /// Plans once and applies the plan. Returns it, and whether anything changed.
     fn step(&mut self) -> (Plan, bool) {
-        let Snapshot { mut nodes, shapes, .. } = self.snapshot();
+        let mut nodes = self.snapshot().nodes;
         let plan = plan(self.snapshot());
         let mut has_changed =
             !plan.admit.is_empty() || !plan.preempt.is_empty() || plan.waits != self.waits;
@@ -96,14 +125,18 @@ impl World {
         for job in self.jobs.iter_mut().filter(|job| matches!(job.phase, Phase::Stopping(_))) {
             (job.phase, has_changed) = (Phase::Waiting, true);
         }
-        for (number, avoided) in &plan.admit {
-            let job = &mut self.jobs[*number];
-            // Like the scheduler, this knows nothing of reservations.
-            let shape = shapes[*number].without(|node| avoided.contains(&node));
-            let placed = room::place(&mut nodes, &shape, job.pods);
-            if placed.iter().map(|(_, pods)| pods).sum::<i64>() == job.pods {
-                self.admissions += 1;
-                (job.phase, job.admitted_at) = (Phase::Running(placed), self.admissions);
+        let mut admitted: Vec<_> = plan.admit.iter().zip(self.admissions..).collect();
+        self.admissions += admitted.len();
+        if self.spreads {
+            admitted.reverse();
+        }
+        for ((number, avoided), order) in admitted {
+            match self.schedule(&mut nodes, *number, avoided) {
+                Some(placed) => {
+                    let job = &mut self.jobs[*number];
+                    (job.phase, job.admitted_at) = (Phase::Running(placed), order);
+                }
+                None => self.displaced += 1,
             }
         }
         for (victim, _) in &plan.preempt {
@@ -289,10 +322,80 @@ fn pods_without_a_node_keep_their_room() {
     world.submit(0, 2, 3, [1, 1]);
     let mut snapshot = world.snapshot();
     let gang = snapshot.queues[0].waiting.remove(0).gang;
-    snapshot.queues[0].admitted.push(Admitted { gang, placed: Vec::new(), unplaced: 3 });
+    snapshot.queues[0].admitted.push(Admitted::new(gang, &[]));
     assert_eq!(plan(snapshot.clone()).waits, [(1, Wait::Capacity)]);
     snapshot.nodes[0].free[CPU] = 2;
     assert_eq!(plan(snapshot).unplaceable, [0]);
+}
+
+#[test]
+fn small_jobs_are_not_admitted_together_with_a_large_one_whose_node_they_could_take() {
+    let mut world = World::new(&[[4, 100]; 3], 1);
+    world.spreads = true;
+    world.submit(0, 1, 1, [4, 1]);
+    world.submit(0, 8, 1, [1, 1]);
+    let mut snapshot = world.snapshot();
+    assert_eq!((world.running(), world.displaced), (vec![9], 0));
+
+    // A Job whose pods do not appear holds the others up only at first.
+    let gang = snapshot.queues[0].waiting.remove(0).gang;
+    snapshot.queues[0].admitted.push(Admitted::new(gang, &[]));
+    for (is_recent, admitted) in [(true, 2), (false, 8)] {
+        snapshot.queues[0].admitted[0].is_recent = is_recent;
+        let plan = plan(snapshot.clone());
+        assert_eq!((plan.admit.len(), plan.is_paused), (admitted, is_recent));
+    }
+}
+
+#[test]
+fn large_pods_get_their_share_from_small_ones_that_are_spread() {
+    let mut world = World::new(&[[4, 100]; 10], 2);
+    world.spreads = true;
+    world.submit(0, 40, 1, [1, 1]);
+    world.settle();
+    world.submit(1, 10, 1, [4, 1]);
+    assert_eq!((world.running(), world.preemptions), (vec![20, 5], 20));
+}
+
+#[test]
+fn a_guarantee_is_reclaimed_in_one_pass_for_jobs_of_different_sizes() {
+    let mut world = World::new(&[[10, 100]], 2);
+    world.queues[1].guarantee = vec![(CPU, 6)];
+    world.submit(0, 10, 1, [1, 1]);
+    world.settle();
+    for cpus in 1..=3 {
+        world.submit(1, 1, 1, [cpus, 1]);
+    }
+    assert_eq!(world.step().0.preempt.len(), 6);
+    assert_eq!((world.running(), world.preemptions), (vec![4, 3], 6));
+}
+
+#[test]
+fn a_guaranteed_job_preempts_for_the_pods_of_a_lost_node() {
+    for (guarantee, victims) in [(4, vec![(2, 0)]), (3, vec![])] {
+        let mut world = World::new(&[[2, 100]; 4], 2);
+        world.queues[0].guarantee = vec![(CPU, guarantee)];
+        world.submit(0, 1, 2, [2, 1]);
+        world.settle();
+        world.submit(1, 2, 1, [2, 1]);
+        world.settle();
+        world.nodes[1] = [0, 0];
+        world.jobs[0].phase = Phase::Running(vec![(0, 1)]);
+        assert_eq!(world.step().0.preempt, victims);
+    }
+}
+
+/// A truncated pass is repeated at once, so it must have written something.
+#[test]
+fn jobs_that_wait_for_stopping_pods_do_not_truncate_a_pass() {
+    let jobs = ADMISSIONS_MAX + 1;
+    let mut world = World::new(&[[jobs as i64, 100]], 1);
+    world.submit(0, jobs, 1, [1, 0]);
+    let mut snapshot = world.snapshot();
+    let node = &mut snapshot.nodes[0];
+    std::mem::swap(&mut node.free[CPU], &mut node.releasing[CPU]);
+    let plan = plan(snapshot);
+    assert_eq!((plan.waits.len(), plan.is_truncated), (jobs, false));
 }
 
 fn random_world(random: &mut StdRng) -> World {
@@ -300,6 +403,7 @@ fn random_world(random: &mut StdRng) -> World {
     let nodes: Vec<_> =
         (0..count).map(|_| [random.random_range(2..9), random.random_range(4..17)]).collect();
     let mut world = World::new(&nodes, random.random_range(2..5));
+    world.spreads = random.random_bool(0.5);
     for queue in &mut world.queues {
         queue.weight = random.random_range(1..4);
         for bounds in [&mut queue.guarantee, &mut queue.limit] {
@@ -347,6 +451,7 @@ fn random_clusters_settle_within_their_bounds_and_run_every_job_that_can_run() {
             |(_, wait): &(usize, Wait)| matches!(wait, Wait::DoesNotFit | Wait::ExceedsLimit(_));
         let left = world.jobs.iter().filter(|job| job.phase != Phase::Finished).count();
         assert!(waits.iter().all(never) && waits.len() == left, "seed {seed}: {waits:?}");
+        assert_eq!(world.displaced, 0, "seed {seed}");
         preemptions += world.preemptions;
     }
     assert!(preemptions > 100, "{preemptions}");
