@@ -6,6 +6,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition};
 
+use crate::controllers::job::CompletionIndexSet;
 use crate::object::queue::QUEUE_LABEL;
 use crate::reconcile::Object;
 
@@ -36,7 +37,7 @@ pub(crate) struct Grant<'a> {
 const AVOIDING: &str = ", avoiding the nodes ";
 
 impl<'a> Grant<'a> {
-    fn of(job: &'a Job) -> Option<Self> {
+    pub(crate) fn of(job: &'a Job) -> Option<Self> {
         let message = condition(job).filter(|it| it.status == "True")?.message.as_deref()?;
         let (message, avoided_nodes) = message.split_once(AVOIDING).unwrap_or((message, ""));
         let (queue, pods) =
@@ -61,7 +62,11 @@ pub(crate) fn wanted_pods(job: &Job, succeeded: i32) -> i32 {
     let Some(spec) = &job.spec else { return 0 };
     let parallelism = spec.parallelism.unwrap_or(1).max(0);
     let left = match spec.completions {
-        Some(completions) => completions.saturating_sub(succeeded),
+        Some(completions) => {
+            let failed = job.status.as_ref().and_then(|it| it.failed_indexes.as_deref());
+            let failed = failed.map_or(0, |it| CompletionIndexSet::parse(it, completions).len());
+            completions.saturating_sub(succeeded).saturating_sub(failed)
+        }
         None if succeeded > 0 => job.status.as_ref().and_then(|it| it.active).unwrap_or(0),
         None => parallelism,
     };

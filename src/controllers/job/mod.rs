@@ -35,6 +35,7 @@ use crate::stdx::clock::SharedClock;
 use job_pods::FINALIZER;
 use plan::{Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
 
+pub(super) use index::CompletionIndexSet;
 pub(super) use plan::new_job_condition;
 
 /// The label with the Job's name on its pods.

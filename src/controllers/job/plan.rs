@@ -136,6 +136,7 @@ impl<'a> Planner<'a> {
         if status.start_time.is_none() && !suspended(job, spec) {
             status.start_time = Some(Time(now));
         }
+        queued::forget_admission(job, &mut status);
         let plan = Plan { status, ..Plan::default() };
         let active = pods.iter().filter(|pod| is_active(pod)).cloned().collect();
         let is_terminating = |pod: &&Arc<CachedPod>| pod.is_deleting() && !is_terminal(pod);
@@ -514,7 +515,7 @@ impl<'a> Planner<'a> {
         let queue = queued::waits_in(self.job).filter(|_| self.spec.suspend != Some(true));
         let queued = queue.map(|queue| format!("Job waits for admission by queue {queue}"));
         let (condition_status, reason, text) = match (is_suspended, &queued) {
-            (true, Some(text)) => ("True", "JobQueued", text.as_str()),
+            (true, Some(text)) => ("True", queued::QUEUED, text.as_str()),
             (true, None) => ("True", "JobSuspended", "Job suspended"),
             (false, _) => ("False", "JobResumed", "Job resumed"),
         };
@@ -522,7 +523,7 @@ impl<'a> Planner<'a> {
         let new = new_job_condition("Suspended", condition_status, reason, text, self.now);
         match conditions.iter_mut().find(|it| it.type_ == "Suspended") {
             Some(present) if present.status == condition_status => {
-                if queued.is_some() || present.reason.as_deref() == Some("JobQueued") {
+                if queued.is_some() || present.reason.as_deref() == Some(queued::QUEUED) {
                     (present.reason, present.message) = (new.reason, new.message);
                 }
                 return;

@@ -1,17 +1,33 @@
 //! What differs for a Job that names a Queue: it is suspended until it is admitted, and its pods are a
 //! gang for the scheduler.
 
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
 use super::plan::{BURST_PODS, Plan};
-use crate::controllers::common::admission;
+use crate::controllers::common::admission::{self, ADMITTED, Grant};
 use crate::object::queue::{GANG, GANG_SIZE};
 use crate::reconcile::Object;
+
+/// The reason of the Suspended condition of a Job that waits in a queue.
+pub(super) const QUEUED: &str = "JobQueued";
 
 /// Returns the queue in which the Job waits, if it does.
 pub(super) fn waits_in(job: &Job) -> Option<&str> {
     admission::queue_of(job).filter(|_| !admission::is_admitted(job))
+}
+
+/// Removes the Admitted condition of a Job that has left its queue, so that it neither gives a reason to
+/// wait nor admits the Job if the label returns.
+pub(super) fn forget_admission(job: &Job, status: &mut JobStatus) {
+    let Some(conditions) = &mut status.conditions else { return };
+    let says_queued = |it: &JobCondition| it.reason.as_deref() == Some(QUEUED);
+    if admission::queue_of(job).is_none()
+        && (Grant::of(job).is_some() || conditions.iter().any(says_queued))
+    {
+        conditions.retain(|it| it.type_ != ADMITTED);
+        status.conditions.take_if(|conditions| conditions.is_empty());
+    }
 }
 
 /// Tells the scheduler to bind all planned pods or none, and not to use room that is reserved.

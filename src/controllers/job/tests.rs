@@ -10,6 +10,7 @@ use super::plan::{find, plan};
 use super::*;
 use crate::client::fake::FakeServer;
 use crate::client::{Target, WriteOptions};
+use crate::controllers::common::admission;
 use crate::object::{Status, meta};
 use crate::reconcile::queue::DELAY_MAX;
 use crate::reconcile::{Executor, Recorder, driver};
@@ -66,6 +67,29 @@ fn job_with_planned_status(job: &Job, plan: Plan) -> Job {
 fn condition_reasons(status: &k8s_openapi::api::batch::v1::JobStatus) -> Vec<(&str, &str)> {
     let conditions = status.conditions.iter().flatten();
     conditions.map(|it| (it.type_.as_str(), it.reason.as_deref().unwrap())).collect()
+}
+
+#[test]
+fn a_job_that_leaves_its_queue_loses_the_admitted_condition() {
+    let admitted = json!({"type": "Admitted", "status": "True", "reason": "Admitted",
+        "message": "Admitted by queue q with parallelism 2"});
+    let waiting = json!({"type": "Admitted", "status": "False", "reason": "NoRoom"});
+    let suspended = json!({"type": "Suspended", "status": "True", "reason": "JobQueued"});
+    let foreign = json!({"type": "Admitted", "status": "True", "reason": "Other"});
+    for (conditions, left) in [
+        (json!([admitted]), vec![]),
+        (json!([waiting, suspended]), vec![("Suspended", "JobResumed")]),
+        (json!([foreign]), vec![("Admitted", "Other")]),
+    ] {
+        let plan = plan_job(&job(json!({}), json!({"conditions": conditions})), &[]);
+        assert_eq!((condition_reasons(&plan.status), plan.create.len()), (left, 2));
+    }
+}
+
+#[test]
+fn a_queue_keeps_no_room_for_failed_indexes() {
+    let spec = json!({"completionMode": "Indexed", "completions": 6, "parallelism": 6});
+    assert_eq!(admission::wanted_pods(&job(spec, json!({"failedIndexes": "0,2-3"})), 1), 2);
 }
 
 #[test]
