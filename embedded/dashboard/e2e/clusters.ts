@@ -25,6 +25,12 @@ metadata: {name: reports}
 spec: {weight: 2, limit: {cpu: 300m}}
 `;
 
+const POLICY = `apiVersion: federation.clusterd.io/v1alpha1
+kind: PropagationPolicy
+metadata: {name: settings, namespace: shop}
+spec: {resources: [{apiVersion: v1, kind: ConfigMap, name: propagated}]}
+`;
+
 const menuEntry = (page: Page, name: string) =>
   page.getByRole("navigation").getByRole("link", { name, exact: true });
 const switcher = (page: Page) => page.getByRole("combobox", { name: "Cluster" });
@@ -56,10 +62,13 @@ export const CLUSTER_STEPS: Record<string, (page: Page) => Promise<void>> = {
     const kubeconfig = process.env.MEMBER_KUBECONFIG ?? "";
     ctlOnHost(`cluster join east --member-kubeconfig ${kubeconfig} -l region=eu --timeout 120s`);
     ctlOnHost(`--kubeconfig ${kubeconfig} create configmap only-east -n kube-public`);
+    ctl("create configmap propagated -n shop");
+    ctl("apply -f -", POLICY);
     await page.goto("/ui/");
     await menuEntry(page, "Clusters").click();
     await page.getByRole("row", { name: /^east Ready v1\..*region=eu/ }).waitFor();
     await page.getByRole("row", { name: /^hub Hub Ready v1\..* 1 \/ 1/ }).waitFor();
+    await page.getByRole("row", { name: "settings shop 1 Ready" }).waitFor();
   },
 
   "switch to a member and back": async (page) => {

@@ -13,10 +13,11 @@ import { CreatePage } from "@/objects/editor/CreatePage";
 import { KindsPage } from "@/objects/KindsPage";
 import { ListPage } from "@/objects/ListPage";
 import { ObjectPage } from "@/objects/ObjectPage";
+import { useMemberFailure } from "@/pages";
 import { Link, clusterHref, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
 import { theme } from "@/theme";
-import { Empty, ErrorNotice, Notice, Page, Spinner, Toasts, toast } from "@/ui";
+import { Empty, Notice, Page, Spinner, Toasts, toast } from "@/ui";
 import { Login } from "./Login";
 import { lastNamespace } from "./NamespaceSelect";
 import { PAGES } from "./navigation";
@@ -36,6 +37,10 @@ const m = defineMessages({
   memberUnavailable: [
     (name: string) => `The cluster ${name} cannot be opened`,
     (name: string) => `无法打开集群 ${name}`,
+  ],
+  memberNotReady: [
+    (name: string) => `The cluster ${name} is not ready, so this page may be out of date`,
+    (name: string) => `集群 ${name} 未就绪，此页面的数据可能已过期`,
   ],
   toHub: ["Back to the hub", "返回中心集群"],
   crashed: ["This page could not be displayed", "无法显示此页面"],
@@ -113,9 +118,13 @@ function SignedIn() {
         : setInterval(() => void refresh(), DISCOVERY_MS);
     return () => clearInterval(timer);
   }, [error, loading, reload]);
-  if (user.data === undefined) return error ? <Unavailable error={error} /> : <Spinner />;
+  if (user.data === undefined) {
+    if (error) return <Unavailable message={error.message} />;
+    return member ? <OpeningMember /> : <Spinner />;
+  }
   return (
     <Shell user={user.data}>
+      {member && <MemberNotice />}
       <ErrorBoundary key={`${path} ${appearance}`}>
         <Route path={path} />
       </ErrorBoundary>
@@ -123,13 +132,37 @@ function SignedIn() {
   );
 }
 
-function Unavailable({ error }: { error: ApiError }) {
+/** Requests to a member that drops packets take long to fail, but the hub's probes already know. */
+function OpeningMember() {
+  const failure = useMemberFailure();
+  if (failure) return <Unavailable message={failure} />;
+  return (
+    <main className="login">
+      <Spinner />
+      <a href={clusterHref("", "/", "")}>{m.toHub}</a>
+    </main>
+  );
+}
+
+function MemberNotice() {
+  const failure = useMemberFailure();
+  if (!failure) return null;
+  return (
+    <div className="member-notice">
+      <Notice tone="warn" title={m.memberNotReady(member)}>
+        {failure}
+      </Notice>
+    </div>
+  );
+}
+
+function Unavailable({ message }: { message: string }) {
   return (
     <main className="login">
       <div className="card stack">
         <Brand />
         <h1>{member ? m.memberUnavailable(member) : m.unavailable}</h1>
-        <ErrorNotice error={error} />
+        <Notice tone="error">{message}</Notice>
         {member ? (
           <a href={clusterHref("", "/", "")}>{m.toHub}</a>
         ) : (

@@ -2,7 +2,7 @@
 export { AlertsPage } from "./alerts/AlertsPage";
 export { TargetsPage } from "./alerts/TargetsPage";
 export { ClustersPage } from "./clusters/ClustersPage";
-export { useClusters } from "./clusters/useClusters";
+export { useClusters, useMemberFailure } from "./clusters/useClusters";
 export { LogSearchPage } from "./logs/LogSearchPage";
 export { PodLogs } from "./logs/PodLogs";
 export { MapPage } from "./map/MapPage";

@@ -51,7 +51,7 @@ const m = defineMessages({
 });
 
 interface Policy extends KubeObject {
-  status?: { objects?: number };
+  status?: { selected?: number };
 }
 
 const POLICIES: Resource<Policy> = {
@@ -63,6 +63,7 @@ const POLICIES: Resource<Policy> = {
 };
 const FORMATS = { cpu: formatCores, memory: formatBytes };
 const uidOf = ({ metadata }: KubeObject) => metadata.uid;
+const isReady = (object: KubeObject) => hasCondition(object, "Ready");
 
 function sum(clusters: Cluster[], of: (status: Cluster["status"]) => number | undefined): number {
   return clusters.reduce((total, { status }) => total + (of(status) ?? 0), 0);
@@ -87,7 +88,7 @@ function Readiness({ object }: { object: KubeObject }) {
 }
 
 function Totals({ clusters }: { clusters: Cluster[] }) {
-  const ready = clusters.filter((cluster) => hasCondition(cluster, "Ready"));
+  const ready = clusters.filter(isReady);
   const down = clusters.length - ready.length;
   const total = { tone: "muted", note: m.inReady } as const;
   return (
@@ -111,7 +112,7 @@ function ClustersCard({ clusters }: { clusters: Cluster[] }) {
     title: m[name],
     cell: (cluster) => {
       const { value, max, text } = capacity([cluster], name);
-      if (max === 0) return <span className="muted">–</span>;
+      if (max === 0 || !isReady(cluster)) return <span className="muted">–</span>;
       return (
         <span className="row labelled-meter">
           <Meter value={value} max={max} />
@@ -135,7 +136,10 @@ function ClustersCard({ clusters }: { clusters: Cluster[] }) {
     { title: m.version, cell: ({ status }) => status?.version ?? "–" },
     {
       title: m.nodes,
-      cell: ({ status }) => `${status?.readyNodes ?? 0} / ${status?.nodes ?? 0}`,
+      cell: (cluster) =>
+        isReady(cluster)
+          ? `${cluster.status?.readyNodes ?? 0} / ${cluster.status?.nodes ?? 0}`
+          : "–",
       align: "right",
     },
     capacityColumn("cpu"),
@@ -150,7 +154,7 @@ function ClustersCard({ clusters }: { clusters: Cluster[] }) {
 }
 
 function failingFirst<T extends KubeObject>(objects: T[]): T[] {
-  const rank = (object: T) => Number(hasCondition(object, "Ready"));
+  const rank = (object: T) => Number(isReady(object));
   return objects.toSorted((a, b) => rank(a) - rank(b));
 }
 
@@ -160,7 +164,7 @@ function PoliciesCard() {
   const columns: Column<Policy>[] = [
     { title: m.name, cell: (policy) => <ObjectLink to={refOf(policy)} /> },
     { title: m.namespace, cell: ({ metadata }) => metadata.namespace },
-    { title: m.objects, cell: ({ status }) => status?.objects ?? 0, align: "right" },
+    { title: m.objects, cell: ({ status }) => status?.selected ?? 0, align: "right" },
     { title: m.status, cell: (policy) => <Readiness object={policy} />, wrap: true },
   ];
   return (
