@@ -79,7 +79,8 @@ impl Reader {
         if path == Path::new("-") {
             return "standard input".to_owned();
         }
-        path.strip_prefix(&self.working_directory).unwrap_or(path).display().to_string()
+        let relative = path.strip_prefix(&self.working_directory).ok();
+        relative.filter(|name| *name != Path::new("")).unwrap_or(path).display().to_string()
     }
 
     /// `origin` is the place that names the file, with a separator, or empty.

@@ -1,5 +1,6 @@
 //! YAML as a tree that remembers the file and the line of every key.
 
+use crate::object::schema::decode::yaml_guard;
 use crate::stdx::duration;
 use anyhow::{Result, anyhow};
 use serde::de::{self, DeserializeSeed, Deserializer, VariantAccess as _};
@@ -244,6 +245,10 @@ impl Locations {
 
 /// Parses the documents of a file that are not empty, with aliases and `<<` expanded.
 pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>> {
+    yaml_guard::check_depth_and_token_limits(text.as_bytes(), usize::MAX)
+        .map_err(|error| anyhow!("{file}: {error}"))?;
+    let renamed = yaml_guard::rename_duplicate_anchors(text.as_bytes());
+    let text = &*String::from_utf8_lossy(&renamed);
     let source = Source {
         file: file.into(),
         text,

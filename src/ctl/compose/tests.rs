@@ -197,6 +197,17 @@ services:
 }
 
 #[test]
+fn an_alias_means_the_latest_anchor_of_its_name() {
+    let project = from_text(
+        "services:
+  a: {image: &image one}
+  b: {image: &image two, user: &user me}
+  c: {image: *image}",
+    );
+    assert_eq!(project.unwrap().services["c"].image.as_deref(), Some("two"));
+}
+
+#[test]
 fn a_later_file_merges_replaces_and_resets() {
     let base = b"services:
   gone: {image: a}
@@ -334,6 +345,8 @@ fn expansion_is_bounded() {
     let big = "x".repeat(1 << 20);
     let aliases = format!("x-a: &a {big}\nx-b: [{}]", "*a, ".repeat(70));
     assert!(from_text(&aliases).unwrap_err().to_string().contains("expands to more than 64 MiB"));
+    let error = from_text(&"[".repeat(100_000)).unwrap_err().to_string();
+    assert!(error.starts_with("compose.yaml: exceeded max depth"), "{error}");
     let doubling = format!("A={big}\n{}", "A=$A$A\n".repeat(40));
     let error = error_of(&[("compose.yaml", b""), (".env", doubling.as_bytes())]);
     assert!(error.contains("expands to more than 64 MiB"), "{error}");

@@ -8,7 +8,7 @@ mod protobuf;
 mod scalars;
 mod scan;
 mod yaml;
-mod yaml_guard;
+pub(crate) mod yaml_guard;
 
 use std::borrow::Cow;
 

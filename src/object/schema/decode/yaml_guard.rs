@@ -13,7 +13,7 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 const DIRECTIVE_BYTES_MAX: usize = 256;
 
 /// Rejects input that is nested too deeply or has more than `tokens_max` tokens.
-pub(super) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Result<(), String> {
+pub(crate) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Result<(), String> {
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut tokens = 0;
     while let Some(first) = scanner.skip_to_token() {
@@ -36,7 +36,7 @@ pub(super) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Re
 
 /// Renames all anchors to unique names if any name is defined twice. This works around serde_yaml 0.9,
 /// which resolves an alias of a redefined anchor to the node of the next anchor in the text.
-pub(super) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     if !(text.contains(&b'&') && text.contains(&b'*')) {
         return Cow::Borrowed(text);
     }
