@@ -230,7 +230,7 @@ impl Deploy {
                 let service = &workload.service;
                 if workload.needs_local_files {
                     eprintln!("{service} runs only on {node}, which has its bind mounts.");
-                } else if inputs.images.contains_key(service) && !self.push {
+                } else if workload.needs_local_image {
                     eprintln!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
                 }
             }

@@ -55,7 +55,7 @@ impl Healthcheck {
     }
 }
 
-impl Converter<'_> {
+impl<'a> Converter<'a> {
     pub(super) fn convert_container(&mut self) {
         let service = self.service;
         self.container = json!({"name": object_name(self.name)});
@@ -86,9 +86,19 @@ impl Converter<'_> {
         self.convert_namespaces();
     }
 
+    /// Returns the build of the service whose image this one names, as a worker does that of its server.
+    fn image_built_by_another(&self) -> Option<&'a String> {
+        let (project, inputs) = (self.project, self.inputs);
+        let wanted = self.service.image.as_deref()?.trim_end_matches(":latest");
+        inputs.images.iter().find_map(|(name, built)| {
+            let image = image_name(&inputs.stack, name, project.services.get(name)?);
+            (image.trim_end_matches(":latest") == wanted).then_some(built)
+        })
+    }
+
     fn convert_image(&mut self) {
         let (service, inputs) = (self.service, self.inputs);
-        let built = inputs.images.get(self.name);
+        let built = inputs.images.get(self.name).or_else(|| self.image_built_by_another());
         self.needs_local_image = built.is_some() && !inputs.is_pushed;
         let policy = match service.pull_policy.as_deref() {
             _ if self.needs_local_image => "Never",

@@ -64,6 +64,8 @@ pub(crate) struct Workload {
     pub runs_to_completion: bool,
     /// Whether it mounts a path of the local node.
     pub needs_local_files: bool,
+    /// Whether its image was built and not pushed.
+    pub needs_local_image: bool,
 }
 
 /// An object that the stack uses and does not create.

@@ -227,7 +227,12 @@ fn a_built_image_binds_its_service_to_this_node_unless_it_is_pushed() {
     for (is_pushed, policy) in [(false, "Never"), (true, "IfNotPresent")] {
         let images = [("web".to_owned(), "app-web:build-1".to_owned())].into();
         let inputs = Inputs { images, is_pushed, ..inputs() };
-        let manifests = try_convert("services: {web: {build: .}}", &inputs).unwrap();
+        let text = "services: {web: {build: .}, worker: {image: 'app-web:latest'}, x: {image: x}}";
+        let manifests = try_convert(text, &inputs).unwrap();
+        let spec = |name| &find(&manifests, "Deployment", name)["spec"]["template"]["spec"];
+        assert_eq!(spec("worker")["containers"][0]["image"], "app-web:build-1");
+        assert_eq!(spec("worker")["affinity"], spec("web")["affinity"]);
+        assert_eq!(spec("x")["containers"][0]["image"], "x");
         assert_eq!(container(&manifests)["image"], "app-web:build-1");
         assert_eq!(container(&manifests)["imagePullPolicy"], policy);
         assert_eq!(pod(&manifests)["affinity"].is_null(), is_pushed);

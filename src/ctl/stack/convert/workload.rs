@@ -59,8 +59,13 @@ impl Converter<'_> {
             self.long_running(mode == "global")
         };
         self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
-        let needs_local_files = self.needs_local_files;
-        Workload { service: self.name.to_owned(), object, runs_to_completion, needs_local_files }
+        Workload {
+            service: self.name.to_owned(),
+            object,
+            runs_to_completion,
+            needs_local_files: self.needs_local_files,
+            needs_local_image: self.needs_local_image,
+        }
     }
 
     fn check_dependencies(&mut self) {
