@@ -20,6 +20,7 @@ use crate::object::{Value, meta};
 
 /// How long an overdue update may take to be rolled back. A first deployment never is.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
+const REPORTED_PORTS_MAX: usize = 20;
 
 pub(crate) struct Options {
     pub prune: bool,
@@ -173,19 +174,27 @@ async fn roll_out(
 /// Prints where the published ports are.
 fn report_ports(services: &[Value]) -> Result<()> {
     for service in services.iter().filter(|service| service["spec"]["type"] != "ClusterIP") {
-        let name = label(service, SERVICE_LABEL);
+        let (name, ports) = (label(service, SERVICE_LABEL), items(&service["spec"]["ports"]));
         let address = meta::text(&service["status"]["loadBalancer"]["ingress"][0], &["ip"]);
-        for port in items(&service["spec"]["ports"]) {
-            let (number, node_port) = (&port["port"], &port["nodePort"]);
-            let place = match address {
-                _ if service["spec"]["type"] == "NodePort" => {
-                    format!("port {node_port} of each node")
-                }
-                "" => format!("port {node_port} of each node, until port {number} is free"),
-                _ => format!("{address}:{number}"),
+        let is_node_port = service["spec"]["type"] == "NodePort";
+        if address.is_empty() && !is_node_port {
+            eprintln!(
+                "Warning: {name} does not have its ports yet; see `ctl describe -n {} service/{}`",
+                meta::namespace(service),
+                meta::name(service)
+            );
+            continue;
+        }
+        for port in ports.iter().take(REPORTED_PORTS_MAX) {
+            let place = match is_node_port {
+                true => format!("port {} of each node", port["nodePort"]),
+                false => format!("{address}:{}", port["port"]),
             };
             let (target, protocol) = (&port["targetPort"], meta::text(port, &["protocol"]));
             output::print(&format!("{name}: {target}/{protocol} is published on {place}\n"))?;
+        }
+        if ports.len() > REPORTED_PORTS_MAX {
+            output::print(&format!("{name}: {} ports are published in all\n", ports.len()))?;
         }
     }
     Ok(())

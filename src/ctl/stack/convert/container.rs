@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Converter, object_name, push, quantity, seconds};
+use super::{Converter, append, object_name, push, quantity, seconds};
 use crate::ctl::compose::model::Healthcheck;
 use crate::ctl::stack::build::image_name;
 use crate::object::Value;
@@ -62,7 +62,7 @@ impl<'a> Converter<'a> {
         self.convert_image();
         self.convert_command();
         for (name, value) in &service.environment {
-            push(&mut self.container["env"], json!({"name": name, "value": escape(value)}));
+            append(&mut self.container["env"], json!({"name": name, "value": escape(value)}));
         }
         if let Some(directory) = &service.working_dir {
             self.container["workingDir"] = json!(directory);

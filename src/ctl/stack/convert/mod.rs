@@ -15,7 +15,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::files::Files;
-use super::{SERVICE_LABEL, STACK_LABEL, kind};
+use super::{SERVICE_LABEL, STACK_LABEL, items, kind};
 use crate::ctl::compose::model::{Pairs, Project, Service};
 use crate::object::{Value, meta, names};
 use crate::stdx::ids;
@@ -220,8 +220,14 @@ fn push_new(list: &mut Vec<String>, text: String) {
 
 /// Appends to a list, which is created if it is missing. An item that it has is not added again.
 fn push(list: &mut Value, item: Value) {
+    if !items(list).contains(&item) {
+        append(list, item);
+    }
+}
+
+/// Like [`push`], in constant time, for an item that is known to be new.
+fn append(list: &mut Value, item: Value) {
     match list {
-        Value::Array(items) if items.contains(&item) => {}
         Value::Array(items) => items.push(item),
         _ => *list = json!([item]),
     }

@@ -1,10 +1,10 @@
 //! Converts a service's names, ports and networks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::{Converter, label_value, object_name, push};
+use super::{Converter, append, label_value, object_name, push};
 use crate::ctl::compose::model::{Port, Service};
 use crate::ctl::stack::STACK_LABEL;
 use crate::object::annotations::{ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX};
@@ -15,6 +15,8 @@ use crate::stdx::limits::RESERVED_PORTS;
 const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
 /// A Service with a cluster IP must list a port, even if it forwards all. This is the discard port.
 const PLACEHOLDER_PORT: u16 = 9;
+/// A service is reached on all its ports, so its Service need not list those of a large range.
+const LISTED_PORTS_MAX: usize = 100;
 
 fn service_port(number: u16, target: u16, protocol: &str) -> Value {
     json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
@@ -69,8 +71,8 @@ impl Converter<'_> {
                 ports.insert((PLACEHOLDER_PORT, "tcp"));
             }
         }
-        for (number, protocol) in ports {
-            push(&mut object["spec"]["ports"], service_port(number, number, protocol));
+        for (number, protocol) in ports.into_iter().take(LISTED_PORTS_MAX) {
+            append(&mut object["spec"]["ports"], service_port(number, number, protocol));
         }
         let aliases: Vec<String> = self.aliases().into_iter().collect();
         if aliases.len() > DNS_ALIASES_MAX {
@@ -94,46 +96,56 @@ impl Converter<'_> {
 
     fn publish_ports(&mut self) {
         let service = self.service;
-        let (mut fixed, mut random) = (Value::Null, Value::Null);
+        let (mut fixed, mut random, mut targets) = (Value::Null, Value::Null, BTreeMap::new());
         for (index, port) in service.ports.iter().enumerate() {
             let key = format!("ports.{index}");
             let published = port.published.as_deref().unwrap_or("");
             let first = published.split('-').next().and_then(|number| number.parse().ok());
-            let number: Option<u16> = first.filter(|number| *number > 0);
-            if published.contains('-') {
-                self.warn(&key, "the first port of the range is published");
+            let is_fixed = first.is_some() || host_ip(port).is_some();
+            let number: u16 = first.unwrap_or(port.target);
+            if published.contains('-') || (is_fixed && first.is_none()) {
+                self.warn(&key, &format!("the port {number} is published, not any free one"));
             }
             let protocol = port.protocol.to_uppercase();
-            if let Some(number) = number.filter(|n| RESERVED_PORTS.contains(&(&*protocol, *n))) {
+            let place = (is_fixed, host_ip(port), number, port.protocol.as_str());
+            if let Some(earlier) = targets.insert(place, port.target) {
+                // The same port may be given for both 0.0.0.0 and [::].
+                if earlier != port.target {
+                    self.refuse(&key, &format!("the port {number} is published twice"));
+                }
+            } else if is_fixed && RESERVED_PORTS.contains(&(&*protocol, number)) {
                 self.refuse(&key, &format!("the nodes need the port {number}; publish another"));
             } else if host_ip(port).is_some_and(|address| address.contains(':')) {
                 self.refuse(&key, "ports are published on IPv4 addresses only");
-            } else if host_ip(port).is_some() || (port.mode == "host" && number.is_some()) {
+            } else if host_ip(port).is_some() || (port.mode == "host" && is_fixed) {
                 self.is_exclusive = true;
-                let mut entry = json!({"containerPort": port.target, "protocol": protocol,
-                    "hostPort": number.unwrap_or(port.target)});
+                let mut entry =
+                    json!({"containerPort": port.target, "protocol": protocol, "hostPort": number});
                 if let Some(address) = host_ip(port) {
                     entry["hostIP"] = json!(address);
                 }
-                push(&mut self.container["ports"], entry);
+                append(&mut self.container["ports"], entry);
             } else {
-                let mut entry =
-                    service_port(number.unwrap_or(port.target), port.target, &port.protocol);
+                let mut entry = service_port(number, port.target, &port.protocol);
                 if let Some(name) = &port.name {
-                    entry["name"] = json!(format!("{}-{}", object_name(name), entry["port"]));
+                    entry["name"] = json!(format!("{}-{number}", object_name(name)));
                 }
                 if let Some(protocol) = &port.app_protocol {
                     entry["appProtocol"] = json!(protocol);
                 }
-                push(if number.is_some() { &mut fixed } else { &mut random }, entry);
+                append(if is_fixed { &mut fixed } else { &mut random }, entry);
             }
         }
-        for (suffix, kind, ports) in
-            [("-published", "LoadBalancer", fixed), ("-node-ports", "NodePort", random)]
+        // Node ports would open more ports than the file names, and a large range would use them up.
+        let balancer = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
+        for (suffix, mut spec, ports) in
+            [("-published", balancer, fixed), ("-node-ports", json!({"type": "NodePort"}), random)]
         {
             if !ports.is_null() {
+                spec["selector"] = self.selector();
+                spec["ports"] = ports;
                 let mut object = self.service_object("v1", "Service", suffix);
-                object["spec"] = json!({"type": kind, "selector": self.selector(), "ports": ports});
+                object["spec"] = spec;
                 self.add(&self.locate("ports"), object);
             }
         }
@@ -233,9 +245,11 @@ impl Converter<'_> {
             json!({"podSelector": {"matchLabels": self.selector()}, "policyTypes": ["Ingress"]});
         if !is_offline {
             push(&mut spec["ingress"], json!({"from": peers}));
-            for port in &service.ports {
-                let port = json!({"port": port.target, "protocol": port.protocol.to_uppercase()});
-                push(&mut spec["ingress"], json!({"ports": [port]}));
+            let open =
+                |it: &Port| json!({"port": it.target, "protocol": it.protocol.to_uppercase()});
+            if !service.ports.is_empty() {
+                let ports: Value = service.ports.iter().map(open).collect();
+                append(&mut spec["ingress"], json!({"ports": ports}));
             }
         }
         if is_offline || is_internal {

@@ -115,6 +115,17 @@ fn a_port_on_one_address_is_not_published_on_others() {
 }
 
 #[test]
+fn a_range_of_ports_takes_no_node_ports() {
+    let manifests = web("ports: ['3000-5999:3000-5999/udp', '[::]:3000:3000/udp']");
+    let spec = |name| &find(&manifests, "Service", name)["spec"];
+    assert_eq!(items(&spec("web-published")["ports"]).len(), 3000);
+    assert_eq!(spec("web-published")["allocateLoadBalancerNodePorts"], false);
+    assert_eq!(items(&spec("web")["ports"]).len(), 100);
+    let error = try_convert("services: {web: {image: x, ports: ['80:1', '80:2']}}", &inputs());
+    assert!(error.err().unwrap().ends_with("ports[1]: the port 80 is published twice"));
+}
+
+#[test]
 fn separate_networks_become_policies() {
     let manifests = converted(
         "{networks: {front: {}, back: {internal: true}}, services: {
