@@ -16,7 +16,7 @@ use crate::ctl::stack::{
 };
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
-use crate::stdx::{duration, text};
+use crate::stdx::{duration, ids, text};
 
 /// Arguments of `ctl stack`.
 #[derive(Args, Debug)]
@@ -207,12 +207,15 @@ impl Deploy {
         let project = self.source.load()?;
         let session = &Session::open(global)?;
         let mut inputs = self.source.inputs(global, &project);
+        let namespace = &inputs.namespace.clone();
+        let stack = objects::Stack { session, name: &self.source.name, namespace };
+        inputs.secrets = stack.list(&["secrets"]).await?;
+        inputs.salt = ids::uid();
         let builds = !self.no_build && project.services.values().any(|it| it.build.is_some());
         let mut mounts = project.services.values().flat_map(|service| &service.volumes);
         let mut nodes = Vec::new();
         if builds || mounts.any(|mount| mount.bind.relative) {
             // A user who may not list nodes can pass --local-node.
-            session.kinds().await?;
             nodes = objects::list(session, &["nodes"], "", "").await.unwrap_or_default();
             let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
             let found = find_local_node(&nodes, boot_id.trim(), &hostname());
@@ -235,7 +238,6 @@ impl Deploy {
                 }
             }
         }
-        let stack = objects::Stack { session, name: &inputs.stack, namespace: &inputs.namespace };
         let options =
             deploy::Options { prune: self.prune, detach: self.detach, timeout: self.timeout };
         deploy::run(&stack, &project, &manifests, &options).await

@@ -35,6 +35,10 @@ pub(crate) struct Inputs {
     /// Whether `images` are in a registry.
     pub is_pushed: bool,
     pub files: Files,
+    /// The stack's Secrets in the cluster. One with the wanted content keeps its name.
+    pub secrets: Vec<Value>,
+    /// Random, so that the name of a new Secret tells nothing about its content.
+    pub salt: String,
     pub storage_class: Option<String>,
     pub volume_size: String,
     /// How long a pod may take to start before an update is rolled back.

@@ -268,8 +268,8 @@ impl Converter<'_> {
         self.mount(None, source, &mount.target, fields);
     }
 
-    /// Returns a Secret or ConfigMap whose name depends on its content. A change then replaces the pods, and
-    /// a rollback gets the previous content.
+    /// Returns a Secret or ConfigMap whose name changes with its content. A change then replaces the pods,
+    /// and a rollback gets the previous content.
     fn data_object(&self, kind: &str, name: &str, content: &[(String, &[u8])]) -> Value {
         let mut object = self.stack_object("v1", kind, "");
         for (key, bytes) in content {
@@ -279,8 +279,17 @@ impl Converter<'_> {
                 Err(_) => object["binaryData"][key] = json!(STANDARD.encode(bytes)),
             }
         }
-        let hash = short_hash(object.to_string().as_bytes());
-        object["metadata"]["name"] = json!(format!("{}-{hash}", object_name(name)));
+        let (inputs, base) = (self.inputs, object_name(name));
+        let (existing, salt) = match kind {
+            "Secret" => (inputs.secrets.as_slice(), inputs.salt.as_str()),
+            _ => (&[][..], ""),
+        };
+        let same = existing.iter().filter(|live| live["data"] == object["data"]).map(meta::name);
+        let mut same =
+            same.filter(|it| it.rsplit_once('-').is_some_and(|(start, _)| start == base));
+        let new = || format!("{base}-{}", short_hash(format!("{salt}{object}").as_bytes()));
+        let name = same.next().map_or_else(new, str::to_owned);
+        object["metadata"]["name"] = json!(name);
         object
     }
 

@@ -201,6 +201,22 @@ fn changed_content_changes_the_pod_template() {
 }
 
 #[test]
+fn the_name_of_a_secret_is_salted_and_stays_while_its_content_does() {
+    let text = "{secrets: {s: {file: ./file}}, services: {web: {image: x, secrets: [s]}}}";
+    let secret = |salt: &str, secrets: Vec<Value>| {
+        let inputs = Inputs { salt: salt.to_owned(), secrets, ..inputs() };
+        try_convert(text, &inputs).unwrap().objects.remove(0)
+    };
+    let (first, second) = (secret("one", vec![]), secret("two", vec![]));
+    assert_ne!(meta::name(&first), meta::name(&second));
+    assert_eq!(secret("two", vec![first.clone()]), first);
+    let (mut changed, mut other) = (first.clone(), first);
+    changed["data"]["content"] = json!("b2xk");
+    other["metadata"]["name"] = json!("s-other-12345678");
+    assert_eq!(secret("two", vec![changed, other]), second);
+}
+
+#[test]
 fn the_kind_follows_the_mode_and_the_restart_policy() {
     for (keys, wanted) in [
         ("restart: always", "Deployment"),
