@@ -12,6 +12,8 @@ pub(crate) const ALL_PORTS: &str = "clusterd.io/all-ports";
 /// On a pod: the volumes, separated by commas, that get the image's files at their mount path while they are
 /// empty.
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
+/// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
+pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod, followed by a container's name: `USER[:GROUP]`, which replaces the user of its image.
 pub(crate) const USER_PREFIX: &str = "user.clusterd.io/";
 

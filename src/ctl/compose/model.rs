@@ -190,7 +190,7 @@ pub(crate) struct FileMount {
     pub mode: Option<u32>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Healthcheck {
     /// Starts with `CMD`, `CMD-SHELL` or `NONE`. Empty if only the image's timing is changed.

@@ -93,6 +93,8 @@ struct FakeState {
     passwords: BTreeMap<String, String>,
     /// The id that a pull gives an image instead of its own, by image name.
     pulled_ids: BTreeMap<String, String>,
+    /// The command of each image's HEALTHCHECK, by image id.
+    healthchecks: BTreeMap<String, Vec<String>>,
     features: EngineFeatures,
     /// The options of each container, by id.
     options: BTreeMap<String, ContainerOptions>,
@@ -110,6 +112,12 @@ impl FakeEngine {
         }
         let (events, blocked) = (broadcast::channel(EVENTS_MAX).0, watch::channel("").0);
         Self { clock, state: Mutex::new(host), events, blocked }
+    }
+
+    /// Gives the image with this id a HEALTHCHECK.
+    #[cfg(test)]
+    pub(crate) fn set_healthcheck(&self, id: &str, program: &str) {
+        self.state.lock().healthchecks.insert(id.to_owned(), vec![program.to_owned()]);
     }
 
     /// Makes pulls of this image succeed.
@@ -484,6 +492,10 @@ impl Engine for FakeEngine {
     async fn usage(&self, id: &str) -> Result<Usage> {
         self.lock_state_if_reachable()?.containers.get(id).ok_or_else(|| not_found(id))?;
         Ok(Usage { cpu_nanos: 1_000_000, memory: 4096, working_set: 4096, ..Usage::default() })
+    }
+
+    async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
+        Ok(self.lock_state_if_reachable()?.healthchecks.get(image).cloned().unwrap_or_default())
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {

@@ -497,6 +497,11 @@ pub trait Engine: Send + Sync + 'static {
     async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
     }
+    /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.
+    #[doc(hidden)]
+    async fn image_healthcheck(&self, _image: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
 }
 
 /// A reference-counted [`Engine`].

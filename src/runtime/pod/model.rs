@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
 use crate::client::node::{PodRef, PortMapping};
+use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::Object;
 
 /// The type of a container, which determines its start order and restart behaviour.
@@ -69,6 +70,17 @@ pub struct PodModel {
     pub units: Vec<PodContainer>,
 }
 
+/// Returns the probe that stands for the HEALTHCHECK of an image. It has no handler, and Docker's default
+/// times for a starting container. Like Docker, it never ends the container.
+fn image_probe() -> core::Probe {
+    core::Probe {
+        period_seconds: Some(5),
+        timeout_seconds: Some(30),
+        failure_threshold: Some(i32::MAX),
+        ..core::Probe::default()
+    }
+}
+
 impl PodModel {
     /// Collects the containers of a pod.
     pub fn new(pod: Arc<core::Pod>) -> Self {
@@ -79,10 +91,12 @@ impl PodModel {
                 let kind = if is_sidecar { ContainerKind::Sidecar } else { ContainerKind::Init };
                 units.push(PodContainer { kind, spec: container.clone(), target: None });
             }
-            let regular = |container: &core::Container| PodContainer {
-                kind: ContainerKind::Regular,
-                spec: container.clone(),
-                target: None,
+            let regular = |container: &core::Container| {
+                let mut spec = container.clone();
+                if pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
+                    spec.startup_probe.get_or_insert_with(image_probe);
+                }
+                PodContainer { kind: ContainerKind::Regular, spec, target: None }
             };
             units.extend(spec.containers.iter().map(regular));
             units.extend(

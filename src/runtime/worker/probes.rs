@@ -12,7 +12,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1 as core;
 
 use super::{hooks, http_get};
-use crate::reconcile::EventType;
+use crate::object::annotations::IMAGE_HEALTHCHECK;
+use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::env;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
@@ -220,7 +221,23 @@ pub async fn run_once(
             }
         };
     }
+    if subject.model.pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
+        return image_probe(host, subject, timeout).await;
+    }
     Outcome::Error(format!("missing probe handler for {}", subject.unit.name()))
+}
+
+/// Runs the HEALTHCHECK of the container's image. An image without one passes.
+async fn image_probe(host: &Host, subject: &ProbeTarget, timeout: Duration) -> Outcome {
+    let command = match host.engine.inspect(&subject.id).await {
+        Ok(container) => host.engine.image_healthcheck(&container.image_id).await,
+        Err(error) => Err(error),
+    };
+    match command {
+        Ok(command) if command.is_empty() => Outcome::Success,
+        Ok(command) => command_probe(host, &subject.id, &command, timeout).await,
+        Err(error) => Outcome::Error(error.to_string()),
+    }
 }
 
 async fn exec_probe(
@@ -238,7 +255,11 @@ async fn exec_probe(
     };
     let command = exec.command.iter().flatten();
     let command: Vec<String> = command.map(|text| env::expand(text, literal)).collect();
-    let run = hooks::run_command(host, &subject.id, &command);
+    command_probe(host, &subject.id, &command, timeout).await
+}
+
+async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Duration) -> Outcome {
+    let run = hooks::run_command(host, id, command);
     match tokio::time::timeout(timeout, run).await {
         Err(_) => Outcome::Failure(format!(
             "command timed out: {:?} timed out after {}s",

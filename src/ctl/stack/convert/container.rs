@@ -6,7 +6,7 @@ use super::{Converter, append, object_name, push, quantity, seconds};
 use crate::ctl::compose::model::Healthcheck;
 use crate::ctl::stack::build::image_name;
 use crate::object::Value;
-use crate::object::annotations::USER_PREFIX;
+use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
 
 /// Docker's defaults for a health check. Times are in milliseconds.
 const INTERVAL: u64 = 30_000;
@@ -30,8 +30,12 @@ fn escape_all(words: &[String]) -> Value {
 }
 
 impl Healthcheck {
+    pub(super) fn is_disabled(&self) -> bool {
+        self.disable || self.test.first().is_some_and(|form| form == "NONE")
+    }
+
     /// Returns the command, unless the check is disabled or left to the image.
-    pub(super) fn command(&self) -> Option<Vec<String>> {
+    fn command(&self) -> Option<Vec<String>> {
         let (form, words) = self.test.split_first().filter(|_| !self.disable)?;
         match form.as_str() {
             "CMD" => Some(words.to_vec()),
@@ -139,12 +143,22 @@ impl<'a> Converter<'a> {
         }
     }
 
+    /// Returns the service's check. That of the image counts only if the file relies on it: it may not fit
+    /// the service's settings, and in Compose an unhealthy container still gets traffic.
+    pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
+        let of_image = || self.is_awaited("service_healthy").then(Healthcheck::default);
+        self.service.healthcheck.clone().or_else(of_image).filter(|check| !check.is_disabled())
+    }
+
     /// A container is ready once it has passed its check, and is restarted when it becomes unhealthy.
     fn convert_healthcheck(&mut self) {
-        let Some(check) = &self.service.healthcheck else { return };
+        let Some(check) = self.healthcheck() else { return };
         let Some(command) = check.command() else {
-            if check.test.is_empty() && !check.disable {
-                self.warn("healthcheck", "add a test: the HEALTHCHECK of an image is not run");
+            self.template["metadata"]["annotations"][IMAGE_HEALTHCHECK] = json!("true");
+            if self.service.healthcheck.is_some() {
+                let text =
+                    "without a test, that of the image runs every 5s, until it has passed once";
+                self.warn("healthcheck", text);
             }
             return;
         };

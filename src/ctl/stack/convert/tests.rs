@@ -236,6 +236,25 @@ fn the_kind_follows_the_mode_and_the_restart_policy() {
 }
 
 #[test]
+fn the_check_of_an_image_runs_only_if_the_file_relies_on_it() {
+    for (keys, condition, runs) in [
+        ("", "service_healthy", true),
+        ("", "service_started", false),
+        (", healthcheck: {interval: 1s}", "service_started", true),
+        (", healthcheck: {test: x}", "service_healthy", false),
+        (", healthcheck: {test: [NONE]}", "service_healthy", false),
+    ] {
+        let manifests = converted(&format!(
+            "services: {{db: {{image: x{keys}}},
+               web: {{image: x, depends_on: {{db: {{condition: {condition}}}}}}}}}"
+        ));
+        let metadata = &find(&manifests, "Deployment", "db")["spec"]["template"]["metadata"];
+        let annotation = &metadata["annotations"]["clusterd.io/image-healthcheck"];
+        assert_eq!(*annotation == "true", runs, "{keys} {condition}");
+    }
+}
+
+#[test]
 fn update_config_becomes_a_strategy_with_a_deadline() {
     let manifests = web("healthcheck: {test: x, interval: 2s, retries: 5, start_period: 10s},
         deploy: {replicas: 3, labels: {clusterd.io/rebalance: 'true'},

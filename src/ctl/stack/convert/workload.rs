@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{Converter, Workload, object_name, seconds, short_hash};
-use crate::ctl::compose::model::{Service, UpdateConfig};
+use crate::ctl::compose::model::{Healthcheck, Service, UpdateConfig};
 use crate::ctl::stack::SPEC_HASH;
 use crate::object::Value;
 use crate::object::rollout::AUTO_ROLLBACK;
@@ -34,14 +34,12 @@ fn restart_policy(service: &Service) -> Option<Restart> {
 
 impl Converter<'_> {
     pub(super) fn convert_workload(&mut self) -> Workload {
-        let (project, service) = (self.project, self.service);
+        let service = self.service;
         self.template["spec"]["containers"] = json!([self.container.take()]);
         self.check_dependencies();
         let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
-        let dependents = project.services.values();
-        let mut awaited = dependents.filter_map(|other| other.depends_on.get(self.name));
-        let runs_to_completion = mode.ends_with("-job")
-            || awaited.any(|dependency| dependency.condition == "service_completed_successfully");
+        let runs_to_completion =
+            mode.ends_with("-job") || self.is_awaited("service_completed_successfully");
         let restart = restart_policy(service);
         let runs_once = restart == Some(Restart::Never) && service.ports.is_empty();
         let mut object = if runs_to_completion || (runs_once && mode == "replicated") {
@@ -68,14 +66,22 @@ impl Converter<'_> {
         }
     }
 
+    /// Whether another service depends on this one with this condition.
+    pub(super) fn is_awaited(&self, condition: &str) -> bool {
+        let dependents = self.project.services.values();
+        let mut dependencies = dependents.filter_map(|other| other.depends_on.get(self.name));
+        dependencies.any(|dependency| dependency.condition == condition)
+    }
+
     fn check_dependencies(&mut self) {
         let (project, service) = (self.project, self.service);
         for (name, dependency) in &service.depends_on {
             let check = project.services.get(name).and_then(|other| other.healthcheck.as_ref());
             if dependency.condition == "service_healthy"
-                && check.and_then(|check| check.command()).is_none()
+                && check.is_some_and(Healthcheck::is_disabled)
             {
-                let text = format!("{name} has no healthcheck, so it is healthy once it runs");
+                let text =
+                    format!("the check of {name} is disabled, so it is healthy once it runs");
                 self.warn("depends_on", &text);
             }
         }
@@ -159,7 +165,7 @@ impl Converter<'_> {
     /// Returns the seconds in which a new pod must start, pass its health check and stay ready.
     fn deadline(&self, rolls_back: bool, ready_seconds: u64) -> u64 {
         let start = if rolls_back { self.inputs.start_timeout.as_secs() } else { DEADLINE_SECONDS };
-        let check = self.service.healthcheck.as_ref().filter(|check| check.command().is_some());
+        let check = self.healthcheck();
         let stop = seconds(self.service.stop_grace_period.unwrap_or(0));
         let parts = [start.max(1), check.map_or(0, |it| it.start_seconds()), ready_seconds, stop];
         parts.into_iter().fold(0, u64::saturating_add).min(i32::MAX as u64 - 1)

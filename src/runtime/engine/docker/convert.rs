@@ -168,6 +168,18 @@ pub(super) fn image_from_inspect(image: models::ImageInspect) -> Image {
     }
 }
 
+pub(super) fn healthcheck_command(image: models::ImageInspect) -> Vec<String> {
+    let config = image.config.unwrap_or_default();
+    let test = config.healthcheck.and_then(|check| check.test).unwrap_or_default();
+    let shell = config.shell.filter(|shell| !shell.is_empty());
+    let shell = shell.unwrap_or_else(|| vec!["/bin/sh".to_owned(), "-c".to_owned()]);
+    match test.split_first() {
+        Some((form, words)) if form == "CMD" => words.to_vec(),
+        Some((form, words)) if form == "CMD-SHELL" => [shell.as_slice(), words].concat(),
+        _ => Vec::new(),
+    }
+}
+
 pub(super) fn image_from_summary(image: models::ImageSummary) -> Image {
     Image {
         id: image.id,

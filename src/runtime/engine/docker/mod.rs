@@ -377,6 +377,11 @@ impl Engine for DockerEngine {
         }
     }
 
+    async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
+        let image = self.client().await?.inspect_image(image).await;
+        Ok(convert::healthcheck_command(image.map_err(convert::to_engine_error)?))
+    }
+
     async fn images(&self) -> Result<Vec<Image>> {
         let options = None::<query::ListImagesOptions>;
         let found =

@@ -1,7 +1,8 @@
-//! Tests of eviction, node shutdown, static pods and device plugins in the whole kubelet.
+//! Tests of eviction, node shutdown, static pods, device plugins and image checks in the whole kubelet.
 
 mod devices;
 mod eviction;
+mod image_healthcheck;
 mod shutdown;
 mod static_pods;
 
