@@ -62,6 +62,7 @@ fn needs_replacement(live: &Value, wanted: &Value) -> bool {
     let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
     let has_failed = |one: &Value| one["type"] == "Failed" && one["status"] == "True";
     match kind(wanted) {
+        _ if meta::is_deleting(live) => true,
         "Job" => {
             annotation(live, SPEC_HASH) != annotation(wanted, SPEC_HASH)
                 || items(&live["status"]["conditions"]).iter().any(has_failed)
@@ -86,6 +87,19 @@ fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
         }
     }
     object
+}
+
+/// Returns the JSON patch that makes the stack the only owner of a pod template. After a rollback the
+/// controller owns the fields that it restored, so neither this apply nor a later one would remove them.
+fn take_template(applied: &Value, wanted: &Value) -> Value {
+    let mut managers = items(&applied["metadata"]["managedFields"]).to_vec();
+    managers.retain(|entry| {
+        entry["manager"] == FIELD_MANAGER || entry["fieldsV1"]["f:spec"]["f:template"].is_null()
+    });
+    json!([
+        {"op": "replace", "path": "/spec/template", "value": wanted["spec"]["template"]},
+        {"op": "add", "path": "/metadata/managedFields", "value": managers},
+    ])
 }
 
 /// A stack in a cluster.
@@ -141,9 +155,14 @@ impl Stack<'_> {
                 Some(live) if label(&live, STACK_LABEL) != self.name => {
                     errors.insert(format!("{name} exists and is not part of this stack"));
                 }
-                Some(live) if needs_replacement(&live, object) => {}
                 live => {
-                    let object = adapted_to(live.as_ref(), object);
+                    let mut object = adapted_to(live.as_ref(), object);
+                    if live.is_some_and(|live| needs_replacement(&live, &object)) {
+                        // Under its own name, it would be validated as an update.
+                        object["metadata"]["name"] =
+                            json!(format!("{}-dry-run", meta::name(&object)));
+                    }
+                    let target = self.target(&object).await?;
                     let result = self.patch(&target, PatchKind::Apply, object, true).await;
                     errors.extend(result.err().map(|status| format!("{name}: {}", status.message)));
                 }
@@ -175,10 +194,14 @@ impl Stack<'_> {
 
     pub(super) async fn apply(&self, object: &Value) -> Result<Value> {
         let target = self.target(object).await?;
-        let live = if_found(self.session.get(&target).await)?;
-        if let Some(live) = live.as_ref().filter(|live| needs_replacement(live, object)) {
-            self.delete(live, Propagation::Foreground).await?;
-            self.wait_until_gone(live).await?;
+        let mut live = if_found(self.session.get(&target).await)?;
+        if let Some(old) = live.take_if(|live| needs_replacement(live, object)) {
+            if meta::is_deleting(&old) {
+                output::print(&format!("waiting until {} is deleted\n", display_name(&old)))?;
+            } else {
+                self.delete(&old, Propagation::Foreground).await?;
+            }
+            self.wait_until_gone(&old).await?;
         }
         let adapted = adapted_to(live.as_ref(), object);
         let applied = self.patch(&target, PatchKind::Apply, adapted, false).await;
@@ -186,10 +209,7 @@ impl Stack<'_> {
         if live.is_none_or(|live| annotation(&live, ROLLED_BACK).is_empty()) {
             return Ok(applied);
         }
-        // The controller owns the fields that its rollback restored, so applying does not remove them.
-        let template = &object["spec"]["template"];
-        let patch = json!([{"op": "replace", "path": "/spec/template", "value": template}]);
-        Ok(self.patch(&target, PatchKind::Json, patch, false).await?)
+        Ok(self.patch(&target, PatchKind::Json, take_template(&applied, object), false).await?)
     }
 
     async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
@@ -247,9 +267,9 @@ impl Stack<'_> {
         if old.is_empty() {
             return Ok(());
         }
-        let users =
-            self.list(&[&WORKLOADS[..], &["replicasets.apps", "pods"][..]].concat()).await?;
-        let specs: String = users.iter().map(|user| user["spec"].to_string()).collect();
+        let revisions = ["replicasets.apps", "controllerrevisions.apps", "pods"];
+        let users = self.list(&[WORKLOADS, revisions].concat()).await?;
+        let specs = Value::from(users).to_string();
         for unused in old.iter().filter(|live| !specs.contains(meta::name(live))) {
             self.delete(unused, Propagation::Background).await?;
         }
@@ -291,6 +311,24 @@ pub(crate) fn namespace(name: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_object_that_is_being_deleted_is_replaced() {
+        let wanted = json!({"kind": "PersistentVolumeClaim"});
+        let mut live = wanted.clone();
+        assert!(!needs_replacement(&live, &wanted));
+        live["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        assert!(needs_replacement(&live, &wanted));
+    }
+
+    #[test]
+    fn after_a_rollback_nobody_else_owns_the_template() {
+        let entry = |by: &str, key: &str| json!({"manager": by, "fieldsV1": {"f:spec": {key: {}}}});
+        let (own, scaler) = (entry(FIELD_MANAGER, "f:template"), entry("scaler", "f:replicas"));
+        let managers = json!([own, entry("controller", "f:template"), scaler]);
+        let patch = take_template(&json!({"metadata": {"managedFields": managers}}), &json!({}));
+        assert_eq!(patch[1]["value"], json!([own, scaler]));
+    }
 
     #[test]
     fn an_existing_claim_keeps_its_class_and_only_grows() {

@@ -86,7 +86,10 @@ pub(crate) fn state(applied: &Value, live: &Value, pods: &[&Value]) -> State {
     if is_ready(live) {
         return State { phase: Phase::Ready, text: format!("{wanted}/{wanted} ready") };
     }
-    if is_observed(live) && condition(live, "Progressing")["reason"] == "ProgressDeadlineExceeded" {
+    // The failure of an earlier update stays in the status until the new one makes progress.
+    let progressing = condition(live, "Progressing");
+    let is_earlier = !is_observed(applied) && progressing == condition(applied, "Progressing");
+    if is_observed(live) && !is_earlier && progressing["reason"] == "ProgressDeadlineExceeded" {
         let rolls_back = annotation(live, AUTO_ROLLBACK) == "true";
         let phase = if rolls_back { Phase::Overdue } else { Phase::Failed };
         return with_problem(phase, "made no progress in time");
@@ -173,6 +176,19 @@ mod tests {
         let failed = State { phase: Phase::Failed, text: "Rolled back.".to_owned() };
         assert_eq!(state(&applied, &live, &[]), failed);
         assert_eq!(state(&live, &live, &[]).phase, Phase::Ready);
+    }
+
+    #[test]
+    fn the_deadline_of_an_earlier_update_does_not_fail_the_next() {
+        let failed = |time: &str| {
+            deployment(json!({"conditions": [{"type": "Progressing", "lastUpdateTime": time,
+                "reason": "ProgressDeadlineExceeded"}]}))
+        };
+        let (live, mut applied) = (failed("1"), failed("1"));
+        assert_eq!(state(&applied, &live, &[]).phase, Phase::Failed, "nothing was changed");
+        applied["status"]["observedGeneration"] = json!(1);
+        assert_eq!(state(&applied, &live, &[]).phase, Phase::Starting);
+        assert_eq!(state(&applied, &failed("2"), &[]).phase, Phase::Failed);
     }
 
     #[test]
