@@ -217,6 +217,10 @@ impl Deploy {
         if builds || mounts.any(|mount| mount.bind.relative) {
             // A user who may not list nodes can pass --local-node.
             nodes = objects::list(session, &["nodes"], "", "").await.unwrap_or_default();
+            if let Some(name) = &inputs.local_node {
+                let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
+                ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
+            }
             let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
             let found = find_local_node(&nodes, boot_id.trim(), &hostname());
             inputs.local_node = inputs.local_node.or(found);

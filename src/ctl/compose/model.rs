@@ -169,7 +169,7 @@ pub(crate) struct MountOptions {
     #[serde(rename = "x-relative")]
     pub relative: bool,
     /// Of a bind.
-    pub create_host_path: bool,
+    pub create_host_path: Option<bool>,
     /// Of a bind.
     pub propagation: Option<String>,
     /// Of a volume.

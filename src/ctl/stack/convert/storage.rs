@@ -234,7 +234,7 @@ impl Converter<'_> {
             self.refuse(key, "shared propagation needs privileged: true; or use rslave");
         }
         let volume = json!({"hostPath": {"path": source}});
-        if !mount.bind.create_host_path {
+        if mount.bind.create_host_path == Some(false) {
             self.warn(key, "a node that lacks this path creates it as a directory");
         }
         let fields = json!({"readOnly": mount.read_only, "mountPropagation": propagation});

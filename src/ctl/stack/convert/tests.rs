@@ -233,6 +233,8 @@ fn the_kind_follows_the_mode_and_the_restart_policy() {
     );
     assert!(manifests.workloads[0].runs_to_completion);
     assert_eq!(find(&manifests, "Job", "migrate")["spec"]["backoffLimit"], 3);
+    let manifests = web("deploy: {mode: replicated-job, restart_policy: {max_attempts: 2}}");
+    assert_eq!(find(&manifests, "Job", "web")["spec"]["backoffLimit"], 2);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn restart_policy(service: &Service) -> Option<Restart> {
     let (condition, limit) = text.split_once(':').unwrap_or((text, ""));
     Some(match condition {
         "no" | "none" => Restart::Never,
-        "on-failure" => Restart::OnFailure(policy.max_attempts.or(limit.parse().ok())),
+        "on-failure" => Restart::OnFailure(limit.parse().ok()),
         _ => Restart::Always,
     })
 }
@@ -92,10 +92,10 @@ impl Converter<'_> {
         if deploy.update_config.is_some() {
             self.warn("deploy.update_config", "has no effect on a service that runs once");
         }
-        let retries = match restart {
-            None | Some(Restart::Never) => 0,
-            Some(Restart::OnFailure(Some(limit @ 1..))) => limit,
-            Some(_) => i32::MAX as u32,
+        let retries = match (restart, deploy.restart_policy.max_attempts) {
+            (Some(Restart::Never), _) | (None, None) => 0,
+            (_, Some(limit @ 1..)) | (Some(Restart::OnFailure(Some(limit @ 1..))), _) => limit,
+            _ => i32::MAX as u32,
         };
         let mut template = self.template.take();
         template["spec"]["restartPolicy"] = json!(if retries == 0 { "Never" } else { "OnFailure" });
@@ -136,6 +136,9 @@ impl Converter<'_> {
         let rolling = json!({"type": "RollingUpdate",
             "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
         if is_global {
+            if service.deploy.replicas.is_some() {
+                self.warn("deploy.replicas", "has no effect on a global service");
+            }
             if rolls_back {
                 self.warn(action, "a failed update of a global service stops, and is not undone");
             }
