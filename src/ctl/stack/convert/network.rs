@@ -17,6 +17,8 @@ const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
 const PLACEHOLDER_PORT: u16 = 9;
 /// A service is reached on all its ports, so its Service need not list those of a large range.
 const LISTED_PORTS_MAX: usize = 100;
+/// A Service with twice as many ports is too large to be stored.
+const PUBLISHED_PORTS_MAX: usize = 5000;
 
 fn service_port(number: u16, target: u16, protocol: &str) -> Value {
     json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
@@ -96,6 +98,10 @@ impl Converter<'_> {
 
     fn publish_ports(&mut self) {
         let service = self.service;
+        if service.ports.len() > PUBLISHED_PORTS_MAX {
+            let text = format!("publish at most {PUBLISHED_PORTS_MAX}, or use network_mode: host");
+            return self.refuse("ports", &text);
+        }
         let (mut fixed, mut random, mut targets) = (Value::Null, Value::Null, BTreeMap::new());
         for (index, port) in service.ports.iter().enumerate() {
             let key = format!("ports.{index}");

@@ -123,6 +123,9 @@ fn a_range_of_ports_takes_no_node_ports() {
     assert_eq!(items(&spec("web")["ports"]).len(), 100);
     let error = try_convert("services: {web: {image: x, ports: ['80:1', '80:2']}}", &inputs());
     assert!(error.err().unwrap().ends_with("ports[1]: the port 80 is published twice"));
+    let error =
+        try_convert("services: {web: {image: x, ports: ['1000-6000:1000-6000']}}", &inputs());
+    assert!(error.err().unwrap().contains("web.ports: publish at most 5000"));
 }
 
 #[test]
