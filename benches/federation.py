@@ -129,7 +129,7 @@ def changes(hub: Server, arrivals: Arrivals, options: argparse.Namespace) -> Non
     """Times changes of single objects at a fixed rate, then of the one that all members have."""
     due: dict[str, float] = {}
     with closing(connect(hub)) as client:
-        began = time.monotonic()
+        began, cpu = time.monotonic(), hub.cpu_seconds()
         for number in range(options.changes):
             # Timing from the planned moment counts the delay that a slow hub imposes on later changes.
             tag = f"change-{number}"
@@ -138,6 +138,7 @@ def changes(hub: Server, arrivals: Arrivals, options: argparse.Namespace) -> Non
             set_image(client, f"app-{number * 7919 % options.objects}", tag)
         delays = [arrivals.wait(tag) - moment for tag, moment in due.items()]
         report(f"one change, {options.rate} a second", delays)
+        print(f"RESULT hub CPU per change: {(hub.cpu_seconds() - cpu) / len(due) * 1000:.1f} ms")
         delays = []
         for number in range(20):
             time.sleep(2)
@@ -171,12 +172,13 @@ def run(stack: ExitStack, options: argparse.Namespace) -> None:
     names = [f"m{member.port}" for member in members]
     for name in names:
         create_policy(hub, name, {"federation.clusterd.io/name": name})
-    began = time.monotonic()
+    began, cpu = time.monotonic(), hub.cpu_seconds()
     with ThreadPoolExecutor(8) as pool:
         numbers = range(options.objects)
         list(pool.map(lambda n: create_deployment(hub, f"app-{n}", names[n % len(names)]), numbers))
     seconds = max(arrivals.wait(f"app-{number}") for number in numbers) - began
-    print(f"RESULT {options.objects} objects created and placed: {seconds:.1f} s")
+    cpu = hub.cpu_seconds() - cpu
+    print(f"RESULT {options.objects} objects placed: {seconds:.1f} s, {cpu:.1f} s of hub CPU")
     at_rest(hub, f"{options.objects} objects", options.settle)
     changes(hub, arrivals, options)
     print(f"load average: {os.getloadavg()[0]:.2f}")
