@@ -3,7 +3,7 @@
 use super::dependencies;
 use super::key::{Key, Resource};
 use super::manifest::{self, Manifest, ORIGIN, REVISION};
-use crate::object::federation::workload;
+use crate::object::federation::{FIELD_MANAGER, workload};
 use crate::object::{Value, meta};
 
 /// How far a cluster has rolled out an object.
@@ -18,7 +18,7 @@ pub(super) enum Progress {
 pub(super) struct LiveCopy {
     pub uid: String,
     pub resource_version: u64,
-    /// The UID of the hub's object, or "" if the copy is being adopted.
+    /// The UID of the hub's object, or "" if somebody has removed it from the copy.
     pub origin: String,
     /// The digest of the manifest that was last applied.
     pub revision: Option<u64>,
@@ -60,6 +60,18 @@ impl LiveCopy {
         self.revision == Some(manifest.digest)
             && self.origin == manifest.origin
             && !self.is_deleting
+    }
+}
+
+/// Whether the hub has written a member's object. The hub's label does not prove that, because controllers
+/// pass labels on: from a Service to its Endpoints, or from a custom resource to its Secret.
+pub(super) fn is_written_by_hub(object: &Value) -> bool {
+    match object["metadata"]["managedFields"].as_array().filter(|all| !all.is_empty()) {
+        Some(managers) => managers.iter().any(|it| it["manager"] == FIELD_MANAGER),
+        None => {
+            meta::at(object, &["metadata", "annotations", ORIGIN]).is_some()
+                && meta::controller_of(object).is_none()
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::copies::{Effects, MemberState, Order};
-use super::copy::LiveCopy;
+use super::copy::{LiveCopy, is_written_by_hub};
 use super::key::{Id, Key, Resource};
 use super::plan::Problem;
 use super::sources::revision_of;
@@ -252,7 +252,7 @@ impl Channel {
         }
     }
 
-    /// Looks for an object that the watch does not show. Returns `None` if the name is free.
+    /// Looks for an object that is not a known copy. Returns `None` if the name is free.
     async fn uid_if_ours(&self, target: &Target) -> Result<Option<String>> {
         let object = match self.client.get(target).await {
             Err(error) if error.is_not_found() => return Ok(None),
@@ -260,13 +260,19 @@ impl Channel {
         };
         let hub_id = &self.propagation.context.hub_id;
         let marks = [["metadata", "labels", HUB_LABEL], ["metadata", "annotations", CREATED_BY]];
-        if marks.iter().any(|path| meta::text(&object, path) == hub_id) {
+        let controller = meta::controller_of(&object).filter(|_| !is_written_by_hub(&object));
+        let message = if let Some(controller) = controller {
+            let (kind, name) =
+                (meta::text(controller, &["kind"]), meta::text(controller, &["name"]));
+            format!("the cluster has an object of this name that belongs to {kind}/{name}")
+        } else if marks.iter().any(|path| meta::text(&object, path) == hub_id) {
             return Ok(Some(meta::uid(&object).to_owned()));
-        }
-        let message = format!(
-            "the cluster has an object of this name that the hub did not create; delete it, or give it \
-             the label {HUB_LABEL}={hub_id} to have it overwritten"
-        );
+        } else {
+            format!(
+                "the cluster has an object of this name that the hub did not create; delete it, or \
+                 give it the label {HUB_LABEL}={hub_id} to have it overwritten"
+            )
+        };
         Err(Status { reason: NOT_OURS.to_owned(), ..transient_conflict(message) })
     }
 
@@ -318,13 +324,24 @@ impl CopySink {
         }
     }
 
+    /// Returns `None` for an object that only has the hub's label.
     fn decode(&self, bytes: &[u8]) -> Option<LiveCopy> {
-        self.resource.decode(bytes).map(|object| LiveCopy::new(&self.resource, object))
+        let object = self.resource.decode(bytes).filter(is_written_by_hub)?;
+        Some(LiveCopy::new(&self.resource, object))
     }
 
     fn observe(&self, bytes: &[u8], copy: Option<LiveCopy>) {
         let (key, version) = (Id::of(&self.resource.kind, bytes), revision_of(bytes));
-        self.channel.change(|member, effects| member.observe(&key, copy, version, effects));
+        self.channel.change(|member, effects| {
+            // The label may have resolved a conflict, whose retry would otherwise wait for its backoff.
+            if copy.is_none()
+                && member.slot_mut(&key).is_some_and(|slot| slot.problem.is_some())
+                && let Some(link) = &member.link
+            {
+                link.queue.add(key.clone());
+            }
+            member.observe(&key, copy, version, effects);
+        });
         self.progress(version);
         self.channel.propagation.objects.add_after(key, STATUS_BATCH);
     }
@@ -353,9 +370,7 @@ impl Sink for CopySink {
     }
 
     fn upsert(&self, object: Bytes) {
-        if let Some(copy) = self.decode(&object) {
-            self.observe(&object, Some(copy));
-        }
+        self.observe(&object, self.decode(&object));
     }
 
     fn remove(&self, object: Bytes) {

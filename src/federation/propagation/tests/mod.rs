@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::manifest::ORIGIN;
 use crate::client::fake::FakeServer;
 use crate::client::fake::flaky::FlakyClient;
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
@@ -264,6 +265,38 @@ async fn a_foreign_object_is_reported_and_never_written() {
     patch(&fleet.servers["b"], "Deployment", "web", adopt).await;
     pass(3).await;
     assert_eq!((fleet.replicas(), fleet.reason()), (json!([4, 2]), json!("Propagated")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_has_inherited_the_label_is_not_a_copy() {
+    let fleet = Fleet::with_policy(two_to_one()).await;
+    let (labels, member) = (json!({HUB_LABEL: HUB_ID}), &fleet.servers["b"]);
+    let owners = json!([{"kind": "Operator", "name": "x", "uid": "1", "controller": true}]);
+    let owned = json!({"metadata": {"labels": labels, "ownerReferences": owners}});
+    create(member, object("ConfigMap", "settings", owned)).await;
+    let metadata = json!({
+        "labels": labels,
+        "annotations": {ORIGIN: "1"},
+        "managedFields": [{"manager": "operator"}],
+    });
+    create(member, object("ConfigMap", "derived", json!({"metadata": metadata}))).await;
+    let before = member.all(&gvr("ConfigMap"));
+    pass(60).await;
+    assert_eq!(fleet.reason(), "Conflict");
+    delete(&fleet.hub, "Deployment", "web").await;
+    pass(60).await;
+    assert_eq!(member.all(&gvr("ConfigMap")), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_label_resolves_a_conflict_at_once() {
+    let fleet = Fleet::with_policy(two_to_one()).await;
+    create(&fleet.servers["b"], deployment(9)).await;
+    pass(600).await;
+    let adopt = json!({"metadata": {"labels": {HUB_LABEL: HUB_ID}}});
+    patch(&fleet.servers["b"], "Deployment", "web", adopt).await;
+    pass(1).await;
+    assert_eq!(fleet.replicas(), json!([4, 2]));
 }
 
 #[tokio::test(start_paused = true)]
