@@ -15,11 +15,16 @@ use super::manifest::Manifest;
 use super::plan::{Problem, Step, View};
 use super::record::Kinds;
 use crate::object::GroupKind;
+use crate::stdx::backoff::Backoff;
 
 /// How long the first list of a member's copies may hold back an object's status and its share on the hub.
 pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(5);
 /// The most dependencies of former revisions that an unfinished rollout keeps.
 const FORMER_REFERENCES_MAX: usize = 256;
+/// Spaces out the corrections of a copy that a controller in the member keeps changing back.
+const CORRECTIONS: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
+/// A correction after this long starts that backoff again.
+const CORRECTIONS_RESET: Duration = Duration::from_secs(60);
 
 /// A write that a member is due.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +34,17 @@ pub(super) enum Order {
     Delete,
 }
 
+/// The last apply of a copy. Both states are a digest and the replicas. They differ if the member adds
+/// defaults, or has mutating admission.
+#[derive(Clone, Copy)]
+struct Applied {
+    wanted: (u64, Option<i64>),
+    result: (u64, Option<i64>),
+    at: Instant,
+    /// How many applies in a row have repeated `wanted`.
+    corrections: u32,
+}
+
 /// One object in one member.
 #[derive(Default)]
 pub(super) struct Slot {
@@ -36,9 +52,7 @@ pub(super) struct Slot {
     pub order: Option<Order>,
     /// Why the order has failed.
     pub problem: Option<Problem>,
-    /// What the last apply asked for, and the content and replicas that it resulted in. They differ if the
-    /// member adds defaults, or has mutating admission.
-    pub applied: Option<[(u64, Option<i64>); 2]>,
+    applied: Option<Applied>,
     is_wanted: bool,
     /// The dependencies of the wanted copy.
     needs: Vec<Key>,
@@ -53,12 +67,38 @@ impl Slot {
             (_, Some(copy)) if copy.is_deleting => false,
             (Order::Apply(manifest, replicas), Some(copy)) => {
                 let (wanted, live) = ((manifest.digest, *replicas), (copy.content, copy.replicas));
-                !copy.has_revision(manifest)
-                    || (wanted != live && self.applied != Some([wanted, live]))
+                let is_applied = self.repeated_by(order).is_some_and(|it| it.result == live);
+                !copy.has_revision(manifest) || (wanted != live && !is_applied)
             }
             (Order::Scale(replicas), Some(copy)) => copy.replicas != Some(*replicas),
             (Order::Delete, Some(_)) => true,
         }
+    }
+
+    /// Returns the last apply, if an order asks for the same.
+    fn repeated_by(&self, order: &Order) -> Option<Applied> {
+        let Order::Apply(manifest, replicas) = order else { return None };
+        self.applied.filter(|it| it.wanted == (manifest.digest, *replicas))
+    }
+
+    /// Returns how long an order still has to wait because it repeats the last one.
+    pub(super) fn delay_of(&self, order: &Order) -> Duration {
+        let left = |it: Applied| CORRECTIONS.exact(it.corrections).saturating_sub(it.at.elapsed());
+        self.repeated_by(order).map_or(Duration::ZERO, left)
+    }
+
+    /// Records the result of an order. Returns how many corrections in a row it makes.
+    pub(super) fn record(&mut self, order: &Order, copy: &LiveCopy) -> u32 {
+        let Order::Apply(manifest, replicas) = order else { return 0 };
+        let last = self.repeated_by(order).filter(|it| it.at.elapsed() < CORRECTIONS_RESET);
+        let corrections = last.map_or(0, |it| it.corrections.saturating_add(1));
+        self.applied = Some(Applied {
+            wanted: (manifest.digest, *replicas),
+            result: (copy.content, copy.replicas),
+            at: Instant::now(),
+            corrections,
+        });
+        corrections
     }
 }
 

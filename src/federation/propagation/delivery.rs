@@ -35,6 +35,8 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
 /// A transient failure is reported after this many retries.
 const QUIET_RETRIES: u32 = 4;
+/// A warning is logged when a copy has been corrected this many times in a row.
+const QUIET_CORRECTIONS: u32 = 10;
 /// The changes of an object's copies within this time cause one write of its status.
 const STATUS_BATCH: Duration = Duration::from_millis(50);
 const MESSAGE_CHARACTERS_MAX: usize = 500;
@@ -128,9 +130,13 @@ impl Channel {
             let copies = member.kinds.get_mut(&key.kind)?;
             let slot = copies.slots.get_mut(&key)?;
             slot.order = slot.order.clone().filter(|order| slot.requires(order));
-            Some((copies.watch.as_ref()?.0.clone(), slot.order.clone()?, slot.copy.clone()))
+            let (resource, order) = (copies.watch.as_ref()?.0.clone(), slot.order.clone()?);
+            Some((slot.delay_of(&order), resource, order, slot.copy.clone()))
         });
-        let Some((resource, order, copy)) = due.flatten() else { return Ok(None) };
+        let Some((delay, resource, order, copy)) = due.flatten() else { return Ok(None) };
+        if !delay.is_zero() {
+            return Ok(Some(delay));
+        }
         let (uid, execution) = (
             copy.as_ref().map(|it| &it.uid),
             self.execute(&resource, &key, &order, copy.as_deref()),
@@ -144,9 +150,11 @@ impl Channel {
         };
         self.change(|member, effects| {
             if let Some(slot) = member.slot_mut(&key) {
-                if let (Order::Apply(manifest, replicas), Some(copy)) = (&order, &written) {
-                    slot.applied =
-                        Some([(manifest.digest, *replicas), (copy.content, copy.replicas)]);
+                if let Some(copy) = &written
+                    && slot.record(&order, copy) == QUIET_CORRECTIONS
+                {
+                    let cluster = self.cluster.as_str();
+                    tracing::warn!(cluster, ?key, "something in the member keeps changing a copy");
                 }
                 if written.is_none()
                     && result.is_ok()

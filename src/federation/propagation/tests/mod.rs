@@ -249,6 +249,26 @@ async fn drift_is_corrected_and_added_fields_stay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_contested_copy_is_corrected_with_backoff_and_a_change_does_not_wait() {
+    let fleet = Fleet::with_policy(two_to_one()).await;
+    let member = &fleet.servers["a"];
+    let value = || find(member, "ConfigMap", "settings").unwrap()["data"]["k"].clone();
+    pass(3).await;
+    let mut corrections = 0;
+    for _ in 0..400 {
+        if value() == "1" {
+            corrections += 1;
+            patch(member, "ConfigMap", "settings", json!({"data": {"k": "own"}})).await;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!((8..=13).contains(&corrections), "{corrections}");
+    patch(&fleet.hub, "ConfigMap", "settings", json!({"data": {"k": "2"}})).await;
+    pass(1).await;
+    assert_eq!(value(), "2");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_foreign_object_is_reported_and_never_written() {
     let fleet = Fleet::with_policy(two_to_one()).await;
     create(&fleet.servers["b"], deployment(9)).await;
