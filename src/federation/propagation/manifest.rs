@@ -7,6 +7,7 @@ use super::dependencies;
 use super::key::{Key, Resource};
 use crate::object::federation::{HUB_LABEL, workload};
 use crate::object::{Map, Value, meta, patch};
+use crate::reconcile::storage::BOUND_BY_CONTROLLER;
 
 /// The annotation of a copy with the [`Manifest::digest`] that it was made from.
 pub(super) const REVISION: &str = "federation.clusterd.io/revision";
@@ -128,6 +129,7 @@ pub(super) fn digest(object: &mut Value) -> u64 {
 /// Removes from an object what its own cluster has added or allocated.
 pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
     let mut old = meta::remove(&mut object, &["metadata"]).unwrap_or_default();
+    let is_bound_here = old["annotations"].get(BOUND_BY_CONTROLLER).is_some();
     let mut take_without = |field: &str, prefixes: &[&str]| {
         let mut map = match meta::remove(&mut old, &[field]) {
             Some(Value::Object(map)) => map,
@@ -150,12 +152,21 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
         "Job" => strip_job(&mut object),
         "Pod" => strip_pod(&mut object),
         "PersistentVolumeClaim" => {
-            remove_from_spec(&mut object, &["volumeName"]);
+            if is_bound_here {
+                remove_from_spec(&mut object, &["volumeName"]);
+            }
             strip_default(&mut object, "storageClassName", &old["managedFields"]);
         }
         "" if resource.gvr.group_resource() == "ingresses.networking.k8s.io" => {
             strip_default(&mut object, "ingressClassName", &old["managedFields"]);
         }
+        "" if resource.gvr.group_resource() == "clusterroles.rbac.authorization.k8s.io" => {
+            // Each cluster aggregates its own roles.
+            if !object["aggregationRule"].is_null() {
+                meta::remove(&mut object, &["rules"]);
+            }
+        }
+        "PersistentVolume" if is_bound_here => remove_from_spec(&mut object, &["claimRef"]),
         "PersistentVolume" => {
             meta::remove(&mut object, &["spec", "claimRef", "uid"]);
             meta::remove(&mut object, &["spec", "claimRef", "resourceVersion"]);

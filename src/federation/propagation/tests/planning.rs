@@ -8,8 +8,9 @@ use super::super::manifest::{Manifest, portable};
 use super::super::plan::{Site, Snapshot, Step, plan};
 use super::{deployment, gvr, object, two_to_one};
 use crate::federation::hub::HubShare;
-use crate::object::Value;
 use crate::object::federation::{PropagationSpec, SECRET_TYPE};
+use crate::object::{Gvr, Value};
+use crate::reconcile::storage::BOUND_BY_CONTROLLER;
 
 fn resource(group: &str, kind: &str) -> Resource {
     Resource { kind: group_kind(group, kind), gvr: gvr(kind), is_namespaced: true }
@@ -113,4 +114,31 @@ fn a_claim_keeps_only_a_class_that_somebody_chose() {
         let copy = portable(&resource("", "PersistentVolumeClaim"), claim);
         assert_eq!(copy["spec"]["storageClassName"], class);
     }
+}
+
+#[test]
+fn a_binding_is_copied_only_if_somebody_chose_it() {
+    let spec = |kind: &str, annotations: &Value, spec: Value| {
+        let object = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        portable(&resource("", kind), object)["spec"].take()
+    };
+    let claim = |with: &Value| spec("PersistentVolumeClaim", with, json!({"volumeName": "v"}));
+    let volume = |with: &Value| {
+        spec("PersistentVolume", with, json!({"claimRef": {"name": "c", "uid": "1"}}))
+    };
+    let (chosen, bound) = (json!({}), json!({BOUND_BY_CONTROLLER: "yes"}));
+    assert_eq!(claim(&chosen), json!({"volumeName": "v"}));
+    assert_eq!(volume(&chosen), json!({"claimRef": {"name": "c"}}));
+    assert_eq!([claim(&bound), volume(&bound)], [json!({}), json!({})]);
+}
+
+#[test]
+fn an_aggregated_role_loses_its_rules() {
+    let group = "rbac.authorization.k8s.io";
+    let (kind, gvr) = (group_kind(group, "ClusterRole"), Gvr::new(group, "v1", "clusterroles"));
+    let roles = Resource { kind, gvr, is_namespaced: false };
+    let mut role = json!({"rules": [{"verbs": ["get"]}]});
+    assert_eq!(portable(&roles, role.clone())["rules"], role["rules"]);
+    role["aggregationRule"] = json!({});
+    assert_eq!(portable(&roles, role).get("rules"), None);
 }
