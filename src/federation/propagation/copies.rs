@@ -1,6 +1,6 @@
 //! What each member has, and what it is still to be sent.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,7 +133,7 @@ pub(super) struct MemberState {
     /// The Cluster's UID, and the kinds that are recorded in it.
     pub record: Option<(String, Kinds)>,
     /// For each dependency, the placed objects that name it.
-    needed_by: HashMap<Key, Vec<Key>>,
+    needed_by: HashMap<Key, BTreeSet<Key>>,
     /// For each dependency, the number of copies that name it.
     users: HashMap<Key, usize>,
 }
@@ -155,8 +155,8 @@ impl MemberState {
         self.kinds.get_mut(&key.kind)?.slots.get_mut(key)
     }
 
-    pub(super) fn dependents(&self, key: &Id) -> &[Key] {
-        self.needed_by.get(key).map(Vec::as_slice).unwrap_or_default()
+    pub(super) fn dependents(&self, key: &Id) -> Vec<Key> {
+        self.needed_by.get(key).into_iter().flatten().cloned().collect()
     }
 
     /// Returns for how long the list of a kind has been due, or `None` if a plan from this time has seen it.
@@ -229,14 +229,14 @@ impl MemberState {
     fn index_needs(&mut self, key: &Key, old: &[Key], new: &[Key], effects: &mut Effects) {
         for dependency in new.iter().filter(|it| !old.contains(it)) {
             let dependents = self.needed_by.entry(dependency.clone()).or_default();
-            dependents.push(key.clone());
+            dependents.insert(key.clone());
             if dependents.len() == 1 {
                 effects.objects.push(dependency.clone());
             }
         }
         for dependency in old.iter().filter(|it| !new.contains(it)) {
             let Some(dependents) = self.needed_by.get_mut(dependency) else { continue };
-            dependents.retain(|it| it != key);
+            dependents.remove(key);
             if dependents.is_empty() {
                 self.needed_by.remove(dependency);
                 effects.objects.push(dependency.clone());

@@ -351,7 +351,7 @@ impl Propagation {
         } else {
             state.dependency_problems.insert(key.clone(), problems);
         }
-        state.members.values().for_each(|member| self.enqueue(member.dependents(key).to_vec()));
+        state.members.values().for_each(|member| self.enqueue(member.dependents(key)));
     }
 
     fn record_events(&self, object: &Value, problems: Vec<Problem>) {
