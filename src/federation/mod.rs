@@ -20,7 +20,7 @@ use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::federation::{
     self, CLUSTERS, FIELD_MANAGER, GROUP, PROPAGATION_POLICIES, SECRET_NAMESPACE, SECRET_TYPE,
 };
-use crate::object::{Gvr, meta};
+use crate::object::{Gvk, Gvr, meta};
 use crate::reconcile::definitions::{Definition, watch_objects};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
@@ -30,8 +30,9 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The user that federation acts as on the hub. It may do everything, because a policy may select any kind.
 pub(crate) const USER: &str = "system:clusterd:federation";
 
-/// Maps a group and a kind to the hub's preferred resource, and whether that is namespaced.
-pub(crate) type ResourceOf = Arc<dyn Fn(&str, &str) -> Option<(Gvr, bool)> + Send + Sync>;
+/// Maps a kind to the hub's resource, and whether that is namespaced. The resource has another version if the
+/// hub does not serve the kind in this one.
+pub(crate) type ResourceOf = Arc<dyn Fn(&Gvk) -> Option<(Gvr, bool)> + Send + Sync>;
 
 #[derive(Clone)]
 pub(crate) struct Dependencies {

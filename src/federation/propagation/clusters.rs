@@ -9,7 +9,6 @@ use super::key::Resource;
 use super::record::{self, Kinds};
 use super::{Control, DISCOVERY_RETRY, Propagation, Requeue};
 use crate::federation::members::Member;
-use crate::object::Gvk;
 use crate::object::status::Result;
 use crate::reconcile::{Object, ObjectKey};
 
@@ -26,10 +25,6 @@ fn is_same(old: &Member, new: &Member) -> bool {
         && old.cluster.spec == new.cluster.spec
         && (&before.uid, &before.labels) == (&after.uid, &after.labels)
         && before.deletion_timestamp == after.deletion_timestamp
-}
-
-fn gvk(resource: &Resource) -> Gvk {
-    Gvk::new(&resource.gvr.group, &resource.gvr.version, &resource.kind.kind)
 }
 
 impl Propagation {
@@ -92,7 +87,7 @@ impl Propagation {
         let recorded = written.unwrap_or_else(|| record::read(&cluster.metadata));
         let (resources, mut kinds) = self.kinds_in(&member, &recorded);
         let requeue = (!kinds.is_empty()).then_some(DISCOVERY_RETRY);
-        kinds.extend(resources.iter().map(|it| gvk(it)));
+        kinds.extend(resources.iter().map(|it| it.gvk()));
         if kinds != recorded || !record::is_written(&cluster.metadata, &kinds) {
             record::write(&self.context.client, &cluster.target(), &kinds).await?;
         }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::client::Target;
-use crate::object::{GroupKind, Gvr, Value, raw_json};
+use crate::object::{GroupKind, Gvk, Gvr, Value, raw_json};
 
 /// An object of the hub, and its copies. The API version is not part of it.
 #[derive(PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -58,6 +58,10 @@ pub(super) struct Resource {
 }
 
 impl Resource {
+    pub(super) fn gvk(&self) -> Gvk {
+        Gvk::new(&self.gvr.group, &self.gvr.version, &self.kind.kind)
+    }
+
     pub(super) fn target(&self, key: &Id) -> Target {
         Target::object(&self.gvr, &key.namespace, &key.name)
     }

@@ -120,16 +120,18 @@ impl Propagation {
             record::write(client, &policy.target(), &all).await?;
         }
         let retries = self.control.failures(&Control::Policy(key.clone()));
-        let (mut unusable, mut is_listing) = (Vec::new(), false);
+        let (mut unusable, mut synced, mut is_listing) = (Vec::new(), 0, false);
         for gvk in &all {
-            let served = self.watch_kind(gvk);
-            if served.as_ref().is_some_and(|it| self.state.lock().sources[&it.kind].is_synced) {
-                continue;
+            let cached = self.watch_kind(gvk);
+            let is_synced =
+                cached.as_ref().is_some_and(|it| self.state.lock().sources[&it.kind].is_synced);
+            synced += usize::from(is_synced);
+            is_listing |= cached.is_some() && !is_synced && retries < LIST_RETRIES;
+            if !is_synced || self.resource_of(gvk).is_none_or(|it| it.gvk() != *gvk) {
+                unusable.push(gvk);
             }
-            is_listing |= served.is_some() && retries < LIST_RETRIES;
-            unusable.push(gvk);
         }
-        let is_planned = self.enqueue_objects(&policy, &all, &kept, all.len() - unusable.len());
+        let is_planned = self.enqueue_objects(&policy, &all, &kept, synced);
         if is_listing {
             return Err(transient_conflict("the hub's objects are not listed yet"));
         }

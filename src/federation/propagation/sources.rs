@@ -11,7 +11,7 @@ use super::{Control, Propagation, State};
 use crate::client::Target;
 use crate::object::federation::{self, ResourceSelector};
 use crate::object::selector::Selector;
-use crate::object::{GroupKind, Gvk, Gvr, raw_json};
+use crate::object::{GroupKind, Gvk, raw_json};
 use crate::reconcile::reflector::{self, Scope, Sink};
 
 pub(super) struct Source {
@@ -89,18 +89,22 @@ impl State {
 }
 
 impl Propagation {
-    /// Starts caching a kind, unless that is done. Returns `None` if the hub does not serve it.
+    /// Looks up a kind on the hub. The result has another version if this one is not served.
+    pub(super) fn resource_of(&self, gvk: &Gvk) -> Option<Resource> {
+        let (gvr, is_namespaced) = (self.context.resource_of)(gvk)?;
+        Some(Resource { kind: group_kind(&gvk.group, &gvk.kind), gvr, is_namespaced })
+    }
+
+    /// Starts caching a kind, unless that is done. Returns `None` if the hub has never served it.
     pub(super) fn watch_kind(self: &Arc<Self>, gvk: &Gvk) -> Option<Arc<Resource>> {
         let kind = group_kind(&gvk.group, &gvk.kind);
         let cached = self.state.lock().sources.get(&kind).map(|it| it.resource.clone());
+        let Some(resource) = self.resource_of(gvk).map(Arc::new) else { return cached };
         if let Some(cached) = cached
-            && (cached.gvr.version == gvk.version || !self.may_change_version(&cached, gvk))
+            && (cached == resource || !self.may_replace(&cached, &resource))
         {
             return Some(cached);
         }
-        let (preferred, is_namespaced) = (self.context.resource_of)(&gvk.group, &gvk.kind)?;
-        let gvr = Gvr { version: gvk.version.clone(), ..preferred };
-        let resource = Arc::new(Resource { kind: kind.clone(), gvr, is_namespaced });
         let mut state = self.state.lock();
         if state.sources.get(&kind).is_some_and(|it| it.resource == resource) {
             return Some(resource);
@@ -122,14 +126,17 @@ impl Propagation {
         Some(resource)
     }
 
-    /// A kind has one version at a time. It changes when policies name the new one, and none the old one.
-    fn may_change_version(&self, cached: &Resource, wanted: &Gvk) -> bool {
+    /// A kind has one version at a time. It changes when the hub no longer serves the old one, or when
+    /// policies name the new one and none the old one.
+    fn may_replace(&self, cached: &Resource, wanted: &Resource) -> bool {
         let policies = self.context.policies.list("");
-        let is_named = |api_version: String| {
+        let is_named = |gvk: Gvk| {
+            let api_version = gvk.api_version();
             let mut entries = policies.iter().flat_map(|it| &it.spec.resources);
-            entries.any(|it| it.kind == wanted.kind && it.api_version == api_version)
+            entries.any(|it| it.kind == gvk.kind && it.api_version == api_version)
         };
-        is_named(wanted.api_version()) && !is_named(cached.gvr.group_version().to_string())
+        self.resource_of(&cached.gvk()).as_ref() != Some(cached)
+            || (is_named(wanted.gvk()) && !is_named(cached.gvk()))
     }
 }
 

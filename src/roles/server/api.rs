@@ -19,8 +19,10 @@ use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews}
 use crate::backup;
 use crate::client::{SharedClient, User};
 use crate::controllers::{Kinds, ServedKind, manifests};
+use crate::federation::ResourceOf;
 use crate::membership::endpoints::{join, members, version};
 use crate::membership::{encryption, endpoints};
+use crate::object::Gvk;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
@@ -170,6 +172,17 @@ pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
         }
         kinds.extend(aggregated_kinds(&api));
         kinds
+    })
+}
+
+pub(super) fn resource_lookup(api: &Arc<Api>) -> ResourceOf {
+    let (api, kinds) = (api.clone(), served_kinds(api));
+    Arc::new(move |gvk: &Gvk| {
+        if let Some(kind) = crate::api::custom::refresh_registry(&api).kind(gvk) {
+            return Some((kind.gvr(), kind.namespaced));
+        }
+        let other = kinds().into_iter().find(|it| it.gvr.group == gvk.group && it.kind == gvk.kind);
+        other.map(|it| (it.gvr, it.namespaced))
     })
 }
 

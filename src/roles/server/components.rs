@@ -72,6 +72,8 @@ pub struct Dependencies {
     pub sign: controllers::Sign,
     /// The kinds that the API serves.
     pub kinds: controllers::Kinds,
+    /// Looks up one of those kinds in a given version.
+    pub resource_of: federation::ResourceOf,
     /// The source and schedule of automatic snapshots, if they are enabled.
     pub snapshots: Option<(backup::Source, backup::ScheduleConfig)>,
 }
@@ -238,11 +240,7 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 }
 
 async fn start_federation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
-    let kinds = deps.kinds.clone();
-    let resource_of = Arc::new(move |group: &str, kind: &str| {
-        let served = kinds().into_iter().find(|it| it.gvr.group == group && it.kind == kind)?;
-        Some((served.gvr, served.namespaced))
-    });
+    let resource_of = deps.resource_of.clone();
     let (informers, clock) = (deps.informers.clone(), deps.clock.clone());
     let client = deps.client(federation::USER);
     federation::start(federation::Dependencies { client, informers, clock, resource_of }, tasks);

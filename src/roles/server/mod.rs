@@ -23,7 +23,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::watch;
 
-use self::api::{build_api, component_client_factory, served_kinds};
+use self::api::{build_api, component_client_factory, resource_lookup, served_kinds};
 use self::components::Placement;
 use self::listeners::{api_tls_config, kubelet_listener, listen};
 use self::open::open_data_dir;
@@ -263,6 +263,7 @@ fn component_dependencies(
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
         sign: csr_signer(pki.clone(), clock),
         kinds: served_kinds(api),
+        resource_of: resource_lookup(api),
         snapshots: plan.map(|plan| (backup_source(master), plan)),
     })
 }

@@ -16,7 +16,7 @@ use crate::federation::Context;
 use crate::federation::kinds::{Cluster, OverridePolicy, PropagationPolicy};
 use crate::federation::members::{Capacity, Connection, Health, Member, Members};
 use crate::object::federation::HUB_LABEL;
-use crate::object::{Gvr, Value, meta};
+use crate::object::{Gvk, Gvr, Value, meta};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object, Recorder};
 use crate::stdx::clock::{SharedClock, TokioClock};
@@ -136,8 +136,8 @@ impl Fleet {
         let informers = Informers::new(client.clone(), &self.tasks);
         let context = Context {
             recorder: Recorder::new(client.clone(), clock.clone(), &self.tasks, "federation", ""),
-            resource_of: Arc::new(|_: &str, kind: &str| {
-                (kind != "Unknown").then(|| (gvr(kind), true))
+            resource_of: Arc::new(|gvk: &Gvk| {
+                (gvk.kind != "Unknown").then(|| (gvr(&gvk.kind), true))
             }),
             members: self.members.clone(),
             policies: informers.of(),
@@ -470,6 +470,18 @@ async fn a_member_cannot_ask_for_a_secret() {
     pass(3).await;
     assert!(fleet.servers["a"].all(&gvr("Secret")).is_empty());
     assert_eq!(fleet.reason(), "UnknownKind");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_is_not_served_is_reported_and_does_not_block_its_kind() {
+    let mut spec = two_to_one();
+    spec["resources"][0]["apiVersion"] = "apps/v1beta1".into();
+    let fleet = Fleet::with_policy(spec).await;
+    pass(3).await;
+    assert_eq!((fleet.replicas(), fleet.reason()), (json!([4, 2]), json!("UnknownKind")));
+    patch(&fleet.hub, "PropagationPolicy", "web", json!({"spec": two_to_one()})).await;
+    pass(3).await;
+    assert_eq!((fleet.replicas(), fleet.reason()), (json!([4, 2]), json!("Propagated")));
 }
 
 #[tokio::test(start_paused = true)]
