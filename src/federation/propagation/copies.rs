@@ -19,6 +19,10 @@ use crate::stdx::backoff::Backoff;
 
 /// How long the first list of a member's copies may hold back an object's status and its share on the hub.
 pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(5);
+/// How long an object waits for its dependencies to be delivered first.
+const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest and the longest time between two checks whether they have been.
+const DEPENDENCY_CHECKS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(500)];
 /// The most dependencies of former revisions that an unfinished rollout keeps.
 const FORMER_REFERENCES_MAX: usize = 256;
 /// Spaces out the corrections of a copy that a controller in the member keeps changing back.
@@ -50,6 +54,8 @@ struct Applied {
 pub(super) struct Slot {
     pub copy: Option<Arc<LiveCopy>>,
     pub order: Option<Order>,
+    /// When the order last changed.
+    ordered_at: Option<Instant>,
     /// Why the order has failed.
     pub problem: Option<Problem>,
     applied: Option<Applied>,
@@ -151,6 +157,10 @@ impl MemberState {
         self.kinds.values().flat_map(|copies| copies.slots.keys())
     }
 
+    fn slot(&self, key: &Id) -> Option<&Slot> {
+        self.kinds.get(&key.kind)?.slots.get(key)
+    }
+
     pub(super) fn slot_mut(&mut self, key: &Id) -> Option<&mut Slot> {
         self.kinds.get_mut(&key.kind)?.slots.get_mut(key)
     }
@@ -159,15 +169,33 @@ impl MemberState {
         self.needed_by.get(key).into_iter().flatten().cloned().collect()
     }
 
+    /// Returns when to check again, if an object's order has to wait for one of its dependencies. A pod that
+    /// came first would start without an optional ConfigMap, or fail to pull its image.
+    pub(super) fn dependency_delay(
+        &self,
+        key: &Id,
+        may_be_on_hub: &dyn Fn(&Key) -> bool,
+    ) -> Option<Duration> {
+        let slot = self.slot(key)?;
+        let Some(Order::Apply(manifest, _)) = &slot.order else { return None };
+        let is_due = |dependency: &Key| match self.slot(dependency) {
+            Some(it) => it.problem.is_none() && (it.order.is_some() || it.copy.is_none()),
+            // One that a copy names already is one that the hub does not send.
+            None => !self.users.contains_key(dependency) && may_be_on_hub(dependency),
+        };
+        let (waited, [least, most]) = (slot.ordered_at?.elapsed(), DEPENDENCY_CHECKS);
+        (waited < DEPENDENCY_TIMEOUT && manifest.references.iter().any(is_due))
+            .then(|| waited.clamp(least, most))
+    }
+
     /// Returns for how long the list of a kind has been due, or `None` if a plan from this time has seen it.
     pub(super) fn unlisted_for(&self, kind: &GroupKind, planned: Instant) -> Option<Duration> {
         self.kinds.get(kind).filter(|it| !it.was_listed_at(planned)).map(|it| it.since.elapsed())
     }
 
     pub(super) fn view(&self, key: &Id) -> View {
-        let slot = self.kinds.get(&key.kind).and_then(|copies| copies.slots.get(key));
         let is_needed = self.needed_by.contains_key(key);
-        let Some(slot) = slot else { return View { is_needed, ..View::default() } };
+        let Some(slot) = self.slot(key) else { return View { is_needed, ..View::default() } };
         let may_hide_users = |(kind, copies): (&GroupKind, &Copies)| {
             !copies.is_synced && dependencies::can_refer(kind) && *kind != key.kind
         };
@@ -217,6 +245,9 @@ impl MemberState {
             slot.problem = None;
         } else if let Some(link) = self.link.as_ref().filter(|_| order != slot.order) {
             link.queue.add(key.clone());
+        }
+        if order != slot.order {
+            slot.ordered_at = Some(Instant::now());
         }
         slot.order = order;
         if let Some(needs) = needs.filter(|needs| slot.needs != *needs) {

@@ -125,6 +125,15 @@ impl Channel {
         Some(result)
     }
 
+    fn dependency_delay(&self, key: &Id) -> Requeue {
+        let state = self.propagation.state.lock();
+        let may_be_on_hub = |key: &Key| {
+            let source = state.sources.get(&key.kind).filter(|it| it.is_synced);
+            source.is_none_or(|it| it.objects.contains_key(key))
+        };
+        state.members.get(&self.cluster)?.dependency_delay(key, &may_be_on_hub)
+    }
+
     async fn deliver(&self, key: Key, queue: &Queue<Key>) -> Result<Requeue> {
         let due = self.change(|member, _| {
             let copies = member.kinds.get_mut(&key.kind)?;
@@ -134,6 +143,7 @@ impl Channel {
             Some((slot.delay_of(&order), resource, order, slot.copy.clone()))
         });
         let Some((delay, resource, order, copy)) = due.flatten() else { return Ok(None) };
+        let delay = delay.max(self.dependency_delay(&key).unwrap_or_default());
         if !delay.is_zero() {
             return Ok(Some(delay));
         }
@@ -278,7 +288,7 @@ impl Channel {
         } else {
             format!(
                 "the cluster has an object of this name that the hub did not create; delete it, or \
-                 give it the label {HUB_LABEL}={hub_id} to have it overwritten"
+                 give it the label {HUB_LABEL}={hub_id} to have the hub adopt it"
             )
         };
         Err(Status { reason: NOT_OURS.to_owned(), ..transient_conflict(message) })

@@ -234,6 +234,24 @@ async fn each_copy_is_written_once_and_neither_rest_nor_a_restart_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dependencies_arrive_first_and_a_missing_one_delays_nothing() {
+    let fleet = Fleet::with_policy(two_to_one()).await;
+    let version = |kind: &str, name: &str| -> u64 {
+        meta::resource_version(&find(&fleet.servers["a"], kind, name).unwrap()).parse().unwrap()
+    };
+    pass(1).await;
+    assert!(version("ConfigMap", "settings") < version("Deployment", "web"));
+    let account = json!({"imagePullSecrets": [{"name": "pull"}, {"name": "missing"}]});
+    create(&fleet.hub, object("Secret", "pull", json!({}))).await;
+    create(&fleet.hub, object("ServiceAccount", "robot", account)).await;
+    let pod = json!({"serviceAccountName": "robot"});
+    patch(&fleet.hub, "Deployment", "web", json!({"spec": {"template": {"spec": pod}}})).await;
+    pass(1).await;
+    assert!(version("Secret", "pull") < version("ServiceAccount", "robot"));
+    assert!(version("ServiceAccount", "robot") < version("Deployment", "web"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn drift_is_corrected_and_added_fields_stay() {
     let fleet = Fleet::with_policy(two_to_one()).await;
     pass(3).await;
