@@ -218,7 +218,7 @@ impl MemberState {
         planned: Instant,
         effects: &mut Effects,
     ) {
-        if matches!(step, Step::Run(..) | Step::Wait(..)) && self.slot_mut(key).is_none() {
+        if *step != Step::Remove && self.slot(key).is_none() {
             effects.are_kinds_changed |= !self.kinds.contains_key(&key.kind);
             self.kinds
                 .entry(key.kind.clone())

@@ -472,6 +472,30 @@ async fn a_removed_member_keeps_its_workloads_unless_asked() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_finished_copy_is_found_again_when_its_member_rejoins() {
+    let fleet =
+        Fleet::with_policy(json!({"resources": [{"apiVersion": "v1", "kind": "Pod"}]})).await;
+    let pod = object("Pod", "once", json!({"spec": {"containers": [{"name": "x", "image": "x"}]}}));
+    create(&fleet.hub, pod).await;
+    pass(3).await;
+    let mut pod = find(&fleet.hub, "Pod", "once").unwrap();
+    pod["status"] = json!({"phase": "Succeeded"});
+    fleet.hub.put(&gvr("Pod"), pod);
+    delete(&fleet.hub, "Cluster", "b").await;
+    fleet.connect("b");
+    pass(3).await;
+    fleet.members.remove("b");
+    pass(3).await;
+    create(&fleet.hub, object("Cluster", "b", json!({}))).await;
+    fleet.connect("b");
+    pass(3).await;
+    assert!(find(&fleet.servers["b"], "Pod", "once").is_some());
+    delete(&fleet.hub, "Pod", "once").await;
+    pass(3).await;
+    assert_eq!(find(&fleet.servers["b"], "Pod", "once"), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_cannot_ask_for_a_secret() {
     let mut spec = two_to_one();
     let more = [
