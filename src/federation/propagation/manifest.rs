@@ -160,11 +160,11 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
         "" if resource.gvr.group_resource() == "ingresses.networking.k8s.io" => {
             strip_default(&mut object, "ingressClassName", &old["managedFields"]);
         }
-        "" if resource.gvr.group_resource() == "clusterroles.rbac.authorization.k8s.io" => {
-            // Each cluster aggregates its own roles.
-            if !object["aggregationRule"].is_null() {
-                meta::remove(&mut object, &["rules"]);
-            }
+        // Each cluster aggregates its own roles.
+        "" if resource.gvr.group_resource() == "clusterroles.rbac.authorization.k8s.io"
+            && !object["aggregationRule"].is_null() =>
+        {
+            meta::remove(&mut object, &["rules"]);
         }
         "PersistentVolume" if is_bound_here => remove_from_spec(&mut object, &["claimRef"]),
         "PersistentVolume" => {
