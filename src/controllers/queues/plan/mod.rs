@@ -279,7 +279,7 @@ impl Planner {
                 self.rooms.take(rest, &placed);
                 admitted.placed.extend(placed);
                 if admitted.is_recent {
-                    self.rooms.start(rest);
+                    self.rooms.start(rest, &[]);
                 }
                 continue;
             }
@@ -360,7 +360,7 @@ impl Planner {
             && let Some(avoided) = self.rooms.nodes_to_avoid(gang)
             && let Some(placed) = self.rooms.find(gang, When::Now, &avoided)
         {
-            self.rooms.start(gang);
+            self.rooms.start(gang, &avoided);
             if !self.rooms.can_start_together() {
                 self.plan.is_paused = true;
                 return Ok(());

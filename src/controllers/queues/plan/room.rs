@@ -225,8 +225,10 @@ impl Rooms {
     }
 
     /// Counts a gang's pods as starting.
-    pub(super) fn start(&mut self, gang: Gang) {
+    pub(super) fn start(&mut self, gang: Gang, avoided: &[usize]) {
         let shape = &self.shapes[gang.shape];
+        let narrower = (!avoided.is_empty()).then(|| shape.without(|node| avoided.contains(&node)));
+        let shape = narrower.as_ref().unwrap_or(shape);
         let first = || Starting { pods: 0, largest: shape.clone(), are_alike: true, slots: None };
         let Starting { pods, largest, are_alike, slots } = self.starting.get_or_insert_with(first);
         *pods += gang.pods;

@@ -348,6 +348,18 @@ fn small_jobs_are_not_admitted_together_with_a_large_one_whose_node_they_could_t
 }
 
 #[test]
+fn a_job_that_must_avoid_a_node_waits_for_equal_pods_that_may_use_all() {
+    let mut world = World::new(&[[4, 100]; 2], 4);
+    world.submit(0, 2, 1, [3, 1]);
+    world.settle();
+    let first = world.submit(1, 1, 1, [1, 1]);
+    world.submit(2, 1, 1, [4, 1]);
+    let last = world.submit(3, 1, 1, [1, 1]);
+    assert_eq!(world.step().0.admit, [(first, vec![])]);
+    assert_eq!(world.step().0.admit, [(last, vec![])]);
+}
+
+#[test]
 fn large_pods_get_their_share_from_small_ones_that_are_spread() {
     let mut world = World::new(&[[4, 100]; 10], 2);
     world.spreads = true;
