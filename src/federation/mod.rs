@@ -1,6 +1,6 @@
 //! Federation: this cluster, as the hub, places objects in member clusters.
 //!
-//! It runs on the leader once `ctl cluster join` has created the definitions. Until then it costs one watch.
+//! It runs on the leader once `ctl cluster join` has created the definitions, which are watched until then.
 //! [`members`] keeps a connection to each member, [`propagation`] decides and applies the copies, and
 //! [`hub`] runs the hub's share and aggregates status. The API server forwards users' requests to members
 //! by itself (`api::member_proxy`).
@@ -9,6 +9,8 @@ mod hub;
 mod kinds;
 mod members;
 mod propagation;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -21,8 +23,9 @@ use crate::object::federation::{
     self, CLUSTERS, FIELD_MANAGER, GROUP, PROPAGATION_POLICIES, SECRET_NAMESPACE, SECRET_TYPE,
 };
 use crate::object::{Gvk, Gvr, meta};
-use crate::reconcile::definitions::{Definition, watch_objects};
+use crate::reconcile::definitions::{Definition, watch_objects, watch_when_defined};
 use crate::reconcile::informer::CacheSync;
+use crate::reconcile::reflector::Sink;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -57,66 +60,88 @@ struct Context {
     hub_id: String,
 }
 
-/// Runs federation for as long as Cluster is defined.
+/// The definitions of the two kinds whose objects have finalizers that only federation removes.
+#[derive(Clone)]
+struct Definitions {
+    clusters: Informer<Definition>,
+    policies: Informer<Definition>,
+}
+
+/// The state of a definition that exists.
+#[derive(PartialEq)]
+struct Defined {
+    uid: String,
+    /// Whether its objects can be listed.
+    is_served: bool,
+    is_deleting: bool,
+}
+
+impl Definitions {
+    /// Returns the states for Cluster and PropagationPolicy.
+    fn states(&self) -> [Option<Defined>; 2] {
+        [&self.clusters, &self.policies].map(|cache| {
+            let definition = cache.list("").pop()?;
+            let is_deleting = definition.is_deleting();
+            let is_served = is_deleting || definition.serves(federation::VERSION);
+            Some(Defined { uid: definition.uid().to_owned(), is_served, is_deleting })
+        })
+    }
+
+    async fn wait_for_change(&self, from: &[Option<Defined>; 2]) -> anyhow::Result<()> {
+        let (mut clusters, mut policies) = (self.clusters.changes(), self.policies.changes());
+        while self.states() == *from {
+            tokio::select! {
+                changed = clusters.changed() => changed?,
+                changed = policies.changed() => changed?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs federation for as long as Cluster or PropagationPolicy is defined.
 pub(crate) fn start(deps: Dependencies, tasks: &Tasks) {
-    let definitions = Definition::watch(tasks, deps.client.clone(), &format!("{CLUSTERS}.{GROUP}"));
-    let parent = tasks.clone();
+    let [clusters, policies] = [CLUSTERS, PROPAGATION_POLICIES]
+        .map(|plural| Definition::watch(tasks, deps.client.clone(), &format!("{plural}.{GROUP}")));
+    let (definitions, parent) = (Definitions { clusters, policies }, tasks.clone());
     tasks.spawn_loop("federation", RESTART, move || {
-        follow_definition(deps.clone(), definitions.clone(), parent.clone())
+        follow_definitions(deps.clone(), definitions.clone(), parent.clone())
     });
 }
 
-async fn follow_definition(
+async fn follow_definitions(
     deps: Dependencies,
-    definitions: Informer<Definition>,
+    definitions: Definitions,
     parent: Tasks,
 ) -> anyhow::Result<()> {
-    let mut changes = definitions.changes();
+    definitions.clusters.synced().await;
+    definitions.policies.synced().await;
+    // Applying the definitions after every change would bring back those that a user is deleting.
+    let mut applied_uid = String::new();
     loop {
-        let definition = definitions.list("").pop();
-        let Some(definition) =
-            definition.filter(|it| it.serves(federation::VERSION) || it.is_deleting())
-        else {
-            changes.changed().await?;
-            continue;
-        };
-        let tasks = parent.child();
+        let (states, tasks) = (definitions.states(), parent.child());
         let _stop_on_drop = tasks.stop_token().drop_guard();
         let run = async {
-            if !definition.is_deleting() {
-                apply_definitions(&deps.client).await?;
+            let [clusters, policies] = &states;
+            let is_used = clusters.is_some() || policies.is_some();
+            if is_used && states.iter().flatten().all(|it| it.is_served) {
+                if let Some(clusters) = clusters
+                    && !clusters.is_deleting
+                    && clusters.uid != applied_uid
+                {
+                    apply_definitions(&deps.client).await?;
+                    applied_uid.clone_from(&clusters.uid);
+                }
+                start_components(&deps, &states, &tasks).await?;
             }
-            start_components(&deps, &tasks).await?;
             std::future::pending::<anyhow::Result<()>>().await
         };
-        let gone = wait_until_undefined(&deps.client, &definitions, definition.uid(), &tasks);
         tokio::select! {
             result = run => result?,
-            result = gone => result?,
+            result = definitions.wait_for_change(&states) => result?,
         }
         tasks.shutdown().await;
     }
-}
-
-/// Waits until the definition of Cluster with this UID has been replaced, or is gone together with that of
-/// PropagationPolicy. Deleting either waits for finalizers that only federation removes.
-async fn wait_until_undefined(
-    client: &SharedClient,
-    clusters: &Informer<Definition>,
-    uid: &str,
-    tasks: &Tasks,
-) -> anyhow::Result<()> {
-    let name = format!("{PROPAGATION_POLICIES}.{GROUP}");
-    let policies = Definition::watch(tasks, client.clone(), &name);
-    policies.synced().await;
-    let (mut cluster_changes, mut policy_changes) = (clusters.changes(), policies.changes());
-    while clusters.list("").first().map_or(!policies.is_empty(), |it| it.uid() == uid) {
-        tokio::select! {
-            changed = cluster_changes.changed() => changed?,
-            changed = policy_changes.changed() => changed?,
-        }
-    }
-    Ok(())
 }
 
 /// Brings the definitions and roles to this release's version. An unchanged one is not written.
@@ -135,7 +160,11 @@ async fn apply_definitions(client: &SharedClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn start_components(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start_components(
+    deps: &Dependencies,
+    [clusters, policies]: &[Option<Defined>; 2],
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
     let Dependencies { client, informers, clock, resource_of } = deps.clone();
     let namespace = Target::object(&Gvr::new("", "v1", "namespaces"), "", SECRET_NAMESPACE);
     let namespace = client.get(&namespace).await.context("failed to read the hub's ID")?;
@@ -145,12 +174,12 @@ async fn start_components(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         client: client.clone(),
         id: hub_id.clone(),
         clock: clock.clone(),
-        clusters: watch(&client, tasks),
+        clusters: watch(&client, clusters.is_some(), tasks),
         secrets: Informer::start(tasks, client.clone(), SECRET_NAMESPACE, "", &of_type),
         connect: Arc::new(members::over_https),
     };
-    let policies = watch::<PropagationPolicy>(&client, tasks);
-    let overrides = watch::<OverridePolicy>(&client, tasks);
+    let policies = watch::<PropagationPolicy>(&client, policies.is_some(), tasks);
+    let overrides = watch_when_defined::<OverridePolicy>(client.clone(), tasks);
     let caches: [&dyn CacheSync; 4] = [&hub.clusters, &hub.secrets, &policies, &overrides];
     for cache in caches {
         cache.synced().await;
@@ -171,10 +200,13 @@ async fn start_components(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
     Ok(())
 }
 
-/// Returns a cache that is never emptied just because the kind is not served for a moment, which would
-/// look like the deletion of its objects.
-fn watch<T: Object>(client: &SharedClient, tasks: &Tasks) -> Informer<T> {
+/// Returns a cache that keeps its objects while their definition is being deleted, so that their finalizers
+/// are removed.
+fn watch<T: Object>(client: &SharedClient, is_defined: bool, tasks: &Tasks) -> Informer<T> {
     let cache = Informer::<T>::detached();
-    watch_objects(tasks, client.clone(), &T::gvr(), Arc::new(cache.clone()));
+    match is_defined {
+        true => watch_objects(tasks, client.clone(), &T::gvr(), Arc::new(cache.clone())),
+        false => Sink::replace(&cache, Vec::new(), 0),
+    }
     cache
 }
