@@ -55,6 +55,12 @@ pub(crate) fn proxy_path(cluster: &str) -> String {
     format!("/apis/{API_VERSION}/{CLUSTERS}/{cluster}/proxy")
 }
 
+/// Returns a Cluster's Ready condition, or null.
+pub(crate) fn ready_condition(cluster: &Value) -> &Value {
+    let mut conditions = cluster["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|it| it["type"] == "Ready").unwrap_or(&Value::Null)
+}
+
 /// Returns the name of a Cluster's credential Secret.
 pub(crate) fn secret_name(cluster: &str) -> String {
     format!("federation-member-{cluster}")

@@ -10,9 +10,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::account::{self, apply, owned_by};
-use super::{
-    POLL_INTERVAL, cluster_id, cluster_target, list_clusters, ready_condition, secret_target,
-};
+use super::{POLL_INTERVAL, cluster_id, cluster_target, list_clusters, secret_target};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::servers::Server;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
@@ -21,7 +19,7 @@ use crate::ctl::resource::pending_crds::{kinds_defined_by_crd, wait_until_served
 use crate::ctl::session::Session;
 use crate::object::federation::{
     self, API_VERSION, SECRET_AUTHORITY, SECRET_OTHER_SERVERS, SECRET_SERVER,
-    SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE,
+    SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE, ready_condition,
 };
 use crate::object::selector::{is_dns_label, is_label_value, is_qualified_name};
 use crate::object::{Gvr, Map, Value, meta};
@@ -99,7 +97,8 @@ impl Join {
         }
         let account = account::name(&hub_id);
         let token = account::create(&member.http, &account).await.map_err(in_member)?;
-        let mut secret = credential_secret(&self.name, &self.address(access, &member), &token);
+        let address = self.address(access, &member);
+        let mut secret = credential_secret(&self.name, &address, &token);
         let target = secret_target(&federation::secret_name(&self.name));
         // The Secret comes first, so that the Cluster is never without one.
         apply(&hub.http, &target, secret.clone()).await?;
@@ -107,7 +106,7 @@ impl Join {
         secret["metadata"]["ownerReferences"] = owned_by(&cluster);
         apply(&hub.http, &target, secret).await?;
         if !self.timeout.is_zero() {
-            self.wait_until_ready(hub).await?;
+            self.wait_until_ready(hub, &address.server).await?;
         }
         output::print(&format!("cluster/{} joined\n", self.name))
     }
@@ -133,11 +132,11 @@ impl Join {
         access
     }
 
-    async fn wait_until_ready(&self, hub: &Session) -> anyhow::Result<()> {
+    async fn wait_until_ready(&self, hub: &Session, server: &str) -> anyhow::Result<()> {
         let deadline = tokio::time::Instant::now() + self.timeout;
         loop {
             let cluster = hub.get(&cluster_target(&self.name)).await?;
-            let ready = ready_condition(&cluster);
+            let ready = ready_condition_at(&cluster, server);
             if ready["status"] == "True" {
                 return Ok(());
             }
@@ -151,6 +150,11 @@ impl Join {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns a Cluster's Ready condition, or null if it is about the address of an earlier join.
+fn ready_condition_at<'a>(cluster: &'a Value, server: &str) -> &'a Value {
+    if cluster["status"]["server"] == server { ready_condition(cluster) } else { &Value::Null }
 }
 
 /// Says which of the two clusters failed.
@@ -253,6 +257,14 @@ mod tests {
             assert!(error.contains(words), "{error}");
         }
         assert!(check_name("hub", "1", &[]).is_err());
+    }
+
+    #[test]
+    fn a_member_is_not_ready_at_a_new_address_until_the_hub_says_so() {
+        let conditions = json!([{"type": "Ready", "status": "True"}]);
+        let cluster = json!({"status": {"server": "https://old", "conditions": conditions}});
+        assert_eq!(ready_condition_at(&cluster, "https://old")["status"], "True");
+        assert!(ready_condition_at(&cluster, "https://new").is_null());
     }
 
     #[test]

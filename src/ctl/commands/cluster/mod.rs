@@ -69,12 +69,6 @@ pub(super) async fn list_clusters(hub: &Session) -> Result<Vec<Value>> {
     Ok(pages.iter().filter_map(|page| page["items"].as_array()).flatten().cloned().collect())
 }
 
-/// Returns a Cluster's Ready condition, or null.
-pub(super) fn ready_condition(cluster: &Value) -> &Value {
-    let mut conditions = cluster["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.find(|it| it["type"] == "Ready").unwrap_or(&Value::Null)
-}
-
 fn cluster_target(name: &str) -> Target {
     Target::object(&federation::resource(CLUSTERS), "", name)
 }

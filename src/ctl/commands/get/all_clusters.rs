@@ -6,12 +6,13 @@
 use futures::StreamExt;
 
 use super::{ACCEPT_TABLE, Get, sort_rows};
-use crate::ctl::commands::cluster::{list_clusters, ready_condition};
+use crate::ctl::commands::cluster::list_clusters;
 use crate::ctl::errors::format_error;
 use crate::ctl::output::custom::Output;
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions};
 use crate::ctl::resource::discovery::{Kind, UnknownType};
 use crate::ctl::session::Session;
+use crate::object::federation::ready_condition;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 
