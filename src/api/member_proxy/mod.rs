@@ -7,6 +7,7 @@ mod clients;
 mod permission;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,13 +20,18 @@ use tokio::sync::OwnedSemaphorePermit;
 use self::clients::MemberClients;
 use super::body::{self, Reply};
 use super::context::Incoming;
+use super::object_store::decode;
 use super::router::Route;
 use super::state::Api;
 use super::subresources::proxy::copy_upgraded_streams;
-use super::virtual_resources;
-use crate::object::federation::{CLUSTERS, GROUP, VERSION};
+use super::{storage, virtual_resources};
+use crate::object::federation::{CLUSTERS, GROUP, VERSION, ready_condition};
 use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
 use crate::stdx::limits::{REQUEST_BODY_BYTES_MAX, REQUEST_TIMEOUT};
+
+/// How long a request waits for a member that is not ready.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The headers that pass in both directions. No credential or cookie is among them.
 const FORWARDED_HEADERS: [&str; 16] = [
@@ -75,8 +81,14 @@ async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> 
     }
     let client = inner.parts.extensions.remove::<OnUpgrade>();
     let request = member_request(inner, client.is_some()).await?;
-    let mut response = member.http.send(request).await.map_err(|status| {
-        bad_gateway(cluster, &format!("cannot be reached from the hub: {}", status.message))
+    let key = storage::key(CLUSTERS, GROUP, "", cluster);
+    let read_cluster = || decode(&api.data.cached().get(&key)?.value).ok();
+    let sent = tokio::select! {
+        sent = member.http.send(request) => sent.map_err(|status| status.message),
+        message = wait_until_not_ready(&read_cluster) => Err(message),
+    };
+    let mut response = sent.map_err(|message| {
+        bad_gateway(cluster, &format!("cannot be reached from the hub: {message}"))
     })?;
     check_response(cluster, response.status(), response.headers())?;
     let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -92,6 +104,19 @@ async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> 
         *reply.body_mut() = response_body(api, response.into_body(), permit, is_stream);
     }
     Ok(reply)
+}
+
+/// Returns the message of a Cluster that is not ready, but only after the member has had time to respond. A
+/// member that hangs would otherwise make each of a client's requests wait for its timeout.
+async fn wait_until_not_ready(read_cluster: &(dyn Fn() -> Option<Value> + Sync)) -> String {
+    loop {
+        tokio::time::sleep(NOT_READY_TIMEOUT).await;
+        let cluster = read_cluster().unwrap_or_default();
+        let ready = ready_condition(&cluster);
+        if ready["status"] == "False" {
+            return meta::text(ready, &["message"]).to_owned();
+        }
+    }
 }
 
 async fn member_request(inner: Incoming, is_upgrade: bool) -> Result<Request<Full<Bytes>>> {
@@ -168,6 +193,8 @@ fn bad_gateway(cluster: &str, reason: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::api::router::route;
     use crate::object::federation::proxy_path;
@@ -181,6 +208,20 @@ mod tests {
             assert!(!is_served(&format!("/apis/{GROUP}/{VERSION}/{path}")), "{path}");
         }
         assert!(!is_served("/api/v1/nodes/a/proxy"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_ends_soon_after_its_member_is_reported_as_not_ready() {
+        for (lost_after, ends_after) in [(0, 2), (11, 12)] {
+            let start = tokio::time::Instant::now();
+            let read_cluster = || {
+                let status = if start.elapsed().as_secs() < lost_after { "True" } else { "False" };
+                let ready = json!({"type": "Ready", "status": status, "message": "no response"});
+                Some(json!({"status": {"conditions": [ready]}}))
+            };
+            assert_eq!(wait_until_not_ready(&read_cluster).await, "no response");
+            assert_eq!(start.elapsed().as_secs(), ends_after);
+        }
     }
 
     #[test]
