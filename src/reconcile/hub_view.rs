@@ -8,12 +8,20 @@ use super::Object;
 use crate::client::{SharedClient, Target, WriteOptions};
 use crate::object::federation::workload::{self, HUB_COPY, HubCopy};
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, raw_json};
 
 /// Returns what this cluster runs of a workload, if anything. The result is only for reading and patching.
 pub(crate) fn running_copy<T: Object>(workload: Arc<T>) -> Option<Arc<T>> {
     let view = HubView::default();
     view.open(Some(workload)).ok()?.filter(|_| !view.is_excluded())
+}
+
+/// Returns the replicas that this cluster should run of a workload, given its `spec.replicas`.
+pub(crate) fn local_replicas<T: Object>(workload: &T, replicas: Option<i32>) -> i32 {
+    let Some(copy) = workload.annotation(HUB_COPY) else { return replicas.unwrap_or(1) };
+    let spec = raw_json::member(copy.as_bytes(), "spec");
+    let share = spec.and_then(|spec| raw_json::member(spec, "replicas"));
+    share.and_then(|text| serde_json::from_slice(text).ok()).unwrap_or(0)
 }
 
 /// The propagated workload of one reconcile, if there is one.

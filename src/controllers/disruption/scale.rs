@@ -15,6 +15,7 @@ use crate::client::{SharedClient, Target};
 use crate::controllers::Kinds;
 use crate::object::meta;
 use crate::object::status::{Result, Status};
+use crate::reconcile::hub_view::local_replicas;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{CachedPod, Informer, Informers, Object};
 
@@ -89,12 +90,14 @@ impl ScaleFinder {
             ("", "ReplicationController") => {
                 let found = self.replications.get(namespace, &owner.name)?;
                 let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                (found.uid() == owner.uid).then(|| (owner.uid.clone(), replicas.unwrap_or(1)))
+                (found.uid() == owner.uid)
+                    .then(|| (owner.uid.clone(), local_replicas(&*found, replicas)))
             }
             ("apps", "StatefulSet") => {
                 let found = self.stateful.get(namespace, &owner.name)?;
                 let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                (found.uid() == owner.uid).then(|| (owner.uid.clone(), replicas.unwrap_or(1)))
+                (found.uid() == owner.uid)
+                    .then(|| (owner.uid.clone(), local_replicas(&*found, replicas)))
             }
             ("apps", "ReplicaSet") => {
                 let set = self.sets.get(namespace, &owner.name)?;
@@ -106,10 +109,10 @@ impl ScaleFinder {
                     let found = self.deployments.get(namespace, &parent.name)?;
                     let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
                     return (found.uid() == parent.uid)
-                        .then(|| (parent.uid.clone(), replicas.unwrap_or(1)));
+                        .then(|| (parent.uid.clone(), local_replicas(&*found, replicas)));
                 }
                 let replicas = set.spec.as_ref().and_then(|spec| spec.replicas);
-                Some((owner.uid.clone(), replicas.unwrap_or(1)))
+                Some((owner.uid.clone(), local_replicas(&*set, replicas)))
             }
             _ => None,
         }

@@ -1,6 +1,11 @@
 //! Tests of PodDisruptionBudget status computation.
 
 use super::*;
+use crate::client::fake::FakeServer;
+use crate::object::federation::workload::HUB_COPY;
+use crate::stdx::clock::SystemClock;
+use crate::stdx::tasks::Tasks;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
 
 const NOW: &str = "2026-01-01T00:10:00Z";
@@ -73,4 +78,32 @@ fn a_selector_is_printed_as_go_does() {
         "&LabelSelector{MatchLabels:map[string]string{foo: bar,},\
          MatchExpressions:[]LabelSelectorRequirement{},}"
     );
+}
+
+#[tokio::test]
+async fn only_the_hubs_share_of_a_propagated_workload_is_expected() {
+    let server = FakeServer::new(SystemClock::shared());
+    let cases = [
+        ("plain", json!({}), 6),
+        ("shared", json!({HUB_COPY: r#"{"generation":2,"spec":{"replicas":2}}"#}), 2),
+        ("elsewhere", json!({HUB_COPY: r#"{"generation":2}"#}), 0),
+    ];
+    let mut pods = Vec::new();
+    for (name, annotations, expected) in cases {
+        let metadata = json!({"namespace": "ns", "name": name, "annotations": annotations});
+        let spec = json!({"replicas": 6, "selector": {}, "template": {}});
+        let set = server.put(&StatefulSet::gvr(), json!({"metadata": metadata, "spec": spec}));
+        let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": name,
+            "uid": set["metadata"]["uid"], "controller": true});
+        let pod = json!({"metadata": {"namespace": "ns", "name": "p", "ownerReferences": [owner]}});
+        pods.push((Arc::new(serde_json::from_value::<CachedPod>(pod).unwrap()), expected));
+    }
+    let (client, tasks) = (server.client(), Tasks::new());
+    let finder = ScaleFinder::new(&Informers::new(client.clone(), &tasks), Arc::new(Vec::new));
+    for cache in finder.reads() {
+        cache.synced().await;
+    }
+    for (pod, expected) in pods {
+        assert_eq!(finder.expected(&client, &[pod]).await.unwrap().0, expected);
+    }
 }
