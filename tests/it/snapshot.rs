@@ -2,7 +2,6 @@
 //! a server that existing clients accept.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
 use crate::support;
+use crate::support::ports::free_port;
 use crate::support::wait::{text, within};
 
 mod s3;
@@ -32,10 +32,6 @@ pub struct Host {
 
 pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
     within(TIMEOUT, what, poll)
-}
-
-pub fn free_port() -> u16 {
-    TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
 }
 
 impl Host {

@@ -101,7 +101,7 @@ fn the_first_start_of_a_new_release_saves_a_snapshot_to_roll_back_to() {
 
 #[test]
 fn data_of_a_newer_release_is_refused_and_left_unchanged() {
-    let port = crate::snapshot::free_port();
+    let port = crate::support::ports::free_port();
     let server = format!("server --disable-agent --bind-address 127.0.0.1 --https-port {port}");
     let agent = format!("agent --join https://127.0.0.1:{port}");
     for (file, content, command) in [

@@ -44,7 +44,7 @@ pub struct Master {
 impl Master {
     /// Creates the directory and chooses the port of a master that is not running yet.
     pub fn stopped(name: &str, ip: &str) -> Self {
-        let port = std::net::TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().port();
+        let port = crate::support::ports::free_port();
         let line = format!(
             "--disable-agent --bind-address {ip} --node-ip {ip} --node-name {name} --https-port {port}"
         );

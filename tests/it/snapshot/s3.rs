@@ -8,20 +8,24 @@ use std::process::{Child, Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
-use super::{Host, eventually, free_port};
+use super::{Host, eventually};
+use crate::support::ports::free_port;
 use crate::support::skipped;
-use crate::support::wait::text;
+use crate::support::wait::{print_log_on_failure, text};
 
 const CREDENTIALS: &str = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n";
 
-/// The process of an S3 server.
-struct S3Server(Child);
+/// The process of an S3 server, and its log.
+struct S3Server(Child, NamedTempFile);
 
 impl S3Server {
     /// Returns `None` if the program is not installed.
     fn start(command: &mut Command) -> Option<Self> {
-        command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(Self)
+        let log = NamedTempFile::new().unwrap();
+        let process = command.stdout(Stdio::null()).stderr(log.reopen().unwrap()).spawn().ok()?;
+        Some(Self(process, log))
     }
 }
 
@@ -29,6 +33,7 @@ impl Drop for S3Server {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+        print_log_on_failure("S3 server", self.1.path());
     }
 }
 

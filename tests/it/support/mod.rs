@@ -4,6 +4,7 @@ pub mod api;
 pub mod ingress;
 pub mod lan;
 pub mod node;
+pub mod ports;
 pub mod prometheus;
 pub mod wait;
 pub mod workload;
