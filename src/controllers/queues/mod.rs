@@ -109,6 +109,9 @@ impl QueueController {
     }
 
     fn decide(&self, jobs: Vec<Arc<Job>>) -> Report {
+        // A propagated Job counts in the queues of the clusters that run it.
+        let jobs = jobs.into_iter().filter_map(reconcile::hub_view::running_copy);
+        let jobs: Vec<_> = jobs.filter(|job| is_queued(job)).collect();
         let (now, queues) = (self.clock.now(), self.queues.list(""));
         let needs_pods = !jobs.is_empty() && !queues.is_empty();
         let pods = if needs_pods { self.pods.list("") } else { Vec::new() };
@@ -221,10 +224,7 @@ impl Controller for QueueController {
     }
 
     async fn reconcile(&self, _: &ObjectKey, pass: &Pass) -> Result<Action> {
-        // A propagated Job counts in the queues of the clusters that run it.
-        let jobs = self.jobs.by_index(&QUEUED, "").into_iter();
-        let mut jobs: Vec<_> = jobs.filter_map(reconcile::hub_view::running_copy).collect();
-        jobs.retain(|job| is_queued(job));
+        let mut jobs = self.jobs.by_index(&QUEUED, "");
         if jobs.is_empty() && self.queues.is_empty() {
             self.pacing.watches_pods.store(false, Ordering::SeqCst);
             *self.demands.lock() = Demands::default();
