@@ -67,9 +67,9 @@ impl Service<'_> {
         };
         let pods: Vec<&Value> = live.iter().filter(is_own_pod).collect();
         let mut state = progress::state(applied, workload, &pods);
-        if state.phase == Phase::Overdue
-            && self.overdue_since.get_or_insert_with(Instant::now).elapsed() > ROLLBACK_WAIT
-        {
+        if state.phase != Phase::Overdue {
+            self.overdue_since = None;
+        } else if self.overdue_since.get_or_insert_with(Instant::now).elapsed() > ROLLBACK_WAIT {
             state.phase = Phase::Failed;
         }
         self.report(state)
