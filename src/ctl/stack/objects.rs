@@ -78,7 +78,13 @@ fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
     const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
     let mut object = wanted.clone();
     if let Some(live) = live.filter(|live| kind(live) == "PersistentVolumeClaim") {
-        if let Some(class) = meta::at(live, &CLASS) {
+        // Applying a class that the server chose would be a write, which makes the stack its owner.
+        let is_applied = items(&live["metadata"]["managedFields"]).iter().any(|entry| {
+            entry["manager"] == FIELD_MANAGER
+                && entry["fieldsV1"]["f:spec"]["f:storageClassName"].is_object()
+        });
+        let needs_class = is_applied || meta::at(wanted, &CLASS).is_some();
+        if let Some(class) = meta::at(live, &CLASS).filter(|_| needs_class) {
             meta::set(&mut object, &CLASS, class.clone());
         }
         let bytes = |claim: &Value| Quantity::parse(meta::text(claim, &SIZE)).map(|it| it.units());
@@ -340,5 +346,11 @@ mod tests {
         assert_eq!(adapted_to(Some(&live), &claim("slow", "1Gi")), live);
         assert_eq!(adapted_to(Some(&live), &claim("slow", "10Gi")), claim("fast", "10Gi"));
         assert_eq!(adapted_to(None, &claim("slow", "1Gi")), claim("slow", "1Gi"));
+        let plain = json!({"kind": "PersistentVolumeClaim"});
+        assert_eq!(adapted_to(Some(&live), &plain), plain);
+        let (mut owned, fields) = (live, json!({"f:spec": {"f:storageClassName": {}}}));
+        owned["metadata"]["managedFields"] =
+            json!([{"manager": FIELD_MANAGER, "fieldsV1": fields}]);
+        assert_eq!(adapted_to(Some(&owned), &plain)["spec"]["storageClassName"], "fast");
     }
 }
