@@ -4,6 +4,7 @@
 pub mod accept;
 pub mod aead;
 pub mod backoff;
+pub(crate) mod budget;
 pub mod cidr;
 pub mod clock;
 pub(crate) mod delta;
@@ -20,6 +21,7 @@ pub(crate) mod metrics;
 pub(crate) mod pacer;
 pub(crate) mod percent;
 pub(crate) mod progress;
+pub(crate) mod regex;
 pub mod spdy;
 pub mod tasks;
 pub(crate) mod text;
