@@ -186,7 +186,7 @@ async fn run_filters(
     span.record("user", user.name.as_str());
     if let Some(service) = service {
         let credential = identity::presented_credential(peer, &parts.headers);
-        return Box::pin(service.serve(api, (user, credential), parts, body)).await;
+        return Box::pin(service.serve(api, peer, (user, credential), parts, body)).await;
     }
     if let Some(reply) = service::redirect_to_dashboard(api, &parts) {
         return Ok(reply);

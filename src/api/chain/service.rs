@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, StatusCode, header};
+use http_body::Body as _;
 use http_body_util::BodyExt;
 
 use super::Peer;
@@ -24,6 +25,8 @@ use crate::stdx::limits::REQUEST_TIMEOUT;
 
 const BODY_BYTES_MAX: usize = 1024 * 1024;
 const ANONYMOUS_BODY_BYTES_MAX: usize = 16 * 1024;
+/// A parsed parameter takes forty times the memory of the shortest one.
+const PARAMETERS_MAX: usize = 10_000;
 /// A stream ends after this time, so that its client must authenticate again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(30 * 60);
 const FORM: &[u8] = b"application/x-www-form-urlencoded";
@@ -53,6 +56,7 @@ impl<'a> ServiceRoute<'a> {
     pub(super) async fn serve(
         self,
         api: &Api,
+        peer: &Peer,
         (user, credential): (User, Credential),
         mut parts: Parts,
         body: Body,
@@ -61,17 +65,22 @@ impl<'a> ServiceRoute<'a> {
         if is_anonymous && !self.mounted.service.is_public(self.path) {
             return Err(Status::unauthorized());
         }
-        let take_permit = || self.mounted.take_permit(is_long_running);
-        // An anonymous client that sends its body slowly must not hold a permit.
-        let permit = (!is_anonymous).then(take_permit).transpose()?;
-        let limit = if is_anonymous { ANONYMOUS_BODY_BYTES_MAX } else { BODY_BYTES_MAX };
-        let body = with_timeout(body::read(body, limit)).await?;
-        let permit = permit.map_or_else(take_permit, Ok)?;
+
+        let (permit, body) = if is_anonymous {
+            // Clients can share an address, so one that sends its body slowly must not hold a permit.
+            let body = with_timeout(body::read(body, ANONYMOUS_BODY_BYTES_MAX)).await?;
+            (self.mounted.take_anonymous_permit(peer.address, is_long_running)?, body)
+        } else {
+            let body_bytes = expected_length(&parts, &body);
+            let permit = self.mounted.take_permit(&user, is_long_running, body_bytes)?;
+            (permit, with_timeout(body::read(body, BODY_BYTES_MAX)).await?)
+        };
+
         if let Some(Ok(host)) = parts.uri.authority().map(|it| HeaderValue::from_str(it.as_str())) {
             parts.headers.insert(header::HOST, host);
         }
         let request = ServiceRequest {
-            parameters: parse_parameters(&parts, &body),
+            parameters: parse_parameters(&parts, &body)?,
             method: parts.method,
             path: self.path.to_owned(),
             headers: parts.headers,
@@ -99,14 +108,32 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     result.unwrap_or_else(|_| Err(super::timeout_error()))
 }
 
-fn parse_parameters(parts: &Parts, body: &[u8]) -> Parameters {
-    let query = parts.uri.query().unwrap_or("");
-    match parts.headers.get(header::CONTENT_TYPE) {
-        Some(content_type) if content_type.as_bytes().starts_with(FORM) => {
-            Parameters::parse(&format!("{}&{query}", String::from_utf8_lossy(body)))
-        }
-        _ => Parameters::parse(query),
+/// Returns how many bytes of a request's body may be read.
+fn expected_length(parts: &Parts, body: &Body) -> usize {
+    if body.is_end_stream() {
+        return 0;
     }
+
+    let declared = parts.headers.get(header::CONTENT_LENGTH);
+    let declared = declared.and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+    declared.map_or(BODY_BYTES_MAX, |length| length.min(BODY_BYTES_MAX))
+}
+
+fn parse_parameters(parts: &Parts, body: &[u8]) -> Result<Parameters> {
+    let query = parts.uri.query().unwrap_or("");
+    let text = match parts.headers.get(header::CONTENT_TYPE) {
+        Some(content_type) if content_type.as_bytes().starts_with(FORM) => {
+            format!("{}&{query}", String::from_utf8_lossy(body))
+        }
+        _ => query.to_owned(),
+    };
+
+    if text.matches('&').count() > PARAMETERS_MAX {
+        let message = format!("the request has more than {PARAMETERS_MAX} parameters");
+        return Err(Status::bad_request(message));
+    }
+
+    Ok(Parameters::parse(&text))
 }
 
 /// Sends a browser that opens the root path to the dashboard.

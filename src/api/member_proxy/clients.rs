@@ -5,22 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::bad_gateway;
 use crate::api::object_store::decode;
 use crate::api::state::Api;
+use crate::api::state::slots::{Permit, Slots};
 use crate::api::storage;
+use crate::client::User;
 use crate::client::http::Http;
 use crate::client::member;
 use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
 use crate::object::status::{Result, Status};
+use crate::stdx::budget::Tenant;
 
 /// The limit of concurrent requests to one member, so that a slow member delays no other.
-const REQUESTS_MAX: usize = 128;
+const REQUESTS_MAX: usize = 256;
 /// The limit of watches and followed logs of one member.
-const STREAMS_MAX: usize = 512;
+const STREAMS_MAX: usize = 1024;
 /// An unused client is dropped after one to two times this duration.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 const USER_AGENT: &str = concat!("clusterd-hub-proxy/", env!("CARGO_PKG_VERSION"));
@@ -31,22 +33,17 @@ pub(super) struct MemberClient {
     /// The revision of the Secret that `http` was made from.
     revision: u64,
     used: Instant,
-    requests: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
+    slots: Arc<Slots>,
 }
 
 impl MemberClient {
-    /// Returns a permit to hold while a request runs, or a 429 if the limit is reached.
-    pub(super) fn take_permit(&self, is_stream: bool) -> Result<OwnedSemaphorePermit> {
-        let semaphore = if is_stream { &self.streams } else { &self.requests };
-        let full = |_| Status::too_many_requests("Too many requests, please try again later.", 1);
-        semaphore.clone().try_acquire_owned().map_err(full)
+    /// Returns a permit to hold while a request runs, or a 429 if the user's share is used up.
+    pub(super) fn take_permit(&self, user: &User, is_stream: bool) -> Result<Permit> {
+        self.slots.take(&Tenant::caller(&user.name, &user.groups), is_stream, 1)
     }
 
     fn is_idle(&self) -> bool {
-        self.used.elapsed() >= IDLE_TIMEOUT
-            && self.requests.available_permits() == REQUESTS_MAX
-            && self.streams.available_permits() == STREAMS_MAX
+        self.used.elapsed() >= IDLE_TIMEOUT && self.slots.is_idle()
     }
 }
 
@@ -92,9 +89,8 @@ impl MemberClients {
             client.used = used;
             return Ok(client.clone());
         }
-        let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
-        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        let client = MemberClient { http: connect()?, revision, used, requests, streams };
+        let slots = Arc::new(Slots::new(REQUESTS_MAX, STREAMS_MAX));
+        let client = MemberClient { http: connect()?, revision, used, slots };
         clients.insert(cluster.to_owned(), client.clone());
         let (this, cluster, stop) = (self.clone(), cluster.to_owned(), api.tasks.stop_token());
         api.tasks.spawn_once("member proxy expiry", async move {
@@ -128,12 +124,13 @@ mod tests {
             http: Http::new(&access, "test", Tasks::new()).unwrap(),
             revision: 1,
             used: Instant::now(),
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            slots: Arc::new(Slots::new(REQUESTS_MAX, STREAMS_MAX)),
         };
-        let streams: Vec<_> = (0..STREAMS_MAX).map(|_| client.take_permit(true).unwrap()).collect();
-        assert_eq!(client.take_permit(true).unwrap_err().code, 429);
-        assert!(client.take_permit(false).is_ok());
+        let pat = User { name: "pat".to_owned(), ..User::default() };
+        let streams: Vec<_> = (0..256).map(|_| client.take_permit(&pat, true).unwrap()).collect();
+        assert_eq!(client.take_permit(&pat, true).unwrap_err().code, 429);
+        assert!(client.take_permit(&pat, false).is_ok());
+        assert!(client.take_permit(&User::default(), true).is_ok());
         let clients = MemberClients(Mutex::new([("a".to_owned(), client)].into()));
         let waited = tokio::time::timeout(IDLE_TIMEOUT * 5, clients.remove_when_idle("a")).await;
         assert!(waited.is_err());

@@ -15,7 +15,6 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::upgrade::OnUpgrade;
-use tokio::sync::OwnedSemaphorePermit;
 
 use self::clients::MemberClients;
 use super::body::{self, Reply};
@@ -23,6 +22,7 @@ use super::context::Incoming;
 use super::object_store::decode;
 use super::router::Route;
 use super::state::Api;
+use super::state::slots::Permit;
 use super::subresources::proxy::copy_upgraded_streams;
 use super::{storage, virtual_resources};
 use crate::object::federation::{CLUSTERS, GROUP, VERSION, ready_condition};
@@ -74,7 +74,7 @@ async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> 
     let member = api.get_or_init_extension::<MemberClients>().get(api, cluster).await?;
     let mut inner = permission::authorize_inner_request(api, outer).await?;
     let is_stream = inner.route.verb == "watch" || inner.query.flag("follow");
-    let permit = member.take_permit(is_stream)?;
+    let permit = member.take_permit(&inner.attributes.user, is_stream)?;
     // The member would describe the hub's service account.
     if permission::is_self_review(&inner.route) {
         return Box::pin(virtual_resources::handle(api, inner)).await;
@@ -175,7 +175,7 @@ fn check_response(cluster: &str, code: StatusCode, headers: &HeaderMap) -> Resul
 fn response_body(
     api: &Api,
     from: hyper::body::Incoming,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
     is_stream: bool,
 ) -> body::Body {
     let stop = api.tasks.stop_token();

@@ -8,6 +8,7 @@ pub(crate) mod endpoint;
 pub(crate) mod max_in_flight;
 pub(crate) mod request_metrics;
 pub(crate) mod services;
+pub(crate) mod slots;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,15 +1,19 @@
 //! The components outside the API server that serve HTTP on its port.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
+use super::slots::{Permit, Slots};
+use crate::client::User;
 use crate::client::service::{AccessReview, ComputedApi, SharedHttpService};
 use crate::client::session::Sessions;
-use crate::object::status::{Result, Status};
+use crate::object::status::Result;
+use crate::stdx::budget::{KIB, Tenant};
 
 /// The limit of concurrent requests to one service, and separately of its long-running ones.
-const REQUESTS_MAX: usize = 128;
+const REQUESTS_MAX: usize = 256;
+/// A request takes a further slot for each such part of its body, so slots also bound memory.
+const BODY_BYTES_PER_SLOT: usize = 128 * KIB;
 
 /// The services of a master, with what they need from its authentication and authorization.
 pub(crate) struct Services {
@@ -23,14 +27,18 @@ pub(crate) struct Services {
 /// A service with its own max-in-flight limits, so that it cannot starve the Kubernetes API.
 pub(crate) struct MountedService {
     pub service: SharedHttpService,
-    requests: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
+    slots: Slots,
+    /// Apart from the others, because a host can have any number of addresses.
+    anonymous_slots: Slots,
 }
 
 impl MountedService {
     pub(crate) fn new(service: SharedHttpService) -> Self {
-        let semaphore = || Arc::new(Semaphore::new(REQUESTS_MAX));
-        Self { service, requests: semaphore(), streams: semaphore() }
+        Self {
+            service,
+            slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
+            anonymous_slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
+        }
     }
 
     /// Returns the rest of `path` if it is the service's prefix or below it.
@@ -39,12 +47,98 @@ impl MountedService {
         (rest.is_empty() || rest.starts_with('/')).then_some(rest)
     }
 
-    /// Returns a permit to hold while a request runs, or a 429 if the limit is reached.
-    pub(crate) fn take_permit(&self, is_long_running: bool) -> Result<OwnedSemaphorePermit> {
-        let semaphore = if is_long_running { &self.streams } else { &self.requests };
-        semaphore
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| Status::too_many_requests("Too many requests, please try again later.", 1))
+    /// Returns a permit to hold while a user's request runs, or a 429 if their share is used up.
+    pub(crate) fn take_permit(
+        &self,
+        user: &User,
+        is_long_running: bool,
+        body_bytes: usize,
+    ) -> Result<Permit> {
+        let tenant = Tenant::caller(&user.name, &user.groups);
+        self.slots.take(&tenant, is_long_running, 1 + body_bytes / BODY_BYTES_PER_SLOT)
+    }
+
+    /// Like [`Self::take_permit`], for a caller who is known only by address.
+    pub(crate) fn take_anonymous_permit(
+        &self,
+        address: Option<IpAddr>,
+        is_long_running: bool,
+    ) -> Result<Permit> {
+        let address = address.map(|address| address.to_string()).unwrap_or_default();
+        let tenant = Tenant::user(&format!("anonymous at {address}"));
+        self.anonymous_slots.take(&tenant, is_long_running, 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use http::Response;
+
+    use super::*;
+    use crate::client::node::NodeBody;
+    use crate::client::service::{HttpService, ServiceRequest};
+    use crate::object::Status;
+    use crate::stdx::budget::MIB;
+
+    struct Empty;
+
+    #[async_trait]
+    impl HttpService for Empty {
+        fn prefix(&self) -> &'static str {
+            "/empty"
+        }
+
+        async fn handle(&self, _request: ServiceRequest) -> Result<Response<NodeBody>> {
+            Err(Status::no_such_path())
+        }
+    }
+
+    fn user(name: &str) -> User {
+        User { name: name.to_owned(), ..User::default() }
+    }
+
+    #[test]
+    fn the_accounts_of_one_namespace_leave_slots_for_others() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let administrator = User { groups: vec!["system:masters".to_owned()], ..user("root") };
+
+        for is_stream in [false, true] {
+            let accounts = (0..1000).map(|n| user(&format!("system:serviceaccount:pear:a{n}")));
+            let held: Vec<_> =
+                accounts.filter_map(|it| mounted.take_permit(&it, is_stream, 0).ok()).collect();
+            assert_eq!(held.len(), 64);
+
+            let account = user("system:serviceaccount:pear:new");
+            let refusal = mounted.take_permit(&account, is_stream, 0).unwrap_err();
+            assert_eq!(refusal.code, 429);
+            assert!(refusal.message.contains("namespace \"pear\""), "{refusal}");
+
+            assert!(mounted.take_permit(&user("vic"), is_stream, 0).is_ok());
+            assert!(mounted.take_permit(&administrator, is_stream, 1000 * MIB).is_ok());
+        }
+    }
+
+    #[test]
+    fn large_bodies_take_more_slots() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let permits = (0..64).filter_map(|_| mounted.take_permit(&user("pat"), false, MIB).ok());
+
+        assert_eq!(Vec::from_iter(permits).len(), 7);
+    }
+
+    #[test]
+    fn anonymous_callers_lock_out_neither_users_nor_other_addresses() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let address = |last: u8| Some(IpAddr::from([192, 0, 2, last]));
+
+        let flood = (0..1000).filter_map(|_| mounted.take_anonymous_permit(address(1), false).ok());
+        let _held = Vec::from_iter(flood);
+        assert!(mounted.take_anonymous_permit(address(2), false).is_ok());
+
+        let flood = (0..=255).filter_map(|n| mounted.take_anonymous_permit(address(n), false).ok());
+        let _held = Vec::from_iter(flood);
+        assert!(mounted.take_anonymous_permit(address(2), false).is_err());
+        assert!(mounted.take_permit(&user("vic"), false, 0).is_ok());
     }
 }
