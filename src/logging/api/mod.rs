@@ -30,6 +30,7 @@ use crate::client::service::{
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Informers;
+use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::clock::SharedClock;
 
 const ENTRIES_MAX: usize = 5000;
@@ -40,13 +41,15 @@ const VALUES_MAX: usize = 1000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// The range of a histogram without `start`.
 const HISTOGRAM_RANGE: i64 = 3600 * SECOND;
+/// How many queries are parsed at once.
+const PARSERS_MAX: usize = 2;
 
 pub(crate) fn service(
     fan_out: FanOut,
     informers: Informers,
     clock: SharedClock,
 ) -> SharedHttpService {
-    Arc::new(LogService { fan_out, informers, clock })
+    Arc::new(LogService { fan_out, informers, clock, parsers: Turns::new(PARSERS_MAX) })
 }
 
 /// Returns the revision of the last event that each reachable node has stored.
@@ -63,6 +66,7 @@ struct LogService {
     fan_out: FanOut,
     informers: Informers,
     clock: SharedClock,
+    parsers: Turns,
 }
 
 #[async_trait]
@@ -80,17 +84,20 @@ impl HttpService for LogService {
             return Err(Status::failure(405, "MethodNotAllowed", "use GET, or POST with a form"));
         }
         let (parameters, now) = (&request.parameters, super::unix_nanos(self.clock.now()));
+        let user = &request.caller.user;
+        let tenant = Tenant::caller(&user.name, &user.groups);
         let selection = Selection {
             access: Access::of(&request.caller, &self.informers).await?,
             query: parameters.get("query").to_owned(),
             start: parameters::time(parameters, "start", now)?.unwrap_or(i64::MIN),
             end: parameters::time(parameters, "end", now)?.unwrap_or(i64::MAX),
+            payer: (tenant != Tenant::System).then(|| tenant.to_string()),
         };
         if selection.start > selection.end {
             return Err(Status::bad_request("the start time is after the end time"));
         }
-        let invalid = |error| Status::bad_request(format!("invalid query: {error}"));
-        let highlight = Query::parse(&selection.query).map_err(invalid)?.highlights();
+
+        let highlight = self.check_query(&tenant, selection.query.clone()).await?;
         match request.path.as_str() {
             "/search" => self.search(selection, parameters, highlight).await,
             "/histogram" => self.histogram(selection, parameters, now).await,
@@ -112,6 +119,18 @@ async fn respond(
 }
 
 impl LogService {
+    /// Parses a query on a blocking thread, since it may have regular expressions. Returns its highlights.
+    async fn check_query(&self, tenant: &Tenant, query: String) -> Result<BTreeSet<String>> {
+        let turn = self.parsers.acquire(tenant).await;
+        let parsed = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            Query::parse(&query).map(|query| query.highlights())
+        });
+
+        let parsed = parsed.await.map_err(Status::internal)?;
+        parsed.map_err(|error| Status::bad_request(format!("invalid query: {error}")))
+    }
+
     async fn ask_all(&self, selection: Selection, operation: Operation) -> Result<Replies> {
         results::ask(&self.fan_out, self.fan_out.nodes(), &Request::Read(selection, operation))
             .await

@@ -1,12 +1,10 @@
 //! Serves the masters' requests from this node's store.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -18,21 +16,22 @@ use crate::logging::entry::{Entry, Fields, source};
 use crate::logging::index::{Page, Scan, Snapshot};
 use crate::logging::query::Query;
 use crate::object::status::{Result, Status};
+use crate::stdx::budget::Turns;
 
 /// The pause between two scans for a follower, so that a busy node sends batches.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of the entries on each side of a context.
 const CONTEXT_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Limits the scans that run at once. Followers have their own turn, so slow searches do not stall them.
+/// Shares the scans that run at once. Followers have their own turns, so slow searches do not stall them.
 pub(in crate::logging) struct ScanLimits {
-    searches: Arc<Semaphore>,
-    followers: Arc<Semaphore>,
+    searches: Turns,
+    followers: Turns,
 }
 
 impl Default for ScanLimits {
     fn default() -> Self {
-        Self { searches: Arc::new(Semaphore::new(2)), followers: Arc::new(Semaphore::new(1)) }
+        Self { searches: Turns::new(3), followers: Turns::new(2) }
     }
 }
 
@@ -99,7 +98,8 @@ impl NodeLogs {
             Operation::Follow { .. } => &self.0.scans.followers,
             _ => &self.0.scans.searches,
         };
-        let Ok(Ok(turn)) = timeout(WAIT_MAX, turns.clone().acquire_owned()).await else {
+        let tenant = selection.tenant();
+        let Ok(turn) = timeout(WAIT_MAX, turns.acquire(&tenant)).await else {
             return Err(Status::too_many_requests("too many log searches are running", 1));
         };
         let unopened = || Status::unavailable("the log store is not open; see the node's log");

@@ -13,6 +13,7 @@ use crate::logging::query::Query;
 use crate::logging::{NODE_SERVICE, unix_nanos};
 use crate::object::status::{Result, Status};
 use crate::reconcile::informer::{CacheSync, Informers};
+use crate::stdx::budget::Tenant;
 
 pub(super) const PATH: &str = "/v1";
 /// How long a node scans before it returns what it has found.
@@ -93,6 +94,15 @@ pub(super) struct Selection {
     /// Unix nanoseconds. `end` is exclusive.
     pub start: i64,
     pub end: i64,
+    /// Whose turns the nodes use. It is absent for administrators, and from masters of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub payer: Option<String>,
+}
+
+impl Selection {
+    pub(super) fn tenant(&self) -> Tenant {
+        self.payer.as_deref().map_or(Tenant::System, Tenant::user)
+    }
 }
 
 /// The place of an entry in the order of all nodes' entries. The sequence numbers of two nodes are far
@@ -191,5 +201,15 @@ mod tests {
             let fields = Fields::new([("source", source), ("namespace", namespace)]);
             assert_eq!(access.first_time(&fields), expected);
         }
+    }
+
+    #[test]
+    fn a_selection_may_lack_its_payer() {
+        let mut selection = serde_json::json!({"query": "", "start": 0, "end": 1,
+            "access": {"containers": "All", "events": "All", "clusterd": true, "created": {}}});
+        assert_eq!(Selection::deserialize(&selection).unwrap().tenant(), Tenant::System);
+
+        selection["payer"] = "pat".into();
+        assert_eq!(Selection::deserialize(&selection).unwrap().tenant(), Tenant::user("pat"));
     }
 }

@@ -6,10 +6,13 @@ use super::line::{MessageField, ValueTest};
 use super::pattern::Pattern;
 use super::{Condition, EntryCondition, Expression};
 use crate::logging::entry::Level;
+use crate::stdx::budget::{Charge, MIB, Resource};
 
 const QUERY_BYTES_MAX: usize = 4096;
 const CONDITIONS_MAX: usize = 64;
 const DEPTH_MAX: usize = 16;
+/// The limit for all regular expressions of a query. It also bounds the time to compile them.
+const REGEX_BYTES_MAX: usize = 8 * MIB;
 /// The names that always mean a field of the stream. `json.NAME` selects a field of the message instead.
 const STREAM_FIELDS: [&str; 8] =
     ["source", "node", "namespace", "pod", "container", "stream", "restart", "uid"];
@@ -23,7 +26,10 @@ pub(super) fn parse(text: &str) -> Parsed {
     if text.trim().is_empty() {
         return Ok(Expression::constant(true));
     }
-    Parser { rest: text, depth: 0, conditions: 0 }.alternatives(None)
+
+    let regexes =
+        Charge::standalone(Resource::Bytes("memory for regular expressions"), REGEX_BYTES_MAX);
+    Parser { rest: text, depth: 0, conditions: 0, regexes }.alternatives(None)
 }
 
 struct Parser<'a> {
@@ -31,6 +37,7 @@ struct Parser<'a> {
     /// The number of open parentheses.
     depth: usize,
     conditions: usize,
+    regexes: Charge,
 }
 
 impl<'a> Parser<'a> {
@@ -96,7 +103,7 @@ impl<'a> Parser<'a> {
         let pattern = if self.rest.starts_with('"') {
             Pattern::phrase(&self.take_quoted()?)
         } else if let Some(source) = self.take_regex() {
-            Pattern::regex(source)?
+            Pattern::regex(source, &mut self.regexes)?
         } else {
             let word = self.take_word();
             if let Some(name) = field.filter(|_| word.starts_with(['<', '>'])) {

@@ -1,12 +1,15 @@
 //! Patterns that match normalized text: a word or phrase, text with wildcards, or a regular expression.
 
+use std::sync::Arc;
+
 use memchr::memmem::Finder;
-use regex::{Regex, RegexBuilder};
 
 use super::text::{self, Term, is_word_character};
+use crate::stdx::budget::{Charge, KIB};
+use crate::stdx::regex::{self, Regex};
 
-/// Maximum size of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 256 * 1024;
+/// The memory with which a regular expression speeds up its search.
+const REGEX_CACHE_BYTES: usize = 96 * KIB;
 /// Maximum number of index lookups for one pattern.
 const TERMS_MAX: usize = 16;
 
@@ -14,7 +17,7 @@ const TERMS_MAX: usize = 16;
 pub(super) enum Pattern {
     /// Pieces of text with a wildcard between each two. The first and the last may be empty.
     Pieces(Vec<Piece>),
-    Regex(Regex),
+    Regex(Arc<Regex>),
 }
 
 #[derive(Clone, Debug)]
@@ -74,14 +77,18 @@ impl Pattern {
         Self::Pieces(pieces.iter().enumerate().map(piece).collect())
     }
 
-    pub(super) fn regex(source: &str) -> Result<Self, String> {
-        let mut builder = RegexBuilder::new(source);
-        builder.case_insensitive(true).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX);
-        let regex = builder.build().map_err(|error| error.to_string());
-        regex.map(Self::Regex).map_err(|error| {
-            let reason = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-            format!("/{source}/ is not a valid regular expression: {reason}")
-        })
+    pub(super) fn regex(source: &str, charge: &mut Charge) -> Result<Self, String> {
+        let options = regex::Options {
+            case_insensitive: true,
+            cache_bytes: REGEX_CACHE_BYTES,
+            ..regex::Options::default()
+        };
+
+        match Regex::compile(source, options, charge) {
+            Ok(regex) => Ok(Self::Regex(Arc::new(regex))),
+            Err(regex::Error::TooLarge(exceeded)) => Err(exceeded.to_string()),
+            Err(error) => Err(format!("/{source}/ is not a valid regular expression: {error}")),
+        }
     }
 
     /// Whether the pattern occurs in `text`.

@@ -145,6 +145,25 @@ fn errors_say_what_to_change() {
 }
 
 #[test]
+fn counted_classes_are_cheap() {
+    let id = "0f8fad5bd9cb469fa16570867728950e_abc";
+
+    assert_results(id, &[r"/\w{8}/", r"/\w{36}/", r"/^[0-9a-f]{32}_\w+$/"], &[r"/\w{37}/"]);
+    assert_results(&"a ".repeat(20), &[&format!("/{}/", r"\S+\s".repeat(20))], &[]);
+}
+
+#[test]
+fn the_regular_expressions_of_a_query_share_one_budget() {
+    let one = r"/\pL{20}/ ";
+    assert!(Query::parse(one).is_ok());
+
+    for query in [one.repeat(60), format!("/{}/", r"[\s\S]".repeat(600))] {
+        let error = Query::parse(&query).unwrap_err();
+        assert!(error.contains("8 MiB of memory for regular expressions"), "{error}");
+    }
+}
+
+#[test]
 fn only_wanted_text_is_highlighted() {
     let query = Query::parse("Time*out -debug pod:web user:Ann").unwrap();
     assert_eq!(Vec::from_iter(query.highlights()), ["ann", "out", "time"]);
