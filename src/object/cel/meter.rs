@@ -1,6 +1,7 @@
 //! Runtime cost accounting for CEL, in the cost units of cel-go.
 
 use super::{CALL_COST_LIMIT, EvalError, Result, Val};
+use crate::stdx::regex::Regex;
 
 /// The number of bytes allocated or compared that counts as one unit of cost.
 pub(super) const WORK_PER_COST: u64 = 100;
@@ -14,7 +15,7 @@ pub(crate) struct CostMeter {
     /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
     pub(super) work: u64,
     /// The most recently compiled non-literal regex, cached because a comprehension often reuses it.
-    pub(super) regex: Option<(String, regex::Regex)>,
+    pub(super) regex: Option<(String, Regex)>,
 }
 
 impl CostMeter {

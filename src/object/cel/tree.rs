@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use super::Type;
 use super::library::Function;
 use crate::object::Value;
+use crate::stdx::regex::Regex;
 
 #[derive(Debug)]
 pub(super) struct Node {
@@ -43,7 +44,7 @@ pub(super) enum ExpressionKind {
 #[derive(Debug)]
 pub(crate) struct RegexLiteral {
     pub source: String,
-    pub compiled: OnceLock<Result<regex::Regex, String>>,
+    pub compiled: OnceLock<Result<Regex, String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -3,12 +3,11 @@
 use std::collections::HashSet;
 use std::sync::OnceLock;
 
-use regex::Regex;
-
 use super::path::{Path, ROOT_FIELD};
 use super::{Schema, formats, keyword_array, keyword_strings, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, cel, meta};
+use crate::stdx::regex::Regex;
 
 /// The constraints of one schema node.
 pub(super) struct Constraints(Box<[Constraint]>);
