@@ -31,6 +31,7 @@ mod temp_dir;
 use clap::Args;
 
 use commands::{Command, dispatch};
+use output::notice;
 pub(crate) use session::GlobalFlags;
 
 /// The exit code of a failed command.
@@ -68,7 +69,7 @@ pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
         Ok(code) => Ok(code),
         Err(error) => {
             if let Some(text) = errors::format_error(&error) {
-                eprintln!("{text}");
+                notice!("{text}");
             }
             Ok(EXIT_FAILURE)
         }

@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full};
 
 use crate::client::error::transport_error;
 use crate::client::http::status_from_response;
-use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 use crate::stdx::percent;
@@ -40,7 +40,7 @@ pub(super) async fn request(
     }
     for (field, label) in [("warnings", "Warning"), ("infos", "Note")] {
         for text in body[field].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            eprintln!("{label}: {}", printable(text));
+            notice!("{label}: {}", printable(text));
         }
     }
     Ok(body)
@@ -52,14 +52,14 @@ pub(super) fn print_unformatted(response: &Value, format: OutputFormat) -> anyho
         OutputFormat::Table | OutputFormat::Wide => Ok(false),
         OutputFormat::Name => anyhow::bail!("name is not supported here; use json or yaml"),
         OutputFormat::Json | OutputFormat::Yaml => {
-            output::print(&output::object(response, format)?).map(|()| true)
+            output::print_data(&output::object(response, format)?).map(|()| true)
         }
     }
 }
 
-/// Replaces control characters, so that text from a scraped target cannot control the terminal.
+/// Puts text from a scraped target or a rule on one line.
 pub(super) fn printable(text: &str) -> String {
-    text.trim().replace(char::is_control, " ")
+    text.trim().replace(['\n', '\r', '\t'], " ")
 }
 
 /// Formats a label set as a PromQL selector, without the labels in `hidden`.

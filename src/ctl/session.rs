@@ -12,6 +12,7 @@ use http::{Request, header};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
+use crate::ctl::output::notice;
 use crate::client::credentials::CredentialSource;
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
@@ -124,7 +125,7 @@ impl GlobalFlags {
 }
 
 fn warn(text: &str) {
-    eprintln!("Warning: {text}");
+    notice!("Warning: {text}");
 }
 
 impl Session {

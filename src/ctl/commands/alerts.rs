@@ -3,7 +3,7 @@
 use clap::Args;
 use jiff::Timestamp;
 
-use crate::ctl::output::{self, ColumnWidths, OutputFormat};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::prometheus::{self, format_labels, printable};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta, time};
@@ -47,7 +47,7 @@ impl Alerts {
             return Ok(0);
         }
         if rows.is_empty() {
-            eprintln!("No alerts are {}.", self.state.as_deref().unwrap_or("firing or pending"));
+            notice!("No alerts are {}.", self.state.as_deref().unwrap_or("firing or pending"));
             return Ok(0);
         }
         if !self.no_headers {

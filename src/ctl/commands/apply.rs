@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::errors;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{self, ObjectInfo};
 use crate::ctl::session::Session;
@@ -52,7 +52,7 @@ impl Apply {
                 }
                 Err(status) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", error_message(&status));
+                    notice!("{}", error_message(&status));
                 }
             }
         }

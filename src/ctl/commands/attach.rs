@@ -5,6 +5,7 @@
 use clap::Args;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
+use crate::ctl::output::notice;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
@@ -47,7 +48,7 @@ impl Attach {
         );
         let container = pods::container(pod, &self.container)?;
         if self.tty && !container_has_tty(pod, &container) && !self.quiet {
-            eprintln!("error: Unable to use a TTY - container {container} did not allocate one");
+            notice!("error: Unable to use a TTY - container {container} did not allocate one");
         }
         attach(session, pod, &container, self.stdin, self.quiet).await?;
         Ok(0)
@@ -66,11 +67,11 @@ pub async fn attach(
     // Put the local terminal in raw mode only if stdin is forwarded.
     let raw = has_tty && stdin && terminal::stdin_is_terminal();
     if !quiet {
-        eprintln!(
+        notice!(
             "All commands and output from this session will be recorded in container logs, \
              including credentials and sensitive information passed through the command prompt."
         );
-        eprintln!("If you don't see a command prompt, try pressing enter.");
+        notice!("If you don't see a command prompt, try pressing enter.");
     }
     let socket = remote_command::connect(session, pod, container, (stdin, has_tty), None).await?;
     let mut streams = remote_command::Streams::stdio(stdin, raw);
@@ -91,11 +92,11 @@ pub async fn attach(
         remote_command::exit_code(&status?)?;
     }
     if raw && !quiet {
-        println!(
+        crate::ctl::output::print(&format!(
             "Session ended, resume using 'clusterd ctl attach {} -c {container} -i -t' command \
-             when the pod is running",
+             when the pod is running\n",
             meta::name(pod)
-        );
+        ))?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::{Client, Target, WriteOptions};
-use crate::ctl::output::{self, ColumnWidths, OutputFormat};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
 
@@ -89,7 +89,7 @@ async fn whoami(session: &Session, format: OutputFormat) -> anyhow::Result<i32> 
     let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
     let response = create_self_subject_review(session, "selfsubjectreviews", body).await?;
     if !matches!(format, OutputFormat::Table | OutputFormat::Wide) {
-        output::print(&output::object(&response, format)?)?;
+        output::print_data(&output::object(&response, format)?)?;
         return Ok(0);
     }
     let user = &response["status"]["userInfo"];
@@ -132,7 +132,7 @@ impl CanI {
                 Some(kind) => kind.gvr.clone(),
                 None => {
                     if !["*", "users", "groups"].contains(&type_name) {
-                        eprintln!("Warning: the server doesn't have a resource type '{type_name}'");
+                        notice!("Warning: the server doesn't have a resource type '{type_name}'");
                     }
                     Gvr::new("", "", type_name)
                 }
@@ -142,7 +142,7 @@ impl CanI {
                     "" => String::new(),
                     group => format!(" in group '{group}'"),
                 };
-                eprintln!("Warning: resource '{}' is not namespace scoped{suffix}", gvr.resource);
+                notice!("Warning: resource '{}' is not namespace scoped{suffix}", gvr.resource);
             }
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             json!({"resourceAttributes": {"namespace": namespace, "verb": verb,
@@ -181,7 +181,7 @@ impl CanI {
         let status = &response["status"];
         if status["incomplete"] == json!(true) {
             let reason = meta::text(status, &["evaluationError"]);
-            eprintln!("Warning: the list may be incomplete: {reason}");
+            notice!("Warning: the list may be incomplete: {reason}");
         }
         let mut rows = permission_rows(status);
         if !self.no_headers {

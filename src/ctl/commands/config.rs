@@ -71,7 +71,7 @@ impl Config {
                 if !raw {
                     redact_credentials(&mut config);
                 }
-                output::print(&match output {
+                output::print_data(&match output {
                     OutputFormat::Json => output::object(&config, OutputFormat::Json)?,
                     _ => encode::yaml(&config),
                 })?;

@@ -10,6 +10,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use tokio_util::io::SyncIoBridge;
 
+use crate::ctl::output::notice;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
@@ -107,7 +108,7 @@ impl Cp {
             _ => anyhow::bail!("one of src or dest must be a local file specification"),
         };
         if code != 0 {
-            eprintln!("command terminated with exit code {code}");
+            notice!("command terminated with exit code {code}");
         }
         Ok(code)
     }
@@ -282,9 +283,9 @@ fn extract_tar_archive(
             let link = entry.link_name()?;
             bar.suspend(|| match link {
                 Some(link) => {
-                    eprintln!("warning: skipping symlink: {target:?} -> {:?}", link.display())
+                    notice!("warning: skipping symlink: {target:?} -> {:?}", link.display())
                 }
-                None => eprintln!("warning: skipping {target:?}: not a file, directory or link"),
+                None => notice!("warning: skipping {target:?}: not a file, directory or link"),
             });
         }
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::client::{Client, WriteOptions};
 use crate::ctl::errors::{self, ManifestError};
-use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::session::Session;
@@ -90,7 +90,7 @@ impl Create {
             if let Err(error) = self.create(session, &file, object).await {
                 code = crate::ctl::EXIT_FAILURE;
                 match errors::format_error(&error) {
-                    Some(text) => eprintln!("{text}"),
+                    Some(text) => notice!("{text}"),
                     None => return Err(error),
                 }
             }
@@ -140,7 +140,7 @@ impl Create {
                 output::print(&format!("{named} created{suffix}\n"))
             }
             OutputFormat::Name => output::print(&format!("{named}\n")),
-            format => output::print(&output::object(&created, format)?),
+            format => output::print_data(&output::object(&created, format)?),
         }
     }
 }

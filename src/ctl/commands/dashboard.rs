@@ -8,7 +8,7 @@ use http::Request;
 use http_body_util::Full;
 
 use crate::client::http::with_query;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -35,11 +35,11 @@ impl Dashboard {
         let path = format!("{path}#login={}", meta::text(&link, &["code"]));
         let server = session.http.servers().all().into_iter().next().context("no server")?;
         output::print(&format!("{}{path}\n", server.url))?;
-        eprintln!("The link works once, until {}.", meta::text(&link, &["expires"]));
+        notice!("The link works once, until {}.", meta::text(&link, &["expires"]));
         if server.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
             && let Some(address) = external_address(session).await
         {
-            eprintln!("On another machine, open https://{address}{path}");
+            notice!("On another machine, open https://{address}{path}");
         }
         Ok(0)
     }

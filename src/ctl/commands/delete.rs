@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use crate::client::{Client, DeleteOptions, Propagation};
 use crate::ctl::commands::wait;
 use crate::ctl::errors::ManifestError;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
@@ -84,7 +84,7 @@ impl Delete {
             (_, _, seconds) => Some(seconds),
         };
         if grace == Some(0) {
-            eprintln!(
+            notice!(
                 "Warning: Immediate deletion does not wait for confirmation that the running \
                  resource has been terminated. The resource may continue to run on the cluster \
                  indefinitely."
@@ -120,7 +120,7 @@ impl Delete {
                 Err(error) if ignore && error.is_not_found() => {}
                 Err(error) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", error_message(&info, error));
+                    notice!("{}", error_message(&info, error));
                 }
             }
         }

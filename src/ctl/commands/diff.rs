@@ -5,6 +5,7 @@
 
 use clap::Args;
 
+use crate::ctl::output::notice;
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{self, ObjectInfo};
@@ -38,7 +39,7 @@ impl Diff {
             Ok(code) => Ok(code),
             Err(error) => {
                 if let Some(text) = crate::ctl::errors::format_error(&error) {
-                    eprintln!("{text}");
+                    notice!("{text}");
                 }
                 Ok(EXIT_ERROR)
             }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::ctl::commands::cordon::{self, NodeSelection};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::ObjectInfo;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
@@ -87,7 +87,7 @@ impl Drain {
             match self.drain_node(session, node).await {
                 Ok(()) => mutation.print_result(node.kind, &node.object, "drained")?,
                 Err(error) => {
-                    eprintln!(
+                    notice!(
                         "error: unable to drain node {:?} due to error: {error}, continuing \
                          command...",
                         node.name
@@ -99,12 +99,12 @@ impl Drain {
         if pending.is_empty() {
             return Ok(0);
         }
-        eprintln!("There are pending nodes to be drained:");
-        pending.iter().for_each(|(name, _)| eprintln!(" {name}"));
+        notice!("There are pending nodes to be drained:");
+        pending.iter().for_each(|(name, _)| notice!(" {name}"));
         for (_, error) in &pending {
             match error.downcast_ref::<AggregateError>() {
-                Some(AggregateError(all)) => all.iter().for_each(|error| eprintln!("{error}")),
-                None => eprintln!("{error}"),
+                Some(AggregateError(all)) => all.iter().for_each(|error| notice!("{error}")),
+                None => notice!("{error}"),
             }
         }
         Ok(crate::ctl::EXIT_FAILURE)
@@ -125,11 +125,11 @@ impl Drain {
         if let Err(error) = &result {
             let pending = self.pods_to_evict(session, &node.name).await.unwrap_or_default();
             if !pending.is_empty() {
-                eprintln!(
+                notice!(
                     "There are pending pods in node {:?} when an error occurred: {error}",
                     node.name
                 );
-                pending.iter().for_each(|pod| eprintln!("pod/{}", meta::name(pod)));
+                pending.iter().for_each(|pod| notice!("pod/{}", meta::name(pod)));
             }
         }
         result
@@ -172,7 +172,7 @@ impl Drain {
         let warnings = warnings.iter().filter(|(reason, _)| !reason.is_empty()).map(line);
         let warnings: Vec<String> = warnings.collect();
         if !warnings.is_empty() {
-            eprintln!("Warning: {}", warnings.join("; "));
+            notice!("Warning: {}", warnings.join("; "));
         }
         Ok(pods_to_evict)
     }
@@ -317,7 +317,7 @@ impl Drain {
                 return Ok(());
             } else if status.code == 429 {
                 bar.suspend(|| {
-                    eprintln!(
+                    notice!(
                         "error when evicting pods/{name:?} -n {namespace:?} (will retry after \
                      {retry}): {}",
                         status.message
@@ -328,7 +328,7 @@ impl Drain {
                     return Ok(());
                 }
                 bar.suspend(|| {
-                    eprintln!(
+                    notice!(
                         "error when evicting pod {name:?} from terminating namespace {namespace:?} \
                      (will retry after {retry}): {}",
                         status.message

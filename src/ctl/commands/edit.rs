@@ -7,6 +7,7 @@
 use clap::Args;
 use serde_json::json;
 
+use crate::ctl::output::notice;
 use crate::client::{Client, PatchKind};
 use crate::ctl::errors;
 use crate::ctl::resource::manifests::Files;
@@ -62,17 +63,17 @@ impl Edit {
             let lines = edited.lines().filter(|line| !line.starts_with('#'));
             let edited: String = lines.map(|line| format!("{line}\n")).collect();
             if edited.trim().is_empty() {
-                eprintln!("Edit cancelled, saved file was empty.");
+                notice!("Edit cancelled, saved file was empty.");
                 return Ok(error_comment.is_empty());
             }
             if edited == text {
-                eprintln!("Edit cancelled, no changes made.");
+                notice!("Edit cancelled, no changes made.");
                 return Ok(error_comment.is_empty());
             }
             let result = self.submit_edited_object(session, info, &original, &edited).await;
             let Err(error) = result else { return Ok(true) };
             let message = errors::format_error(&error).unwrap_or_default();
-            eprintln!("{message}");
+            notice!("{message}");
             error_comment =
                 message.lines().map(|line| format!("# {line}\n")).collect::<String>() + "#\n";
             text = edited;

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::client::ListOptions;
 use crate::client::http::list_path;
-use crate::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions};
+use crate::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions, notice};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
@@ -72,8 +72,8 @@ impl Events {
         let mut lines = header.rows(&table, kind, table_options);
         if lines.is_empty() {
             match self.all_namespaces {
-                true => eprintln!("No events found."),
-                false => eprintln!("No events found in {} namespace.", session.namespace),
+                true => notice!("No events found."),
+                false => notice!("No events found in {} namespace.", session.namespace),
             }
             return Ok(0);
         }

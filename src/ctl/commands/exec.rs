@@ -4,6 +4,7 @@
 
 use clap::Args;
 
+use crate::ctl::output::notice;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
@@ -45,7 +46,7 @@ impl Exec {
         let container = pods::container(pod, &self.container)?;
         let tty = self.tty && self.stdin && terminal::stdin_is_terminal();
         if self.tty && !tty && !self.quiet {
-            eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
+            notice!("Unable to use a TTY - input is not a terminal or the right kind of file");
         }
         let stream_flags = (self.stdin, tty);
         let command = Some(self.command.as_slice());
@@ -60,7 +61,7 @@ impl Exec {
         drop(raw);
         let code = remote_command::exit_code(&result?)?;
         if code != 0 && !self.quiet {
-            eprintln!("command terminated with exit code {code}");
+            notice!("command terminated with exit code {code}");
         }
         Ok(code)
     }

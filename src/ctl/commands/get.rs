@@ -14,7 +14,7 @@ use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
 use crate::ctl::errors;
 use crate::ctl::output::custom::{self, Output};
-use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions, notice};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
@@ -103,7 +103,7 @@ impl Get {
                 "--raw requires an absolute path, such as /api/v1/nodes"
             );
             let bytes = session.bytes(path, "application/json, */*").await?;
-            output::print(&String::from_utf8_lossy(&bytes))?;
+            output::bytes(&bytes)?;
             return Ok(0);
         }
         if self.all_clusters {
@@ -177,7 +177,7 @@ impl Get {
         let (responses, failures) = self.fetch_quietly(session, query, accept).await;
         for error in failures {
             if !(self.ignore_not_found && error.is_not_found()) {
-                eprintln!("{}", errors::format_status(&error, &error.message));
+                notice!("{}", errors::format_status(&error, &error.message));
                 *code = crate::ctl::EXIT_FAILURE;
             }
         }
@@ -270,8 +270,8 @@ impl Get {
         if printed == 0 && code == 0 && !self.ignore_not_found {
             let namespaced = query.iter().any(|entry| entry.kind.namespaced);
             match namespaced && !self.all_namespaces {
-                true => eprintln!("No resources found in {} namespace.", session.namespace),
-                false => eprintln!("No resources found"),
+                true => notice!("No resources found in {} namespace.", session.namespace),
+                false => notice!("No resources found"),
             }
         }
         Ok(code)
@@ -322,7 +322,7 @@ impl Get {
             other => other,
         };
         let print = |object: &Value| {
-            output::print(&match format {
+            output::print_data(&match format {
                 Output::Standard(format) => output::object(object, *format)?,
                 Output::Path(template) => template
                     .print(object)
@@ -375,7 +375,7 @@ impl Get {
                 }
                 WatcherEvent::Applied(object) | WatcherEvent::Deleted(object) => {
                     let separator = if format == OutputFormat::Yaml { "---\n" } else { "" };
-                    output::print(&(separator.to_owned() + &output::object(&object, format)?))?;
+                    output::print_data(&(separator.to_owned() + &output::object(&object, format)?))?;
                 }
             }
             Ok(std::ops::ControlFlow::<i32>::Continue(()))

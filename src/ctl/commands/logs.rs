@@ -9,7 +9,7 @@ use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
 use crate::client::http::{object_path, status_from_response, with_query};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
@@ -79,7 +79,7 @@ impl Logs {
                 let mut pods = pods::resolve_pod_reference(session, reference).await?;
                 if pods.len() > 1 {
                     let first = meta::name(&pods[0]).to_owned();
-                    eprintln!("Found {} pods, using pod/{first}", pods.len());
+                    notice!("Found {} pods, using pod/{first}", pods.len());
                     pods.truncate(1);
                 }
                 pods
@@ -88,7 +88,7 @@ impl Logs {
             (None, None) => anyhow::bail!("specify a pod or a label selector (-l)"),
         };
         if pods.is_empty() {
-            eprintln!("No resources found in {} namespace.", session.namespace);
+            notice!("No resources found in {} namespace.", session.namespace);
             return Ok(0);
         }
         let mut streams = Vec::new();

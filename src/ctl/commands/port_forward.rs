@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use crate::ctl::output::notice;
 use crate::client::http::object_path;
 use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::WatchRetry;
@@ -159,7 +160,7 @@ impl PortForward {
                 _ = tokio::signal::ctrl_c() => return Ok(0),
             };
             if let Some(Err(error)) = end {
-                eprintln!("{error:#}");
+                notice!("{error:#}");
                 anyhow::bail!("lost connection to pod")
             }
             let mut retry = WatchRetry::default();
@@ -173,7 +174,7 @@ impl PortForward {
                     }
                 }
             };
-            eprintln!("Reconnected to the pod after the connection was lost");
+            notice!("Reconnected to the pod after the connection was lost");
         }
     }
 
@@ -195,7 +196,7 @@ impl PortForward {
                         let local_address = listener.local_addr()?;
                         // Use the same ephemeral port for both address families.
                         local = local_address.port();
-                        println!("Forwarding from {local_address} -> {}", mapping.remote);
+                        announce(&format!("Forwarding from {local_address} -> {}\n", mapping.remote));
                         bound.push(listener);
                     }
                     Err(error) => failed = Some(error),
@@ -232,7 +233,7 @@ async fn accept_local_connections(
     let local = listener.local_addr()?.port();
     loop {
         let (socket, _) = listener.accept().await?;
-        println!("Handling connection for {local}");
+        announce(&format!("Handling connection for {local}\n"));
         if to.send((socket, mapping)).await.is_err() {
             return Ok(());
         }
@@ -323,6 +324,11 @@ async fn copy_streams(
         String::from_utf8_lossy(&text)
     );
     Ok(())
+}
+
+/// Prints a line. Forwarding goes on if nobody reads it, as after `| head -1`.
+fn announce(line: &str) {
+    crate::ctl::output::print(line).ok();
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use clap::Args;
 use jiff::Timestamp;
 
-use crate::ctl::output::{self, ColumnWidths, OutputFormat};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::prometheus::{self, format_labels, printable};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta, time};
@@ -73,7 +73,7 @@ impl Query {
             _ => return output::print(&format!("{}\n", value_of(result))).map(|()| 0),
         };
         if rows.is_empty() {
-            eprintln!("No series found.");
+            notice!("No series found.");
             return Ok(0);
         }
         if !self.no_headers {

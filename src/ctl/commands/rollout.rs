@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::ctl::commands::describe;
 use crate::ctl::commands::describe::writer::{DescribeWriter, none_placeholder_if_empty};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
@@ -230,7 +230,7 @@ async fn report_rollout_status(
         WatcherEvent::Applied(object) => {
             let rolled_back = meta::text(&object, &["metadata", "annotations", ROLLED_BACK]);
             if last_line.is_empty() && !rolled_back.is_empty() {
-                eprintln!("Warning: {rolled_back}");
+                notice!("Warning: {rolled_back}");
             }
             let (line, done) = rollout_status(&workload.kind.kind, &object)?;
             if line != last_line {

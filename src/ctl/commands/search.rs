@@ -10,7 +10,7 @@ use http_body_util::Full;
 use jiff::Timestamp;
 
 use crate::client::http::with_query;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
 use crate::object::selector::{Operator, Selector};
 use crate::object::status::Status;
@@ -200,16 +200,20 @@ impl Run<'_> {
     fn print_warnings(&mut self, response: &Value) {
         for warning in items(response, "warnings").iter().filter_map(Value::as_str) {
             if self.warnings.insert(warning.to_owned()) {
-                eprintln!("Warning: {warning}");
+                notice!("Warning: {warning}");
             }
         }
     }
 
     fn print<'v>(&self, entries: impl IntoIterator<Item = &'v Value>) -> anyhow::Result<()> {
         let is_terminal = std::io::stdout().is_terminal();
-        output::print(&String::from_iter(
-            entries.into_iter().map(|it| self.options.format(it, is_terminal)),
-        ))
+        let lines = entries.into_iter().map(|entry| self.options.format(entry, is_terminal));
+        let text = String::from_iter(lines);
+
+        match self.options.output {
+            Format::Text => output::print(&text),
+            Format::Json | Format::Raw => output::print_data(&text),
+        }
     }
 
     /// Prints the newest `limit` matches, or all, oldest first.
@@ -236,9 +240,9 @@ impl Run<'_> {
         newest.reverse();
         self.print_with_context(&newest, &mut printed).await?;
         if count == 0 {
-            eprintln!("No log entries found.");
+            notice!("No log entries found.");
         } else if !cursor.is_empty() && self.options.limit.is_none() {
-            eprintln!("These are the newest {count} matches; --limit shows more.");
+            notice!("These are the newest {count} matches; --limit shows more.");
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::key_values::{self, KeyValueChanges};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
@@ -237,7 +237,7 @@ async fn set_or_list_env(
             named_containers(&info, path, list).any(|(n, _)| matches_wildcard(pattern, n))
         }) {
             let (kind, name) = (&info.kind.kind, &info.name);
-            eprintln!("Warning: {kind}/{name} does not have any containers matching {pattern:?}");
+            notice!("Warning: {kind}/{name} does not have any containers matching {pattern:?}");
         }
         let change = build_containers_patch(&info, |name, container| {
             matches_wildcard(pattern, name).then(|| container_env_patch(container, &pairs))?

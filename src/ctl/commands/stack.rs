@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 
 use crate::ctl::compose::{self, model::Project};
-use crate::ctl::output::{self, ColumnWidths};
+use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::{GlobalFlags, Session};
 use crate::ctl::stack::convert::{Inputs, convert};
 use crate::ctl::stack::{
@@ -131,7 +131,7 @@ fn namespace_of(global: &GlobalFlags, stack: &str) -> String {
 }
 
 fn print_warnings(warnings: &[String]) {
-    warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+    warnings.iter().for_each(|warning| notice!("Warning: {warning}"));
 }
 
 fn print_table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Result<()> {
@@ -189,7 +189,7 @@ impl Source {
     fn print(&self, global: &GlobalFlags, as_compose: bool) -> Result<()> {
         let project = self.load()?;
         if as_compose {
-            return output::print(&encode::yaml(&project.document));
+            return output::print_data(&encode::yaml(&project.document));
         }
         let mut inputs = self.inputs(global, &project);
         inputs.local_node.get_or_insert_with(hostname);
@@ -198,7 +198,7 @@ impl Source {
         let is_own = explicit_namespace(global).is_none();
         let namespace = is_own.then(|| objects::namespace(&inputs.namespace));
         let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
-        output::print(&documents.join("---\n"))
+        output::print_data(&documents.join("---\n"))
     }
 }
 
@@ -236,9 +236,9 @@ impl Deploy {
             for workload in &manifests.workloads {
                 let service = &workload.service;
                 if workload.needs_local_files {
-                    eprintln!("{service} runs only on {node}, which has its bind mounts.");
+                    notice!("{service} runs only on {node}, which has its bind mounts.");
                 } else if workload.needs_local_image {
-                    eprintln!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
+                    notice!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use clap::{Args, Subcommand};
 
 use crate::client::{ListOptions, Target};
-use crate::ctl::output::{self, ColumnWidths};
+use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Gvr, Value, meta};
@@ -149,8 +149,8 @@ impl Top {
                     common.fetch_metrics(session, "pods", namespace, field_selector).await?;
                 if found.is_empty() {
                     match all_namespaces {
-                        true => eprintln!("No resources found"),
-                        false => eprintln!("No resources found in {namespace} namespace."),
+                        true => notice!("No resources found"),
+                        false => notice!("No resources found in {namespace} namespace."),
                     }
                     return Ok(0);
                 }

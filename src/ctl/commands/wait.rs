@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
@@ -176,12 +176,12 @@ impl Wait {
                 }
                 Ok(Err(error)) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", crate::ctl::errors::format_error(&error).unwrap_or_default());
+                    notice!("{}", crate::ctl::errors::format_error(&error).unwrap_or_default());
                 }
                 Err(_) => {
                     code = crate::ctl::EXIT_FAILURE;
                     let object = format!("{}/{name}", kind.gvr.resource);
-                    eprintln!("error: timed out waiting for the condition on {object}");
+                    notice!("error: timed out waiting for the condition on {object}");
                 }
             }
         }
@@ -306,7 +306,7 @@ async fn wait_for_state(
                 exists = true;
                 let line = progress_message(&object, state);
                 if last_line != line {
-                    eprintln!("{}: {line}", kind.display_name(name));
+                    notice!("{}: {line}", kind.display_name(name));
                     last_line = line;
                 }
             }

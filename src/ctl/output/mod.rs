@@ -4,12 +4,14 @@
 //! calls, because `get --watch` prints rows as they arrive.
 
 pub(super) mod custom;
+mod escape;
 pub(super) mod go_template;
 
 use std::io::Write;
 
 use serde::Serialize;
 
+pub(crate) use self::escape::{escape, notice};
 use crate::ctl::resource::discovery::Kind;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
@@ -18,12 +20,18 @@ use crate::object::{Value, meta};
 const PADDING: usize = 3;
 const COLUMN_WIDTH_MIN: usize = 6;
 
-/// Writes to standard output and flushes it. Unlike `println!`, it does not panic on a broken pipe.
+/// Writes text for people to standard output, without control characters, and flushes it. It does not panic
+/// on a broken pipe.
 pub fn print(text: &str) -> anyhow::Result<()> {
+    bytes(escape(text).as_bytes())
+}
+
+/// Like [`print`], for text that programs read, such as JSON. It is written unchanged.
+pub fn print_data(text: &str) -> anyhow::Result<()> {
     bytes(text.as_bytes())
 }
 
-/// Like [`print`], for raw bytes.
+/// Like [`print_data`], for raw bytes.
 pub fn bytes(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)?;
@@ -105,7 +113,7 @@ impl ColumnWidths {
         for row in rows {
             self.widths.resize(self.widths.len().max(row.len()), 0);
             for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
+                *width = (*width).max(escape(cell).chars().count());
             }
         }
     }
@@ -114,7 +122,8 @@ impl ColumnWidths {
     pub fn format_row(&self, row: &[String]) -> String {
         let mut line = String::new();
         for (index, cell) in row.iter().enumerate() {
-            line.push_str(cell);
+            let cell = escape(cell);
+            line.push_str(&cell);
             if index + 1 < row.len() {
                 let width = (self.widths[index] + PADDING).max(COLUMN_WIDTH_MIN);
                 line.extend(std::iter::repeat_n(' ', width - cell.chars().count()));

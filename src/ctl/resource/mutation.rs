@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::errors;
-use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::resource::ObjectInfo;
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
@@ -115,7 +115,7 @@ impl MutationFlags {
                 output::print(&format!("{named} {operation}{}\n", self.dry_run.suffix()))
             }
             OutputFormat::Name => output::print(&format!("{named}\n")),
-            format => output::print(&output::object(object, format)?),
+            format => output::print_data(&output::object(object, format)?),
         }
     }
 }
@@ -125,7 +125,7 @@ impl MutationFlags {
 pub fn report_error(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Result<()> {
     let Err(error) = result else { return Ok(()) };
     let Some(text) = errors::format_error(&error) else { return Err(error) };
-    eprintln!("{text}");
+    notice!("{text}");
     *code = crate::ctl::EXIT_FAILURE;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! A workload reference such as `deploy/web` is resolved through its label selector.
 
+use crate::ctl::output::notice;
 use crate::client::ListOptions;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
@@ -98,7 +99,7 @@ pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
     if all.len() + init.len() > 1 {
         let init = init.iter().map(|name| format!("{name} (init)"));
         let names: Vec<String> = all.iter().map(|&name| name.to_owned()).chain(init).collect();
-        eprintln!("Defaulted container {first:?} out of: {}", names.join(", "));
+        notice!("Defaulted container {first:?} out of: {}", names.join(", "));
     }
     Ok(first.to_owned())
 }

@@ -13,7 +13,7 @@ use super::objects::{POLL_INTERVAL, Stack, WORKLOADS, is_same};
 use super::progress::{self, Phase, State};
 use super::{SERVICE_LABEL, items, label};
 use crate::ctl::compose::model::{Dependency, Project};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::watcher::WatchRetry;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
@@ -178,7 +178,7 @@ fn report_ports(services: &[Value]) -> Result<()> {
         let address = meta::text(&service["status"]["loadBalancer"]["ingress"][0], &["ip"]);
         let is_node_port = service["spec"]["type"] == "NodePort";
         if address.is_empty() && !is_node_port {
-            eprintln!(
+            notice!(
                 "Warning: {name} does not have its ports yet; see `ctl describe -n {} service/{}`",
                 meta::namespace(service),
                 meta::name(service)

@@ -11,7 +11,7 @@ use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, items, kind, labe
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
 };
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
@@ -256,7 +256,7 @@ impl Stack<'_> {
                 self.delete_and_report(&live, propagation).await?;
                 deleted.push(live.clone());
             } else if kept.insert(service.to_owned()) {
-                eprintln!("Warning: {service} is no longer in the file; --prune removes it");
+                notice!("Warning: {service} is no longer in the file; --prune removes it");
             }
         }
         // A renamed service must not start while its old pod has the volume or the port.

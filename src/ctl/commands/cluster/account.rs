@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use super::{POLL_INTERVAL, secret_target};
+use crate::ctl::output::notice;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE};
 use crate::object::status::Result;
@@ -61,7 +62,7 @@ pub(super) async fn create(member: &dyn Client, name: &str) -> anyhow::Result<St
     if is_lasting(&granted, jiff::Timestamp::now()) {
         return Ok(meta::text(&granted, &["status", "token"]).to_owned());
     }
-    eprintln!("The member limits the lifetime of requested tokens, so a token Secret is used.");
+    notice!("The member limits the lifetime of requested tokens, so a token Secret is used.");
     let waited = tokio::time::timeout(TOKEN_TIMEOUT, token_from_secret(member, name)).await;
     waited.ok().with_context(|| {
         format!(

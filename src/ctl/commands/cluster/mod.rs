@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::get::Get;
+use crate::ctl::output::notice;
 use crate::client::{ListOptions, Target};
 use crate::ctl::output::custom::Output;
 use crate::ctl::session::Session;
@@ -50,7 +51,7 @@ impl Cluster {
             ClusterSubcommand::List { output } => {
                 let type_name = format!("{CLUSTERS}.{GROUP}");
                 if hub.kinds().await?.iter().all(|it| it.gvr.group_resource() != type_name) {
-                    eprintln!("No cluster has joined; see `clusterd ctl cluster join --help`");
+                    notice!("No cluster has joined; see `clusterd ctl cluster join --help`");
                     return Ok(0);
                 }
                 Get::with_labels(type_name, output.clone().unwrap_or_default()).run(hub).await

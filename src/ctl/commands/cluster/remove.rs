@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{POLL_INTERVAL, account, cluster_id, cluster_target, secret_target};
 use crate::client::{Client, DeleteOptions, PatchKind, WriteOptions, member};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
 use crate::object::{Value, federation};
 use crate::stdx::duration;
@@ -53,7 +53,7 @@ impl Remove {
         hub.http.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
         self.delete_cluster(hub).await?;
         if let Err(error) = revoke(&secret, &account).await {
-            eprintln!(
+            notice!(
                 "Warning: the hub's access was not revoked ({error:#}). In the member, run: \
                  kubectl delete clusterrolebinding {account}"
             );

@@ -13,7 +13,7 @@ use clap::Args;
 
 use crate::client::ListOptions;
 use crate::ctl::commands::events;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
@@ -59,7 +59,7 @@ impl Describe {
             output::print(&format!("{separator}{}", out.finish()))?;
         }
         if found.is_empty() {
-            eprintln!("No resources found in {} namespace.", session.namespace);
+            notice!("No resources found in {} namespace.", session.namespace);
         }
         Ok(0)
     }

@@ -8,6 +8,7 @@ use std::io::Write;
 use jiff::{Timestamp, tz::TimeZone};
 use tabwriter::TabWriter;
 
+use crate::ctl::output::escape;
 use crate::object::time::human_duration;
 use crate::object::{Value, meta, time};
 
@@ -27,7 +28,8 @@ impl DescribeWriter {
     /// Writes a line, indented by two spaces per `level`.
     pub fn write_line(&mut self, level: usize, line: &str) {
         self.lines.extend(std::iter::repeat_n("  ", level));
-        self.lines.push_str(line);
+        // Escaped before the columns are measured.
+        self.lines.push_str(&escape(line));
         self.lines.push('\n');
     }
 

@@ -9,7 +9,7 @@ use super::{ACCEPT_TABLE, Get, sort_rows};
 use crate::ctl::commands::cluster::list_clusters;
 use crate::ctl::errors::format_error;
 use crate::ctl::output::custom::Output;
-use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions};
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, notice};
 use crate::ctl::resource::discovery::{Kind, UnknownType};
 use crate::ctl::session::Session;
 use crate::object::federation::ready_condition;
@@ -38,7 +38,7 @@ pub(super) async fn run(get: &Get, hub: &Session) -> anyhow::Result<i32> {
         futures::stream::iter(fetches).buffered(CONCURRENT_CLUSTERS_MAX).collect().await;
     let mut code = 0;
     for text in error_lines(&clusters, &fetched, get.ignore_not_found) {
-        eprintln!("{text}");
+        notice!("{text}");
         code = crate::ctl::EXIT_FAILURE;
     }
     let results: Vec<_> = fetched.into_iter().flat_map(|it| it.results).collect();
@@ -49,7 +49,7 @@ pub(super) async fn run(get: &Get, hub: &Session) -> anyhow::Result<i32> {
     }
     let text = format_tables(get, results)?;
     if text.is_empty() && code == 0 && !get.ignore_not_found {
-        eprintln!("No resources found");
+        notice!("No resources found");
     }
     output::print(&text)?;
     Ok(code)

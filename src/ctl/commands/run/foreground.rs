@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use crate::client::{Client, DeleteOptions};
 use crate::ctl::commands::attach;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
@@ -54,7 +54,7 @@ impl Foreground {
             printed_bytes = print_log(session, name, 0).await?;
             match attach::attach(session, &pod, name, self.stdin, self.quiet).await {
                 Ok(()) => attached = true,
-                Err(error) => eprintln!(
+                Err(error) => notice!(
                     "warning: couldn't attach to pod/{name}, falling back to its log: {error}"
                 ),
             }
@@ -75,7 +75,7 @@ impl Foreground {
             ("Succeeded", _) => Ok(0),
             (_, Some(code)) if code != 0 => {
                 let reason = meta::text(terminated, &["reason"]);
-                eprintln!("pod {}/{name} terminated ({reason})", session.namespace);
+                notice!("pod {}/{name} terminated ({reason})", session.namespace);
                 Ok(code)
             }
             _ => anyhow::bail!("pod {}/{name} failed with unknown exit code", session.namespace),
