@@ -1,9 +1,9 @@
 //! Adds labelled ACCEPT rules for routed pod traffic to iptables' `filter` table.
 //!
 //! Docker and ufw set the FORWARD policy to DROP, which an accept in another table cannot override. The
-//! rules go into Docker's DOCKER-USER chain. Docker's nftables backend has no such chain, and they then
-//! go into FORWARD itself if its policy is DROP. They survive a Docker restart but not a firewall reload,
-//! so they are checked whenever the ruleset changes.
+//! rules go into Docker's DOCKER-USER chain. Docker's nftables backend has no such chain, and a flush of
+//! FORWARD removes the jump to it. The rules then go into FORWARD itself if its policy is DROP. They survive
+//! a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
 //!
 //! The table is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
 //! x_tables, which has no netlink interface and is managed by running `iptables-legacy`.
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use crate::net::netlink::Socket;
-use crate::net::nft::ruleset::TableId;
+use crate::net::nft::ruleset::{Expression, TableId, nested_verdict};
 use crate::net::nft::{Expr, Transaction, Verdict, chains, rules};
 
 use super::links::POD_LINK_PREFIX;
@@ -74,7 +74,7 @@ pub fn backends() -> anyhow::Result<Vec<Backend>> {
     if chains(&mut Socket::open()?, TABLE)?.iter().any(|chain| chain == CHAIN) {
         found.push(Backend::Nftables);
     }
-    if list_legacy_rules()?.is_some_and(|listing| legacy_chain(&listing) == Some(CHAIN)) {
+    if list_legacy_rules()?.is_some_and(|listing| has_line(&listing, "-N DOCKER-USER")) {
         found.push(Backend::Legacy);
     }
     Ok(found)
@@ -120,19 +120,56 @@ pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> 
 
 /// Returns the nftables chain that needs our rules, if any does.
 fn nft_chain(socket: &mut Socket) -> anyhow::Result<Option<&'static str>> {
-    let chains = TableId::ip(TABLE).chain_definitions(socket)?;
-    let forward_drops = chains.get(FORWARD).is_some_and(|chain| chain.drops_by_default);
-    Ok(choose_chain(chains.contains_key(CHAIN), forward_drops))
+    let chains = TableId::ip(TABLE).chains(socket)?;
+    let forward = chains.get(FORWARD);
+    let mut forward_rules = forward.iter().flat_map(|chain| &chain.rules);
+
+    let table = FilterTable {
+        has_docker_user: chains.contains_key(CHAIN),
+        reaches_docker_user: forward_rules.any(|rule| always_jumps_to_docker_user(rule)),
+        forward_drops: forward.is_some_and(|chain| chain.drops_by_default),
+    };
+    Ok(table.choose_chain())
+}
+
+fn always_jumps_to_docker_user(rule: &[Expression]) -> bool {
+    const IMMEDIATE_DATA: u16 = 2;
+
+    let mut parts = rule.iter().filter(|part| part.name != "counter");
+    let first = parts.next().filter(|part| part.name == "immediate");
+    let verdict = first.and_then(|part| nested_verdict(&part.attribute(IMMEDIATE_DATA)?));
+    verdict.is_some_and(|(_, chain)| chain == CHAIN)
 }
 
 /// Returns the legacy chain that needs our rules, if any does.
 fn legacy_chain(listing: &str) -> Option<&'static str> {
-    let has_line = |wanted: &str| listing.lines().any(|line| line == wanted);
-    choose_chain(has_line("-N DOCKER-USER"), has_line("-P FORWARD DROP"))
+    let table = FilterTable {
+        has_docker_user: has_line(listing, "-N DOCKER-USER"),
+        reaches_docker_user: has_line(listing, "-A FORWARD -j DOCKER-USER"),
+        forward_drops: has_line(listing, "-P FORWARD DROP"),
+    };
+    table.choose_chain()
 }
 
-fn choose_chain(has_docker_user: bool, forward_drops: bool) -> Option<&'static str> {
-    has_docker_user.then_some(CHAIN).or(forward_drops.then_some(FORWARD))
+fn has_line(listing: &str, wanted: &str) -> bool {
+    listing.lines().any(|line| line == wanted)
+}
+
+/// What decides where our rules go.
+struct FilterTable {
+    has_docker_user: bool,
+    /// Whether FORWARD sends every packet to DOCKER-USER.
+    reaches_docker_user: bool,
+    forward_drops: bool,
+}
+
+impl FilterTable {
+    fn choose_chain(&self) -> Option<&'static str> {
+        if self.forward_drops && !self.reaches_docker_user {
+            return Some(FORWARD);
+        }
+        self.has_docker_user.then_some(CHAIN)
+    }
 }
 
 /// Returns the nftables chain that needs our rules and does not have them yet.

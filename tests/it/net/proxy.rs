@@ -356,11 +356,19 @@ fn pod_traffic_passes_a_drop_policy_without_docker_user() {
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
-        // The rules move when Docker creates its chain.
+        // The rules move when Docker has created its chain, and jumps to it.
         iptables("-N DOCKER-USER");
+        iptables("-A FORWARD -i docker0 -j DOCKER-USER");
+        assert!(!host.run(docker_user::ensure).unwrap(), "{program}: pods do not reach the chain");
+        iptables("-I FORWARD -j DOCKER-USER");
         assert!(host.run(docker_user::ensure).unwrap());
         assert_eq!(iptables("-S FORWARD").matches("clusterd").count(), 0);
         assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 3);
+        // They move back when the jump is lost.
+        iptables("-D FORWARD -j DOCKER-USER");
+        assert!(host.run(docker_user::ensure).unwrap(), "{program}");
+        assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 0);
+        assert_refused(fetch(&client, format!("{one}:8080")));
     }
 }
 
