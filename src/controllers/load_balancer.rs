@@ -169,10 +169,16 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
         ));
     }
     let local = spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
-    let serves = |host: &&IngressNode| !local || input.serving.contains(&host.name);
     let any_ready = input.hosts.iter().any(|host| host.ready);
-    let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready).filter(serves);
-    let addresses: Vec<String> = hosts.filter(is_free).map(|host| host.address.clone()).collect();
+    let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready);
+    let mut hosts: Vec<&IngressNode> = hosts.filter(is_free).collect();
+
+    // A Service has addresses before its first pod. `healthCheckNodePort` tells that none of them serves.
+    if local && hosts.iter().any(|host| input.serving.contains(&host.name)) {
+        hosts.retain(|host| input.serving.contains(&host.name));
+    }
+
+    let addresses: Vec<String> = hosts.iter().map(|host| host.address.clone()).collect();
     match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
         Some(requested) if input.hosts.iter().all(|host| host.address != requested) => {
             Err(format!("loadBalancerIP {requested} is not the address of a node"))
@@ -366,6 +372,14 @@ mod tests {
         service: &Service,
         others: &[Arc<Service>],
     ) -> std::result::Result<String, String> {
+        planned_with_pods_on(&["b"], service, others)
+    }
+
+    fn planned_with_pods_on(
+        serving: &[&str],
+        service: &Service,
+        others: &[Arc<Service>],
+    ) -> std::result::Result<String, String> {
         let labels = json!({"labels": {EXCLUDED: ""}});
         let nodes = [
             node(
@@ -379,7 +393,7 @@ mod tests {
             node("d", "192.168.0.4", "True", labels),
         ];
         let hosts: Vec<IngressNode> = nodes.iter().filter_map(to_ingress_node).collect();
-        let serving = BTreeSet::from(["b".to_owned()]);
+        let serving = serving.iter().map(|name| (*name).to_owned()).collect();
         let ingress_ports = ports_taken_by_ingress(service, &[80].into(), &nodes.map(Arc::new));
         let input =
             PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
@@ -395,6 +409,7 @@ mod tests {
         );
         let local = service("web", 80, json!({"externalTrafficPolicy": "Local"}));
         assert_eq!(planned_addresses(&local, &[]).unwrap(), "192.168.0.2");
+        assert_eq!(planned_with_pods_on(&[], &local, &[]).unwrap(), "192.168.0.1 192.168.0.2");
         let requested =
             |ip: &str| planned_addresses(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
         assert_eq!(requested("192.168.0.1").unwrap(), "192.168.0.1");
