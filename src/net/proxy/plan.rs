@@ -27,6 +27,8 @@ use backends::{Backends, Readiness, endpoint_readiness};
 const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
 /// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// EndpointSlices with this label are only for DNS.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// The properties of this node that affect a Service's nftables elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +84,14 @@ pub struct ServiceState {
     pub service: Arc<Service>,
     /// The slices whose `kubernetes.io/service-name` label names the Service.
     pub slices: Vec<Arc<EndpointSlice>>,
+}
+
+impl ServiceState {
+    /// Returns the slices whose endpoints get traffic.
+    fn proxied_slices(&self) -> impl Iterator<Item = &Arc<EndpointSlice>> {
+        let ipv4 = self.slices.iter().filter(|slice| slice.address_type == "IPv4");
+        ipv4.filter(|slice| slice.label(HEADLESS_LABEL).is_none())
+    }
 }
 
 /// A transport protocol. The discriminant is its IP protocol number.
@@ -322,8 +332,7 @@ pub fn health_check(state: &ServiceState, node: &NodeInfo) -> Option<(u16, usize
     let spec = state.service.spec.as_ref()?;
     let applies = spec.type_.as_deref() == Some("LoadBalancer") && is_external_traffic_local(spec);
     let port = spec.health_check_node_port.filter(|_| applies)?;
-    let endpoints = state.slices.iter().filter(|slice| slice.address_type == "IPv4");
-    let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
+    let endpoints = state.proxied_slices().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
         endpoint.node_name.as_deref() == Some(&*node.name)
             && endpoint_readiness(endpoint) == Some(Readiness::Ready)

@@ -47,7 +47,7 @@ impl Backends {
         zone: Option<&str>,
     ) -> Self {
         let mut found = BTreeMap::new();
-        for slice in state.slices.iter().filter(|slice| slice.address_type == "IPv4") {
+        for slice in state.proxied_slices() {
             let named = slice.ports.iter().flatten().find(|candidate| {
                 let name = candidate.name.as_deref().unwrap_or("");
                 name == port.name.as_deref().unwrap_or("")

@@ -269,3 +269,15 @@ fn headless_external_and_foreign_services_have_no_rules() {
         assert_eq!(planned_element_lines(spec, endpoints.clone()), Vec::<String>::new());
     }
 }
+
+#[test]
+fn a_slice_with_the_headless_label_gets_no_traffic() {
+    let spec = service_spec_with_overrides(json!({}));
+    let mut slice = test_endpoint_slice(json!([{"addresses": ["10.42.0.2"]}]));
+    let labels = [(HEADLESS_LABEL.to_owned(), String::new())];
+    Arc::make_mut(&mut slice).metadata.labels = Some(labels.into());
+
+    let state = ServiceState { service: test_service(spec.clone()), slices: vec![slice] };
+    let elements = plan(&state, &test_node_info(), &ReservedPorts::default());
+    assert_eq!(format_elements(&elements), planned_element_lines(spec, json!([])));
+}
