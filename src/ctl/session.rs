@@ -12,11 +12,11 @@ use http::{Request, header};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
-use crate::ctl::output::notice;
 use crate::client::credentials::CredentialSource;
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
+use crate::ctl::output::notice;
 use crate::ctl::resource::discovery::{self, Kind};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};

@@ -86,6 +86,7 @@ use proxy::Proxy;
 use proxy::health::HealthChecks;
 use proxy::layout::ClusterCidrs;
 use proxy::plan::NodeInfo;
+use proxy::status::ProxyStatus;
 use service_sync::{DirtyServices, ServiceSync};
 
 /// The port of the cluster DNS server.
@@ -150,6 +151,10 @@ pub struct NodeSettings {
     pub disable_network_policy: bool,
     /// The client for the node's API writes. The default is that of the informers.
     pub client: Option<SharedClient>,
+    /// The port of the Service proxy's health, on all addresses.
+    pub(crate) proxy_health_port: Option<u16>,
+    /// The port of the Service proxy's metrics, on loopback.
+    pub(crate) proxy_metrics_port: Option<u16>,
 }
 
 /// A handle to this node's running network components.
@@ -194,6 +199,13 @@ impl Network {
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, informers, tasks, clock)?;
         let health = HealthChecks::new(tasks, config.node_info());
+        let status = ProxyStatus {
+            node_name: config.node_name.clone(),
+            nodes: informers.of(),
+            mode: if settings.ipvs.is_some() { "ipvs" } else { "nftables" },
+            is_synced: health.healthy_flag(),
+        };
+        status.start(settings.proxy_health_port, settings.proxy_metrics_port, tasks);
         let sync =
             ServiceSync::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
         let (dirty, ready, sync) = (sync.dirty_services(), sync.ready(), Arc::new(sync));

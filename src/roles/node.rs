@@ -151,6 +151,8 @@ async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::
         wireguard: cluster.pod_network == PodNetworkBackend::Wireguard,
         disable_network_policy: options.disable_network_policy,
         client: Some(options.client.clone()),
+        proxy_health_port: unless_configured(net::proxy::status::HEALTH_PORT, options),
+        proxy_metrics_port: unless_configured(net::proxy::status::METRICS_PORT, options),
     };
     let (informers, clock) = (&options.informers, options.clock.clone());
     let network = net::Network::build_with(config, settings, informers, tasks, clock).await?;
@@ -165,6 +167,11 @@ async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::
     };
     tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
     Ok(network)
+}
+
+/// Returns an optional port, unless a flag gives it to a server that the node cannot start without.
+fn unless_configured(port: u16, options: &Options) -> Option<u16> {
+    (port != options.kubelet_port && Some(port) != options.api_port).then_some(port)
 }
 
 /// Defaults and validates a static pod by the API server's rules, without a master.

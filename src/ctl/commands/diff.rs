@@ -5,8 +5,8 @@
 
 use clap::Args;
 
-use crate::ctl::output::notice;
 use crate::client::{Client, PatchKind, WriteOptions};
+use crate::ctl::output::notice;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{self, ObjectInfo};
 use crate::ctl::session::Session;

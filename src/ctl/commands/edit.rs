@@ -7,9 +7,9 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::ctl::output::notice;
 use crate::client::{Client, PatchKind};
 use crate::ctl::errors;
+use crate::ctl::output::notice;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};

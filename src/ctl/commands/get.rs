@@ -14,7 +14,9 @@ use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
 use crate::ctl::errors;
 use crate::ctl::output::custom::{self, Output};
-use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions, notice};
+use crate::ctl::output::{
+    self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions, notice,
+};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
@@ -375,7 +377,9 @@ impl Get {
                 }
                 WatcherEvent::Applied(object) | WatcherEvent::Deleted(object) => {
                     let separator = if format == OutputFormat::Yaml { "---\n" } else { "" };
-                    output::print_data(&(separator.to_owned() + &output::object(&object, format)?))?;
+                    output::print_data(
+                        &(separator.to_owned() + &output::object(&object, format)?),
+                    )?;
                 }
             }
             Ok(std::ops::ControlFlow::<i32>::Continue(()))

@@ -19,8 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use crate::ctl::output::notice;
 use crate::client::http::object_path;
+use crate::ctl::output::notice;
 use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::WatchRetry;
 use crate::ctl::session::Session;
@@ -196,7 +196,10 @@ impl PortForward {
                         let local_address = listener.local_addr()?;
                         // Use the same ephemeral port for both address families.
                         local = local_address.port();
-                        announce(&format!("Forwarding from {local_address} -> {}\n", mapping.remote));
+                        announce(&format!(
+                            "Forwarding from {local_address} -> {}\n",
+                            mapping.remote
+                        ));
                         bound.push(listener);
                     }
                     Err(error) => failed = Some(error),

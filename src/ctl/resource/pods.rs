@@ -2,8 +2,8 @@
 //!
 //! A workload reference such as `deploy/web` is resolved through its label selector.
 
-use crate::ctl::output::notice;
 use crate::client::ListOptions;
+use crate::ctl::output::notice;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 

@@ -58,6 +58,11 @@ impl HealthChecks {
         self.healthy.store(healthy, Ordering::Relaxed);
     }
 
+    /// Returns the flag that [`Self::set_healthy`] sets.
+    pub(in crate::net) fn healthy_flag(&self) -> Arc<AtomicBool> {
+        self.healthy.clone()
+    }
+
     /// Starts, updates or stops the server of one Service. `state` is `None` if it was deleted.
     pub fn set(&self, key: &ObjectKey, state: Option<&ServiceState>) {
         let wanted = state.and_then(|state| health_check(state, &self.node));

@@ -75,6 +75,11 @@ pub(in crate::net) fn record_sync(is_ok: bool, duration: Duration, trigger_times
     }
 }
 
+/// Returns the time of the last successful sync, or the Unix epoch.
+pub(super) fn last_sync() -> Timestamp {
+    Timestamp::from_second(METRICS.last_sync.get()).unwrap_or_default()
+}
+
 /// Appends the Service proxy's metrics in the Prometheus text format.
 pub(crate) fn write(out: &mut String) {
     let name = |suffix: &str| format!("kubeproxy_sync_proxy_rules_{suffix}");

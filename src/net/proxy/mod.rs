@@ -14,6 +14,7 @@ pub mod kernel;
 pub mod layout;
 pub(crate) mod metrics;
 pub mod plan;
+pub(crate) mod status;
 pub mod table;
 mod topology;
 

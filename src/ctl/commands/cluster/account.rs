@@ -11,8 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use super::{POLL_INTERVAL, secret_target};
-use crate::ctl::output::notice;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
+use crate::ctl::output::notice;
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::get::Get;
-use crate::ctl::output::notice;
 use crate::client::{ListOptions, Target};
 use crate::ctl::output::custom::Output;
+use crate::ctl::output::notice;
 use crate::ctl::session::Session;
 use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
 use crate::object::status::Result;
