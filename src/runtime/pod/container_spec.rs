@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::env::{self, Snapshot};
+use super::expansion::Expansion;
 use super::model::{ContainerKind, PodContainer, PodModel};
 use super::{etc_files, resources, security};
 use crate::reconcile::Object;
@@ -168,14 +169,13 @@ pub fn container(
 ) -> Result<ContainerSpec, String> {
     let spec = &unit.spec;
     let variables = env::environment(model, unit, inputs.snapshot)?;
-    let expand = |list: &Option<Vec<String>>| -> Vec<String> {
-        let lookup = |name: &str| variables.get(name).cloned();
-        list.iter().flatten().map(|text| env::expand(text, lookup)).collect()
-    };
+    let lookup = |name: &str| variables.get(name).map(String::as_str);
+    let mut budget = Expansion::new("the command");
+    let command = budget.expand_all(spec.command.as_deref(), lookup)?;
+    let args = budget.expand_all(spec.args.as_deref(), lookup)?;
     let identity = security::identity(model, unit, inputs.image)?;
     let engine = host.engine_info.read().clone();
     let seccomp_dir = host.config.data_dir.join("seccomp");
-    let (command, args) = (expand(&spec.command), expand(&spec.args));
     if command.is_empty() && args.is_empty() && !inputs.image.has_command {
         return Err("no command specified".to_owned());
     }
@@ -300,11 +300,11 @@ fn expand_sub_path_expr(
     variables: &BTreeMap<String, String>,
 ) -> Result<String, String> {
     let missing = std::cell::Cell::new(false);
-    let expanded = env::expand(text, |name| {
-        let found = variables.get(name).cloned();
+    let expanded = Expansion::new("subPathExpr").expand(text, |name| {
+        let found = variables.get(name).map(String::as_str);
         missing.set(missing.get() || found.is_none());
         found
-    });
+    })?;
     match missing.get() {
         false => Ok(expanded),
         true => Err(format!("missing value for {text:?}")),

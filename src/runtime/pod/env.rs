@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
+use super::expansion::{self, Expansion};
 use super::model::{PodContainer, PodModel};
 use super::resources;
 use crate::object::quantity::Quantity;
@@ -46,26 +47,31 @@ pub fn environment(
     unit: &PodContainer,
     snapshot: &Snapshot,
 ) -> Result<BTreeMap<String, String>, String> {
-    let services = service_variables(model, snapshot);
+    let mut budget = Expansion::new("the environment");
+    let services = service_variables(model, snapshot, &mut budget)?;
+
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     for source in unit.spec.env_from.iter().flatten() {
-        add_env_from_source(source, snapshot, &mut variables)?;
+        add_env_from_source(source, snapshot, &mut variables, &mut budget)?;
     }
+
     for variable in unit.spec.env.iter().flatten() {
         let literal = variable.value.as_deref().unwrap_or("");
         let value = match &variable.value_from {
             Some(from) if literal.is_empty() => {
-                match resolve_value_from(model, unit, from, snapshot)? {
-                    Some(value) => value,
-                    None => continue,
-                }
+                let Some(value) = resolve_value_from(model, unit, from, snapshot)? else {
+                    continue;
+                };
+                budget.add_string(value.len())?;
+                value
             }
-            _ => {
-                expand(literal, |name| variables.get(name).or_else(|| services.get(name)).cloned())
-            }
+            _ => budget.expand(literal, |name| {
+                variables.get(name).or_else(|| services.get(name)).map(String::as_str)
+            })?,
         };
         variables.insert(variable.name.clone(), value);
     }
+
     for (name, value) in services {
         variables.entry(name).or_insert(value);
     }
@@ -80,6 +86,7 @@ fn add_env_from_source(
     source: &core::EnvFromSource,
     snapshot: &Snapshot,
     variables: &mut BTreeMap<String, String>,
+    budget: &mut Expansion,
 ) -> Result<(), String> {
     let prefix = source.prefix.as_deref().unwrap_or("");
     if let Some(reference) = &source.config_map_ref {
@@ -90,6 +97,7 @@ fn add_env_from_source(
             };
         };
         for (key, value) in map.data.iter().flatten() {
+            budget.add_string(prefix.len() + key.len() + value.len())?;
             variables.insert(format!("{prefix}{key}"), value.clone());
         }
     }
@@ -101,6 +109,7 @@ fn add_env_from_source(
             };
         };
         for (key, value) in secret.data.iter().flatten() {
+            budget.add_string(prefix.len() + key.len() + value.0.len())?;
             let value = String::from_utf8_lossy(&value.0).into_owned();
             variables.insert(format!("{prefix}{key}"), value);
         }
@@ -251,31 +260,19 @@ fn divide_rounding_up(value: i64, by: i64) -> String {
 /// Replaces `$(NAME)` with its value and `$$` with `$`. Undefined references are left unchanged.
 pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            out.push('$');
-            rest = after;
-        } else if let Some((name, after)) =
-            rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
-        {
-            match lookup(name) {
-                Some(value) => out.push_str(&value),
-                None => out.push_str(&format!("$({name})")),
-            }
-            rest = after;
-        } else {
-            out.push('$');
-        }
+    for part in expansion::parts(text) {
+        out.push_str(part.name.and_then(&lookup).as_deref().unwrap_or(part.text));
     }
-    out.push_str(rest);
+
     out
 }
 
 /// Returns the environment variables for Services, such as `NAME_SERVICE_HOST` and `NAME_PORT`.
-fn service_variables(model: &PodModel, snapshot: &Snapshot) -> BTreeMap<String, String> {
+fn service_variables(
+    model: &PodModel,
+    snapshot: &Snapshot,
+    budget: &mut Expansion,
+) -> Result<BTreeMap<String, String>, String> {
     let mut variables = BTreeMap::new();
     let links = model.spec().enable_service_links.unwrap_or(true);
     let namespace = model.pod.namespace();
@@ -294,9 +291,16 @@ fn service_variables(model: &PodModel, snapshot: &Snapshot) -> BTreeMap<String, 
         if address.is_empty() || address == "None" {
             continue;
         }
-        add_service_variables(service.name(), address, spec, &mut variables);
+
+        let mut own = BTreeMap::new();
+        add_service_variables(service.name(), address, spec, &mut own);
+        for (name, value) in own {
+            budget.add_string(name.len() + value.len())?;
+            variables.insert(name, value);
+        }
     }
-    variables
+
+    Ok(variables)
 }
 
 fn variable_name(text: &str) -> String {
@@ -409,5 +413,24 @@ mod tests {
     fn labels_are_listed_with_quoted_values() {
         let map = [("a".to_owned(), "x\"y\n".to_owned()), ("b".to_owned(), "z".to_owned())].into();
         assert_eq!(format_map(Some(&map)), "a=\"x\\\"y\\n\"\nb=\"z\"");
+    }
+
+    #[test]
+    fn an_environment_that_multiplies_its_input_is_refused() {
+        let first = json!({"name": "A", "value": "x"});
+        let doubling = json!({"name": "A", "value": "$(A)$(A)"});
+        let with_doublings = |count| [vec![first.clone()], vec![doubling.clone(); count]].concat();
+
+        let found = resolve_container_env(json!({"name": "a", "env": with_doublings(16)}));
+        assert_eq!(found.unwrap()["A"].len(), 1 << 16);
+
+        let copy = json!({"prefix": "P".repeat(1000), "configMapRef": {"name": "m"}});
+        for container in [
+            json!({"name": "a", "env": with_doublings(64)}),
+            json!({"name": "a", "envFrom": vec![copy; 3000]}),
+        ] {
+            let error = resolve_container_env(container).unwrap_err();
+            assert!(error.starts_with("the environment is too large"), "{error}");
+        }
     }
 }

@@ -6,6 +6,7 @@ pub mod config_cache;
 pub mod container_spec;
 pub mod env;
 pub mod etc_files;
+pub(super) mod expansion;
 pub mod model;
 mod nested_mounts;
 pub(super) mod placement;

@@ -9,11 +9,16 @@ use super::atomic::File;
 use crate::reconcile::Object;
 use crate::runtime::pod::env::{self, Snapshot};
 use crate::runtime::pod::model::{ContainerKind, PodModel};
+use crate::stdx::budget::{Charge, MIB, Resource};
 
 /// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
 /// The mode of a token file that is owned by the pod's user or `fsGroup`.
 const TOKEN_MODE: u32 = 0o600;
+/// The limit of one volume, which is built in memory. A ConfigMap or a Secret has at most 1 MiB.
+const VOLUME_BYTES_MAX: usize = 16 * MIB;
+/// What a file or a key costs besides its name and its content.
+const ENTRY_BYTES: usize = 64;
 
 /// Files by their path relative to the volume.
 pub type Files = BTreeMap<String, File>;
@@ -25,7 +30,8 @@ pub fn files(
     snapshot: &Snapshot,
     tokens: &Tokens,
 ) -> Result<Files, String> {
-    let mut files = Files::new();
+    let charge = Charge::standalone(Resource::Bytes("files"), VOLUME_BYTES_MAX);
+    let mut files = ChargedFiles { files: Files::new(), charge };
     if let Some(source) = &volume.config_map {
         let projection = KeyProjection {
             name: &source.name,
@@ -54,7 +60,25 @@ pub fn files(
     } else {
         return Err(format!("volume {:?} has no source that this node supports", volume.name));
     }
-    Ok(files)
+    Ok(files.files)
+}
+
+/// The files of a volume so far. Its sources and items can name one large value thousands of times.
+struct ChargedFiles {
+    files: Files,
+    charge: Charge,
+}
+
+impl ChargedFiles {
+    fn charge(&mut self, bytes: usize) -> Result<(), String> {
+        self.charge.add(bytes).map_err(|exceeded| exceeded.to_string())
+    }
+
+    fn insert(&mut self, path: &str, bytes: &[u8], mode: u32, user: bool) -> Result<(), String> {
+        self.charge(ENTRY_BYTES + path.len() + bytes.len())?;
+        self.files.insert(path.to_owned(), File { bytes: bytes.to_vec(), mode, user });
+        Ok(())
+    }
 }
 
 /// A projection of ConfigMap or Secret keys to files.
@@ -74,13 +98,13 @@ impl KeyProjection<'_> {
         &self,
         model: &PodModel,
         snapshot: &Snapshot,
-        files: &mut Files,
+        files: &mut ChargedFiles,
     ) -> Result<(), String> {
         let data = snapshot.config_maps.get(self.name).map(|map| {
             let text = map.data.iter().flatten();
-            let text = text.map(|(key, value)| (key.clone(), value.clone().into_bytes()));
+            let text = text.map(|(key, value)| (key.as_str(), value.as_bytes()));
             let binary = map.binary_data.iter().flatten();
-            let binary = binary.map(|(key, value)| (key.clone(), value.0.clone()));
+            let binary = binary.map(|(key, value)| (key.as_str(), value.0.as_slice()));
             text.chain(binary).collect()
         });
         self.add_files("configmap", model, data, files)
@@ -90,11 +114,11 @@ impl KeyProjection<'_> {
         &self,
         model: &PodModel,
         snapshot: &Snapshot,
-        files: &mut Files,
+        files: &mut ChargedFiles,
     ) -> Result<(), String> {
         let data = snapshot.secrets.get(self.name).map(|secret| {
             let data = secret.data.iter().flatten();
-            data.map(|(key, value)| (key.clone(), value.0.clone())).collect()
+            data.map(|(key, value)| (key.as_str(), value.0.as_slice())).collect()
         });
         self.add_files("secret", model, data, files)
     }
@@ -103,8 +127,8 @@ impl KeyProjection<'_> {
         &self,
         kind: &str,
         model: &PodModel,
-        data: Option<BTreeMap<String, Vec<u8>>>,
-        files: &mut Files,
+        data: Option<BTreeMap<&str, &[u8]>>,
+        files: &mut ChargedFiles,
     ) -> Result<(), String> {
         let optional = self.optional == Some(true);
         let Some(data) = data else {
@@ -113,17 +137,16 @@ impl KeyProjection<'_> {
             }
             return Err(format!("{kind} {:?} not found", self.name));
         };
+        files.charge(data.len() * ENTRY_BYTES)?;
+
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
             for (key, bytes) in data {
-                files.insert(
-                    key,
-                    File { bytes, mode: file_mode_or_default(None, self.mode), user: false },
-                );
+                files.insert(key, bytes, file_mode_or_default(None, self.mode), false)?;
             }
             return Ok(());
         };
         for item in items {
-            let Some(bytes) = data.get(&item.key) else {
+            let Some(bytes) = data.get(item.key.as_str()) else {
                 if optional {
                     continue;
                 }
@@ -131,7 +154,7 @@ impl KeyProjection<'_> {
                 return Err(format!("references non-existent {kind} key: {} ({object})", item.key));
             };
             let mode = file_mode_or_default(item.mode, self.mode);
-            files.insert(item.path.clone(), File { bytes: bytes.clone(), mode, user: false });
+            files.insert(&item.path, bytes, mode, false)?;
         }
         Ok(())
     }
@@ -142,7 +165,7 @@ fn add_downward_api_files(
     items: &[core::DownwardAPIVolumeFile],
     default: Option<i32>,
     snapshot: &Snapshot,
-    files: &mut Files,
+    files: &mut ChargedFiles,
 ) -> Result<(), String> {
     for item in items {
         let text = match (&item.field_ref, &item.resource_field_ref) {
@@ -155,7 +178,7 @@ fn add_downward_api_files(
             (None, None) => continue,
         };
         let mode = file_mode_or_default(item.mode, default);
-        files.insert(item.path.clone(), File { bytes: text.into_bytes(), mode, user: false });
+        files.insert(&item.path, text.as_bytes(), mode, false)?;
     }
     Ok(())
 }
@@ -173,7 +196,7 @@ impl ProjectedSource<'_> {
         model: &PodModel,
         snapshot: &Snapshot,
         tokens: &Tokens,
-        files: &mut Files,
+        files: &mut ChargedFiles,
     ) -> Result<(), String> {
         if let Some(source) = &self.source.config_map {
             let projection = KeyProjection {
@@ -205,8 +228,7 @@ impl ProjectedSource<'_> {
             let grouped = model.spec().security_context.as_ref().and_then(|own| own.fs_group);
             let private = token_user(model).is_some() || grouped.is_some();
             let mode = if private { TOKEN_MODE } else { file_mode_or_default(None, self.mode) };
-            let bytes = token.clone().into_bytes();
-            files.insert(source.path.clone(), File { bytes, mode, user: true });
+            files.insert(&source.path, token.as_bytes(), mode, true)?;
         }
         Ok(())
     }
@@ -273,5 +295,23 @@ mod tests {
         assert_eq!((open["token"].mode, open["n"].bytes.as_slice()), (0o644, b"web".as_slice()));
         let own = project_volume_files(volume, json!({"runAsUser": 7})).unwrap();
         assert_eq!((own["token"].mode, own["token"].user), (0o600, true));
+    }
+
+    #[test]
+    fn a_volume_that_repeats_a_large_value_is_refused() {
+        let map = serde_json::json!({"data": {"k": "x".repeat(MIB)}});
+        let mut snapshot = Snapshot::default();
+        snapshot.config_maps.insert("m".into(), serde_json::from_value::<core::ConfigMap>(map).unwrap().into());
+        let spec = serde_json::json!({"containers": [{"name": "a"}]});
+        let model = crate::runtime::pod::model::tests::pod_model_from_spec(spec);
+
+        for (copies, fits) in [(10, true), (10_000, false)] {
+            let items = (0..copies).map(|n| serde_json::json!({"key": "k", "path": n.to_string()}));
+            let source = serde_json::json!({"name": "m", "items": Vec::from_iter(items)});
+            let volume = serde_json::json!({"name": "v", "configMap": source});
+            let volume = serde_json::from_value(volume).unwrap();
+
+            assert_eq!(files(&model, &volume, &snapshot, &Tokens::new()).is_ok(), fits);
+        }
     }
 }

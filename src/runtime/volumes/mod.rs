@@ -24,6 +24,12 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
+use crate::stdx::budget::{Charge, MIB, Resource};
+
+/// The limit of the files that are written for one pod. Those of Secrets stay in the host's memory.
+const POD_BYTES_MAX: usize = 64 * MIB;
+/// A file takes at least one page.
+const FILE_BYTES_MIN: usize = 4096;
 
 /// The directory of `local-path` volumes, in the data directory.
 pub(crate) const STORAGE: &str = "storage";
@@ -72,11 +78,12 @@ pub fn prepare(
     tokens: &Tokens,
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::new();
+    let mut charge = Charge::standalone(Resource::Bytes("files in all volumes"), POD_BYTES_MAX);
     let is_prepared_here =
         |volume: &&core::Volume| !manager::is_managed(volume) && volume.image.is_none();
     for volume in model.spec().volumes.iter().flatten().filter(is_prepared_here) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
-        let path = prepare_volume(pod_dir, model, volume, snapshot, tokens).map_err(fail)?;
+        let path = prepare_volume(pod_dir, model, volume, snapshot, tokens, &mut charge).map_err(fail)?;
         volumes.insert(volume.name.clone(), path);
     }
     Ok(volumes)
@@ -88,6 +95,7 @@ fn prepare_volume(
     volume: &core::Volume,
     snapshot: &Snapshot,
     tokens: &Tokens,
+    charge: &mut Charge,
 ) -> Result<PathBuf, String> {
     if let Some(source) = &volume.host_path {
         return host::host_path(source);
@@ -99,6 +107,8 @@ fn prepare_volume(
         return Ok(path);
     }
     let files = content::files(model, volume, snapshot, tokens)?;
+    let bytes = files.values().map(|file| file.bytes.len().max(FILE_BYTES_MIN)).sum();
+    charge.add(bytes).map_err(|exceeded| format!("the pod is too large: {exceeded}"))?;
     if volume.secret.is_some() || volume.projected.is_some() {
         host::keep_in_memory(&path, group)?;
     }

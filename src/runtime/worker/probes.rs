@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::{hooks, http_get};
 use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
-use crate::runtime::pod::env;
+use crate::runtime::pod::expansion::Expansion;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
 
@@ -247,15 +247,16 @@ async fn exec_probe(
     timeout: Duration,
 ) -> Outcome {
     // As upstream, only environment variables with literal values are expanded.
-    let literal = |name: &str| {
-        let mut known = subject.unit.spec.env.iter().flatten();
-        known
-            .find(|one| one.name == name && one.value_from.is_none())
-            .map(|one| one.value.clone().unwrap_or_default())
-    };
-    let command = exec.command.iter().flatten();
-    let command: Vec<String> = command.map(|text| env::expand(text, literal)).collect();
-    command_probe(host, &subject.id, &command, timeout).await
+    let mut literals = std::collections::HashMap::new();
+    for variable in subject.unit.spec.env.iter().flatten().filter(|it| it.value_from.is_none()) {
+        literals.entry(variable.name.as_str()).or_insert(variable.value.as_deref().unwrap_or(""));
+    }
+
+    let mut budget = Expansion::new("the probe's command");
+    match budget.expand_all(exec.command.as_deref(), |name| literals.get(name).copied()) {
+        Ok(command) => command_probe(host, &subject.id, &command, timeout).await,
+        Err(message) => Outcome::Failure(message),
+    }
 }
 
 async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Duration) -> Outcome {
