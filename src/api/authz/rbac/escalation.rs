@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::rule::{Rule, missing, quoted, rules_of};
+use super::rule::{Rule, first_missing, quoted, rules_of};
 use super::{Rbac, index};
 use crate::api::admission::{Operation, Plugin, Request};
 use crate::api::authn::MASTERS;
@@ -49,7 +49,8 @@ impl Escalation {
     ) -> std::result::Result<(), String> {
         let user = &request.attributes.user;
         let (held, errors) = self.rbac.rules_for(user, &request.attributes.namespace);
-        let missing = missing(&held, rules);
+        let missing = first_missing(&held, rules)
+            .map_err(|exceeded| format!("the role grants too many permissions: {exceeded}"))?;
         if missing.is_empty() {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 //! Every request is authorized, while roles rarely change. [`State`] keeps the relevant fields of each
 //! object. Any change builds a new [`Index`], which readers load without a lock.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::rule::{Rule, rules_of};
@@ -14,6 +14,7 @@ use crate::object::{Value, meta};
 
 /// The group of all RBAC objects.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
+const NAME_CHARACTERS_MAX: usize = 253;
 
 /// An RBAC resource that the index watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,13 +115,14 @@ impl State {
         for ((namespace, name), binding) in &self.bindings {
             let role_namespace = if binding.role_kind == "Role" { namespace.as_str() } else { "" };
             let rules = self.role_rules(&binding.role_kind, role_namespace, &binding.role_name);
+            let name = shortened(name);
             let (kind, full) = if namespace.is_empty() {
-                ("ClusterRoleBinding", name.clone())
+                ("ClusterRoleBinding", name.to_owned())
             } else {
                 ("RoleBinding", format!("{name}/{namespace}"))
             };
             let head =
-                format!("{kind} {full:?} of {} {:?} to ", binding.role_kind, binding.role_name);
+                format!("{kind} {full:?} of {} {:?} to ", binding.role_kind, shortened(&binding.role_name));
             for (subject, text) in &binding.subjects {
                 let grant = Grant { reason: format!("{head}{text}"), rules: rules.clone() };
                 let subjects = index.grants.entry(namespace.clone()).or_default();
@@ -147,7 +149,12 @@ fn find_rules(
     roles
         .get(&(namespace.to_owned(), name.to_owned()))
         .cloned()
-        .ok_or_else(|| format!("{}.{GROUP} {name:?} not found", kind.to_lowercase()))
+        .ok_or_else(|| format!("{}.{GROUP} {:?} not found", kind.to_lowercase(), shortened(name)))
+}
+
+/// Cuts a name for the texts that each subject of a binding gets. Names of RBAC objects have no limit.
+fn shortened(name: &str) -> &str {
+    name.char_indices().nth(NAME_CHARACTERS_MAX).map_or(name, |(end, _)| &name[..end])
 }
 
 fn parse_binding(object: &Value) -> Binding {
@@ -169,8 +176,12 @@ fn parse_binding(object: &Value) -> Binding {
             _ => None,
         }
     };
+
+    // A subject that is repeated would have the role's rules searched as often for each request.
+    let mut seen = HashSet::new();
+    let subjects = list.into_iter().flatten().filter_map(subject);
     Binding {
-        subjects: list.into_iter().flatten().filter_map(subject).collect(),
+        subjects: subjects.filter(|(subject, _)| seen.insert(subject.clone())).collect(),
         role_kind: meta::text(object, &["roleRef", "kind"]).to_owned(),
         role_name: meta::text(object, &["roleRef", "name"]).to_owned(),
     }

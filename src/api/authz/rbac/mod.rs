@@ -87,8 +87,11 @@ impl Rbac {
     /// Returns all rules that a user has in a namespace, and the errors from resolving roles.
     pub fn rules_for(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         let (mut rules, mut errors) = (Vec::new(), Vec::new());
+        let mut listed = std::collections::HashSet::new();
         for grant in self.index.load().grants(user, namespace) {
             match &grant.rules {
+                // Many small bindings of one large role would otherwise each copy it.
+                Ok(more) if !listed.insert(more.as_ptr()) => {}
                 Ok(more) => rules.extend(more.iter().cloned()),
                 Err(error) if !errors.contains(error) => errors.push(error.clone()),
                 Err(_) => {}

@@ -1,11 +1,20 @@
 //! RBAC policy rules: matching, coverage and formatting.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::context::Attributes;
 use crate::object::{Value, meta};
+use crate::stdx::budget::{Charge, Exceeded, KIB, Resource};
+
+/// The limit of the work to compare a role with what its author holds. A step is about one comparison of
+/// two names.
+const STEPS_MAX: usize = 100_000_000;
+const STEPS_PER_ATOM: usize = 200;
+const BYTES_PER_STEP: usize = 8;
+/// The limit of the missing permissions that a refusal lists.
+const REPORTED_BYTES_MAX: usize = 64 * KIB;
 
 /// `rbac.authorization.k8s.io/v1` PolicyRule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,34 +99,43 @@ impl Rule {
             && (self.resource_names.is_empty() || contains_exact(&self.resource_names, &attrs.name))
     }
 
-    /// Splits the rule into rules with one verb, one resource or path, and at most one name.
-    fn split_into_atomic_rules(&self) -> Vec<Self> {
-        let mut atoms = Vec::new();
-        for verb in &self.verbs {
-            let verbs = vec![verb.clone()];
-            for group in &self.api_groups {
-                for resource in &self.resources {
-                    let atom = Self {
-                        verbs: verbs.clone(),
-                        api_groups: vec![group.clone()],
-                        resources: vec![resource.clone()],
-                        ..Self::default()
-                    };
-                    if self.resource_names.is_empty() {
-                        atoms.push(atom);
-                        continue;
-                    }
-                    for name in &self.resource_names {
-                        atoms.push(Self { resource_names: vec![name.clone()], ..atom.clone() });
-                    }
-                }
-            }
-            for url in &self.non_resource_urls {
-                let non_resource_urls = vec![url.clone()];
-                atoms.push(Self { verbs: verbs.clone(), non_resource_urls, ..Self::default() });
-            }
-        }
-        atoms
+    /// Splits the rule into rules with one verb, one resource or path, and at most one name. Their number is
+    /// the product of the lists' lengths, so they are made one at a time.
+    fn split_into_atomic_rules(&self) -> impl Iterator<Item = Self> {
+        // Without resources, the loop over verbs and groups would run and yield nothing to charge for.
+        let groups = if self.resources.is_empty() { &[][..] } else { &self.api_groups[..] };
+
+        self.verbs.iter().flat_map(move |verb| {
+            let of_resources = groups.iter().flat_map(move |group| self.atoms_in_group(verb, group));
+            let of_urls = self.non_resource_urls.iter().map(move |url| Self {
+                verbs: vec![verb.clone()],
+                non_resource_urls: vec![url.clone()],
+                ..Self::default()
+            });
+            of_resources.chain(of_urls)
+        })
+    }
+
+    fn atoms_in_group(&self, verb: &str, group: &str) -> impl Iterator<Item = Self> {
+        self.resources.iter().flat_map(move |resource| {
+            (0..self.resource_names.len().max(1)).map(move |index| Self {
+                verbs: vec![verb.to_owned()],
+                api_groups: vec![group.to_owned()],
+                resources: vec![resource.clone()],
+                resource_names: Vec::from_iter(self.resource_names.get(index).cloned()),
+                non_resource_urls: Vec::new(),
+            })
+        })
+    }
+
+    /// Returns the length of all lists' texts, with a byte for each text's separator.
+    fn text_bytes(&self) -> usize {
+        self.lists().into_iter().flatten().map(|text| text.len() + 1).sum()
+    }
+
+    fn lists(&self) -> [&Vec<String>; 5] {
+        let Self { api_groups, non_resource_urls, resource_names, resources, verbs } = self;
+        [api_groups, non_resource_urls, resource_names, resources, verbs]
     }
 
     fn covers(&self, atom: &Self) -> bool {
@@ -175,12 +193,43 @@ pub fn quoted(list: &[String]) -> String {
 
 /// Returns the requested permissions that the held rules do not cover, grouped by resource.
 pub fn missing(held: &[Rule], requested: &[Rule]) -> Vec<Rule> {
+    let atoms = requested.iter().flat_map(Rule::split_into_atomic_rules);
+    group_by_resource(atoms.filter(|atom| !held.iter().any(|rule| rule.covers(atom))))
+}
+
+/// Like [`missing`], for rules that any user wrote. It returns only the first permissions of very many.
+pub(super) fn first_missing(held: &[Rule], requested: &[Rule]) -> Result<Vec<Rule>, Exceeded> {
+    let mut steps = Charge::standalone(Resource::Count("steps to check"), STEPS_MAX);
+    let held_whole: HashSet<_> = held.iter().map(Rule::lists).collect();
+    let costs = Vec::from_iter(held.iter().map(|rule| 1 + rule.text_bytes() / BYTES_PER_STEP));
+    let mut found = Vec::new();
+    let mut found_bytes = 0;
+
+    // Whoever binds a role that they hold has each of its rules as it is, however large the role is.
+    let requested = requested.iter().filter(|rule| !held_whole.contains(&rule.lists()));
+    'atoms: for atom in requested.flat_map(Rule::split_into_atomic_rules) {
+        steps.add(STEPS_PER_ATOM + atom.text_bytes() / BYTES_PER_STEP)?;
+        for (rule, cost) in held.iter().zip(&costs) {
+            steps.add(*cost)?;
+            if rule.covers(&atom) {
+                continue 'atoms;
+            }
+        }
+
+        found_bytes += atom.text_bytes();
+        found.push(atom);
+        if found_bytes > REPORTED_BYTES_MAX {
+            break;
+        }
+    }
+
+    Ok(group_by_resource(found.into_iter()))
+}
+
+fn group_by_resource(atoms: impl Iterator<Item = Rule>) -> Vec<Rule> {
     let mut joined: BTreeMap<(String, String, String), BTreeSet<String>> = BTreeMap::new();
     let mut rest = Vec::new();
-    for atom in requested.iter().flat_map(Rule::split_into_atomic_rules) {
-        if held.iter().any(|rule| rule.covers(&atom)) {
-            continue;
-        }
+    for atom in atoms {
         match (atom.api_groups.first(), atom.resources.first()) {
             (Some(group), Some(resource)) => {
                 let name = atom.resource_names.first().cloned().unwrap_or_default();
@@ -265,5 +314,18 @@ mod tests {
         assert!(missing(&all, &requested).is_empty());
         let urls = [parse_rule(json!({"nonResourceURLs": ["/a/b", "/c"], "verbs": ["get"]}))];
         assert_eq!(missing(&all, &urls).len(), 1);
+    }
+
+    #[test]
+    fn a_rule_with_a_trillion_permissions_is_not_expanded() {
+        let names = Vec::from_iter((0..1000).map(|number| number.to_string()));
+        let huge = [parse_rule(
+            json!({"verbs": names, "apiGroups": names, "resources": names, "resourceNames": names}),
+        )];
+        let all = [parse_rule(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}))];
+
+        assert!((1..10_000).contains(&first_missing(&[], &huge).unwrap().len()));
+        assert!(first_missing(&all, &huge).is_err());
+        assert_eq!(first_missing(&huge, &huge), Ok(Vec::new()));
     }
 }
