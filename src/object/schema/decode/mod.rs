@@ -7,6 +7,7 @@ mod conform;
 mod protobuf;
 mod scalars;
 mod scan;
+mod weight;
 mod yaml;
 pub(crate) mod yaml_guard;
 
@@ -16,6 +17,7 @@ pub use self::protobuf::protobuf;
 
 use self::conform::{FieldPath, TypedDecoder};
 use self::scan::Node;
+use self::weight::Weight;
 use super::{Root, Schemas, Type};
 use crate::object::{GroupVersion, Gvk, Status, Value};
 use crate::stdx::limits::BODY_DEPTH_MAX;
@@ -135,6 +137,8 @@ fn decode_object(
     validation: Validation,
     body: &[u8],
 ) -> Result<Decoded, Status> {
+    Weight::new(root.is_some()).add_tree(&node).map_err(Status::too_large)?;
+
     let Some(root) = root else {
         return decode_untyped(node, validation).map_err(Status::bad_request);
     };

@@ -3,9 +3,12 @@
 //! Zero values are dropped. Go encodes every non-pointer field in protobuf but omits zeros in JSON, and
 //! both encodings must produce the same object.
 
+use std::cell::RefCell;
+
 use base64::Engine;
 
 use super::scalars;
+use super::weight::Weight;
 use crate::object::schema::wire::{FieldPayload, FieldReader, MAGIC};
 use crate::object::schema::{Field, MapOf, Or, Root, Schemas, Struct, Type};
 use crate::object::{GroupVersion, Gvk, Map, Status, Value, time};
@@ -35,7 +38,7 @@ pub fn protobuf<'r>(
         _ => declared,
     };
     let mut map = Map::new();
-    let reader = ProtobufDecoder { schemas: root.schemas };
+    let reader = ProtobufDecoder { schemas: root.schemas, weight: Weight::new(true).into() };
     reader.decode_message(root.get(), 0, &[], raw, &mut map).map_err(|error| {
         Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: {error}",
@@ -81,6 +84,7 @@ fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
 
 struct ProtobufDecoder<'s> {
     schemas: &'s Schemas,
+    weight: RefCell<Weight>,
 }
 
 impl ProtobufDecoder<'_> {
@@ -132,11 +136,18 @@ impl ProtobufDecoder<'_> {
                     FieldPayload::Bytes(bytes) if packed => {
                         let mut rest = FieldReader(bytes);
                         while !rest.0.is_empty() {
+                            self.weight.borrow_mut().add_item()?;
                             let number = FieldPayload::Varint(rest.read_varint()?);
                             items.push(self.decode_value(&list.item, depth, number)?);
                         }
                     }
-                    payload => items.push(self.decode_value(&list.item, depth, payload)?),
+                    payload => {
+                        self.weight.borrow_mut().add_item()?;
+                        if matches!(list.item, Type::Struct(_)) {
+                            self.weight.borrow_mut().add_map()?;
+                        }
+                        items.push(self.decode_value(&list.item, depth, payload)?);
+                    }
                 }
             }
             Type::Map(definition) => {
@@ -172,6 +183,7 @@ impl ProtobufDecoder<'_> {
                     Type::List(list) => {
                         let mut items = Vec::new();
                         for item in FieldReader(payload.bytes()?) {
+                            self.weight.borrow_mut().add_item()?;
                             items.push(self.decode_value(&list.item, depth + 1, item?.1)?);
                         }
                         value = Some(Value::Array(items));
@@ -200,6 +212,11 @@ impl ProtobufDecoder<'_> {
         depth: usize,
         payload: FieldPayload,
     ) -> Result<Value, String> {
+        // Go also encodes the fields that are unset, and those are dropped again.
+        if !matches!(payload, FieldPayload::Bytes([]) | FieldPayload::Varint(0)) {
+            self.weight.borrow_mut().add_scalar()?;
+        }
+
         Ok(match ty {
             Type::Bool => Value::Bool(payload.varint()? != 0),
             Type::Int32 => Value::from(payload.varint()? as i32),
@@ -227,6 +244,7 @@ impl ProtobufDecoder<'_> {
                 [] => Value::Null,
                 raw => {
                     let node = super::scan::parse_json(raw)?;
+                    self.weight.borrow_mut().add_tree(&node)?;
                     super::conform::decode_without_schema(node, &mut |_, _| {})?
                 }
             },

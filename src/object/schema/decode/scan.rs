@@ -7,6 +7,9 @@ use std::borrow::Cow;
 
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
+/// Maximum number of values in a request body. A parsed one takes up to 250 bytes.
+const BODY_VALUES_MAX: usize = 400_000;
+
 /// A parsed JSON value, before schema checks.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Node<'a> {
@@ -28,12 +31,15 @@ enum OpenContainer<'a> {
 
 /// Parses exactly one JSON value. Trailing data is an error.
 pub(super) fn parse_json(text: &[u8]) -> Result<Node<'_>, String> {
-    json_with_max_depth(text, BODY_DEPTH_MAX)
+    parse_all(Scanner { text, offset: 0, depth_max: BODY_DEPTH_MAX, values_max: BODY_VALUES_MAX })
 }
 
-/// Like [`parse_json`], with a custom nesting limit.
+/// Like [`parse_json`], with a custom nesting limit and no limit on the number of values.
 pub(super) fn json_with_max_depth(text: &[u8], depth_max: usize) -> Result<Node<'_>, String> {
-    let mut scanner = Scanner { text, offset: 0, depth_max };
+    parse_all(Scanner { text, offset: 0, depth_max, values_max: usize::MAX })
+}
+
+fn parse_all(mut scanner: Scanner<'_>) -> Result<Node<'_>, String> {
     let node = scanner.parse_value()?;
     match scanner.peek() {
         None => Ok(node),
@@ -61,6 +67,7 @@ struct Scanner<'a> {
     text: &'a [u8],
     offset: usize,
     depth_max: usize,
+    values_max: usize,
 }
 
 impl<'a> Scanner<'a> {
@@ -74,7 +81,13 @@ impl<'a> Scanner<'a> {
 
     fn parse_value(&mut self) -> Result<Node<'a>, String> {
         let mut stack: Vec<OpenContainer<'a>> = Vec::new();
+        let mut values = 0;
         'value: loop {
+            values += 1;
+            if values > self.values_max {
+                return Err(format!("more than {} values", self.values_max));
+            }
+
             let mut done = match self.peek().ok_or(UNEXPECTED_END)? {
                 open @ (b'{' | b'[') => {
                     self.offset += 1;
