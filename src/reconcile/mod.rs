@@ -21,6 +21,7 @@ pub mod informer;
 mod kinds;
 pub mod local_path;
 pub(crate) mod network_policy;
+pub(crate) mod policy_budget;
 pub mod predicates;
 pub mod queue;
 pub(crate) mod queue_metrics;

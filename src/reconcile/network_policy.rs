@@ -225,6 +225,11 @@ impl PodPeer {
         })
     }
 
+    /// Returns whether the peer selects pods of this namespace only.
+    pub(super) fn is_confined_to(&self, namespace: &str) -> bool {
+        self.namespaces == Selector::from_pairs([(NAMESPACE_NAME_LABEL, namespace)])
+    }
+
     /// Returns whether the namespace selector uses labels other than the name, which nodes do not know.
     pub(crate) fn needs_namespace_labels(&self) -> bool {
         self.namespaces.requirements.iter().any(|term| term.key != NAMESPACE_NAME_LABEL)

@@ -24,7 +24,7 @@ use crate::reconcile::network_policy::{
     self, AddressBlock, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port,
     Protocol, SYSTEM_NAMESPACE, hash_name, members_of_slice,
 };
-use crate::reconcile::{Informer, Object};
+use crate::reconcile::{Informer, Object, policy_budget};
 use crate::stdx::cidr::Cidr;
 
 /// The label by which policies select the built-in components, as if they were pods in kube-system.
@@ -132,8 +132,8 @@ pub(super) fn plan(inputs: &Inputs<'_>) -> Ruleset {
     let mut planner = Planner { inputs, ruleset: Ruleset::default() };
     let namespaces: BTreeSet<&str> = inputs.pods.values().map(|pod| &*pod.namespace).collect();
     for namespace in namespaces {
-        for policy in inputs.policies.list(namespace) {
-            planner.add_policy(&policy);
+        for budgeted in policy_budget::parse_namespace(inputs.policies.list(namespace)) {
+            planner.add_policy(&budgeted.object, &budgeted.policy);
         }
     }
     let Ruleset { isolated, chains, .. } = &mut planner.ruleset;
@@ -150,8 +150,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn add_policy(&mut self, object: &NetworkPolicy) {
-        let (policy, pods) = (Policy::parse(object), self.inputs.pods);
+    fn add_policy(&mut self, object: &NetworkPolicy, policy: &Policy) {
+        let pods = self.inputs.pods;
         for (address, pod) in pods.iter().filter(|(_, pod)| pod.namespace == object.namespace()) {
             let labels = pod.object.as_ref().map(|pod| pod.metadata.labels.as_ref());
             if labels.is_some_and(|labels| !policy.pods.matches_labels(labels)) {
@@ -454,6 +454,16 @@ mod tests {
             let expected: Vec<_> = expected.iter().copied().map(Rule::AcceptDns).collect();
             assert_eq!(rules, expected, "{rule}");
         }
+    }
+
+    #[test]
+    fn a_policy_over_its_budget_isolates_and_allows_nothing() {
+        let ports = vec![json!({"port": 80}); 25_000];
+        let spec = json!({"policyTypes": ["Ingress"], "ingress": [{"ports": ports}]});
+
+        let rules = vec![Rule::AcceptHairpin(ADDRESS), Rule::Drop];
+        let expected = BTreeMap::from([("to-pod/10.42.0.2".to_owned(), rules)]);
+        assert_eq!(plan_policy(spec, Some(json!({}))).chains, expected);
     }
 
     #[test]

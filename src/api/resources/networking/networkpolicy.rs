@@ -1,5 +1,7 @@
 //! The API strategy for NetworkPolicy.
 
+use std::collections::HashSet;
+
 use serde_json::json;
 
 use super::super::columns::{AGE, CellSource, list_at, selector_cell, string_column};
@@ -10,6 +12,9 @@ use super::super::rules::FieldValidationRule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
+
+/// Each distinct peer with selectors becomes EndpointSlices outside the policy's namespace.
+const SELECTING_PEERS_MAX: usize = 256;
 
 pub(in super::super) const NETWORK_POLICY: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
@@ -56,11 +61,22 @@ fn validate_policy_types(list: &Field, out: &mut Errors) {
 }
 
 fn validate_ingress_and_egress(spec: &Field, out: &mut Errors) {
+    let mut selecting = HashSet::new();
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
             rule.get("ports").items().for_each(|item| validate_port(&item, out));
             rule.get(peers).items().for_each(|item| validate_peer(&item, out));
+
+            let peers = list_at(rule.value(), &[peers]).iter();
+            selecting.extend(peers.filter(|peer| peer["ipBlock"].is_null()).map(Value::to_string));
         }
+    }
+
+    if selecting.len() > SELECTING_PEERS_MAX {
+        out.push(spec.forbidden(format!(
+            "may not have more than {SELECTING_PEERS_MAX} distinct peers with selectors; one peer can \
+             match several values with the operator In"
+        )));
     }
 }
 
@@ -147,5 +163,17 @@ mod tests {
                 "spec.egress[0].to[1]: Required value: must specify a peer",
             ]
         );
+    }
+
+    #[test]
+    fn only_distinct_peers_are_limited() {
+        for (distinct, errors) in [(256, 0), (257, 1)] {
+            let apps = (0..1000).map(|number| json!({"app": (number % distinct).to_string()}));
+            let from = Vec::from_iter(apps.map(|app| json!({"podSelector": {"matchLabels": app}})));
+            let policy = json!({"spec": {"podSelector": {}, "ingress": [{"from": from}]}});
+
+            let policy = prepared_for_create(&NETWORK_POLICY, policy);
+            assert_eq!(create_errors(&NETWORK_POLICY, &policy).len(), errors);
+        }
     }
 }

@@ -1,7 +1,10 @@
 //! The NetworkPolicy controller: publishes the addresses of the pods that policies name as peers.
 //!
-//! The work queue's keys are group IDs (see `reconcile::network_policy`). A group is split into slices by
-//! address range, so a pod's change rewrites one slice of each of its groups.
+//! The work queue's keys are group IDs (see `reconcile::network_policy`), and namespaces whose policies have
+//! changed. A group is split into slices by address range, so a pod's change rewrites one slice of each of
+//! its groups.
+
+mod used_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,18 +14,19 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
+use self::used_groups::{Refusal, UsedGroups};
 use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::network_policy::{
-    DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer, Policy,
+    DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
     SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };
-use crate::reconcile::{CachedPod, Change, Encoded, Informer, Informers, Object, ObjectKey, Queue};
+use crate::reconcile::{CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::cidr::Cidr;
 
 /// The prefix length of the addresses in one slice: the pods of 16 nodes.
@@ -32,8 +36,6 @@ const ENDPOINT_ADDRESSES_MAX: usize = 100;
 /// The group ID of [`DISABLED_SLICE`].
 const DISABLED_GROUP: &str = "disabled";
 
-/// The groups that policies use, by ID, each with its number of uses.
-type UsedGroups = BTreeMap<String, (PeerGroup, usize)>;
 /// The index of slices by the ID of their group.
 static BY_GROUP: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| group_of_slice(slice).map(str::to_owned).into_iter().collect());
@@ -68,7 +70,7 @@ impl NetworkPolicyController {
         if self.policies.is_none() && id == DISABLED_GROUP {
             return SliceMembers::from([(DISABLED_SLICE.to_owned(), Vec::new())]);
         }
-        let group = self.groups.lock().get(id).map(|(group, _)| group.clone());
+        let group = self.current_groups().get(id).cloned();
         let (mut slices, mut members) = (SliceMembers::new(), BTreeSet::new());
         match group {
             None => {}
@@ -102,25 +104,32 @@ impl NetworkPolicyController {
     fn watch_policies(&self, queue: &Queue<ObjectKey>) -> Option<Subscription> {
         let (groups, queue) = (self.groups.clone(), queue.clone());
         // A new subscription counts all policies again.
-        groups.lock().clear();
+        *groups.lock() = UsedGroups::new(queue.clone());
+
         Some(self.policies.as_ref()?.subscribe(move |event| {
-            let groups_of = |policy: Option<&Arc<NetworkPolicy>>| {
-                policy.map(|policy| Policy::parse(policy).peer_groups()).unwrap_or_default()
-            };
-            let mut groups = groups.lock();
-            for group in groups_of(event.new) {
-                let id = group.id();
-                groups.entry(id.clone()).or_insert((group, 0)).1 += 1;
-                queue.add(ObjectKey::new("", id));
-            }
-            for id in groups_of(event.old).iter().map(PeerGroup::id) {
-                match groups.get_mut(&id) {
-                    Some((_, uses)) if *uses > 1 => *uses -= 1,
-                    _ => drop(groups.remove(&id)),
-                }
-                queue.add(ObjectKey::new("", id));
-            }
+            let Some(policy) = event.newest() else { return };
+            groups.lock().mark_changed(policy.namespace());
+            queue.add(ObjectKey::new(policy.namespace(), ""));
         }))
+    }
+
+    /// Returns the groups after counting the policies that have changed. Otherwise a group whose policy is
+    /// not counted yet would lose its slices.
+    fn current_groups(&self) -> MutexGuard<'_, UsedGroups> {
+        let mut groups = self.groups.lock();
+        if let Some(policies) = &self.policies {
+            groups.recount(policies);
+        }
+
+        groups
+    }
+
+    fn report_refusals(&self, namespace: &str, pass: &Pass) {
+        let refusals = self.current_groups().take_refusals(namespace);
+        for Refusal { policy, reason } in refusals {
+            let message = format!("The policy isolates its pods but allows nothing: {reason}");
+            pass.event(&*policy, EventType::Warning, "PolicyTooLarge", message);
+        }
     }
 
     fn watch_pods(&self, queue: &Queue<ObjectKey>) -> Subscription {
@@ -136,7 +145,7 @@ impl NetworkPolicyController {
                 return;
             }
             for pod in event.old_and_new().filter(|pod| peer_address(pod).is_some()) {
-                for (id, _) in groups.iter().filter(|(_, (group, _))| may_contain(group, pod)) {
+                for (id, _) in groups.iter().filter(|(_, group)| may_contain(group, pod)) {
                     queue.add_batched(ObjectKey::new("", id.as_str()));
                 }
             }
@@ -146,7 +155,7 @@ impl NetworkPolicyController {
     fn watch_namespaces(&self, queue: &Queue<ObjectKey>) -> Subscription {
         let (groups, queue) = (self.groups.clone(), queue.clone());
         self.namespaces.subscribe(move |event| {
-            for (id, (group, _)) in groups.lock().iter() {
+            for (id, group) in groups.lock().iter() {
                 let PeerGroup::Pods(peer) = group else { continue };
                 let is_selected = |namespace: &Arc<Namespace>| selects_namespace(peer, namespace);
                 if event.old.is_some_and(is_selected) != event.new.is_some_and(is_selected) {
@@ -236,13 +245,18 @@ impl Controller for NetworkPolicyController {
 
     fn keys(&self) -> Vec<ObjectKey> {
         let slices = self.slices.list(SYSTEM_NAMESPACE);
-        let mut ids: BTreeSet<String> = self.groups.lock().keys().cloned().collect();
+        let mut ids: BTreeSet<String> = self.current_groups().iter().map(|(id, _)| id.clone()).collect();
         ids.extend(slices.iter().filter_map(|slice| group_of_slice(&**slice)).map(str::to_owned));
         ids.extend(self.policies.is_none().then(|| DISABLED_GROUP.to_owned()));
         ids.into_iter().map(|id| ObjectKey::new("", id)).collect()
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        if !key.namespace.is_empty() {
+            self.report_refusals(&key.namespace, pass);
+            return Ok(Action::Await);
+        }
+
         let id = key.name.as_str();
         let desired = self.desired_slices(id);
         pass.record_objects(desired.values().map(Vec::len).sum());
@@ -340,6 +354,32 @@ mod tests {
         tasks.shutdown().await;
         let tasks = start(&server, true);
         assert_eq!(settle(&server).await, (2, vec!["10.42.0.2".into()]));
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stored_policy_with_too_many_peers_gets_an_event_and_no_slices() {
+        let server = FakeServer::new(SystemClock::shared());
+        server.put(&Namespace::gvr(), json!({"metadata": {"name": "a"}}));
+        put_pod(&server, "web", "10.42.0.2", "Running", false);
+
+        for (name, count) in [("big", 1000), ("small", 1)] {
+            let peers = (0..count).map(|number| {
+                let term = json!({"key": format!("k{number}"), "operator": "DoesNotExist"});
+                json!({"namespaceSelector": {}, "podSelector": {"matchExpressions": [term]}})
+            });
+            let policy = json!({"metadata": {"namespace": "a", "name": name}, "spec": {
+                "policyTypes": ["Ingress"], "ingress": [{"from": Vec::from_iter(peers)}]}});
+            server.put(&NetworkPolicy::gvr(), policy);
+        }
+        let tasks = start(&server, true);
+
+        assert_eq!(settle(&server).await.1, ["10.42.0.2"]);
+        let events = server.all(&k8s_openapi::api::core::v1::Event::gvr());
+        assert_eq!(events.len(), 1);
+        assert_eq!(events[0]["reason"], "PolicyTooLarge");
+        assert_eq!(events[0]["involvedObject"]["name"], "big");
+        assert_eq!(settle(&server).await.0, 0, "at rest");
         tasks.shutdown().await;
     }
 }
