@@ -410,9 +410,13 @@ impl Controller for EndpointSliceController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         // The garbage collector deletes the slices of a deleted Service.
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
-        let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
+        let Some(selector) = service_pods::selector(&service) else {
+            service_pods::within_budget_or_warn(pass, service, &[]);
+            return Ok(Action::Await);
+        };
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
+        let service = service_pods::within_budget_or_warn(pass, service, &pods);
         let present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
         let zone_of =
             |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));

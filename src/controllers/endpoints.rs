@@ -201,6 +201,7 @@ impl Controller for EndpointsController {
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
+        let service = service_pods::within_budget(service, &pods);
         let present = present.and_then(|it| it.decode());
         let Some(wanted) = plan(&service, &pods, present.as_ref()) else {
             return Ok(Action::Await);

@@ -28,7 +28,7 @@ use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
 use super::proxy::{Proxy, metrics};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{Informer, Informers, Object, ObjectKey};
+use crate::reconcile::{Informer, Informers, Object, ObjectKey, service_budget};
 use crate::stdx::cidr::Cidr;
 
 /// The label that links an EndpointSlice to its Service.
@@ -269,7 +269,10 @@ impl ServiceSync {
 
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
         let service = self.services.get_by_key(key)?;
-        Some(ServiceState { service, slices: self.slices.by_index(&BY_SERVICE, &key.to_string()) })
+        let slices = self.slices.by_index(&BY_SERVICE, &key.to_string());
+        let endpoints = slices.iter().map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum();
+
+        Some(ServiceState { service: service_budget::within_budget(service, endpoints), slices })
     }
 }
 

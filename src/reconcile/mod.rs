@@ -27,6 +27,7 @@ pub mod queue;
 pub(crate) mod queue_metrics;
 pub mod recorder;
 pub mod reflector;
+pub(crate) mod service_budget;
 pub(crate) mod storage;
 mod zero_values;
 

@@ -1,15 +1,18 @@
 //! Logic shared by the Endpoints and EndpointSlice controllers, which must agree on a Service's pods,
 //! addresses and ports.
 
+use std::sync::Arc;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::pods::{is_ready, is_terminal};
 use crate::object::selector::Selector;
+use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{CachedPod, Object, ObjectKey};
+use crate::reconcile::{CachedPod, EventType, Object, ObjectKey, service_budget};
 
 /// The label on the Endpoints and slices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -40,6 +43,33 @@ pub fn can_be_endpoint(pod: &CachedPod, include_terminating: bool) -> bool {
     !is_terminal(pod)
         && !pod.status.addresses.is_empty()
         && (include_terminating || !pod.is_deleting())
+}
+
+/// Returns the Service with the ports that fit its budget when it has these pods.
+pub fn within_budget(service: Arc<Service>, pods: &[Arc<CachedPod>]) -> Arc<Service> {
+    let endpoints = pods.iter().filter(|pod| can_be_endpoint(pod, true)).count();
+    service_budget::within_budget(service, endpoints)
+}
+
+/// Like [`within_budget`], with an event if ports are left out.
+pub fn within_budget_or_warn(
+    pass: &Pass,
+    service: Arc<Service>,
+    pods: &[Arc<CachedPod>],
+) -> Arc<Service> {
+    let wanted = service_budget::port_count(&service);
+    let service = within_budget(service, pods);
+
+    let served = service_budget::port_count(&service);
+    if served < wanted {
+        let message = format!(
+            "Only the first {served} of {wanted} ports are served, because ports times addresses \
+             times endpoints is too large; remove ports or external IPs"
+        );
+        pass.event(&*service, EventType::Warning, "ServiceTooLarge", message);
+    }
+
+    service
 }
 
 /// The pod's hostname, if its subdomain is the Service's name.
