@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
-use super::common::handlers;
+use super::common::{handlers, pod_budget};
 use super::common::pods::{self, is_active, time_until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -287,7 +287,8 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
             Plan::Create(number) => {
                 let Some(template) = set.template() else { return Ok(()) };
                 let pod = pods::from_template(template, set);
-                let results = pods::create(pass, set, vec![pod; number]).await;
+                let number = pod_budget::burst(template, number);
+                let results = pods::create(pass, &self.pods, set, vec![pod; number]).await;
                 match results.into_iter().find_map(Result::err) {
                     Some(status) if !is_namespace_terminating(&status) => Err(status),
                     _ => Ok(()),

@@ -16,6 +16,7 @@ pub(crate) mod fuzz;
 pub mod http2;
 pub(crate) mod http_sender;
 pub mod ids;
+pub(crate) mod json_size;
 pub mod limits;
 pub(crate) mod metrics;
 pub(crate) mod pacer;

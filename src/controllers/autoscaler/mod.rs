@@ -42,6 +42,8 @@ use metrics::MetricsReader;
 use plan::{Report, Rescale};
 use replicas::Workload;
 
+/// Each metric is a query in every period, on a worker that all namespaces share, and a value for each pod.
+const METRICS_MAX: usize = 100;
 /// The time between two evaluations of one autoscaler.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// More than the default, because an evaluation mostly waits for nodes.
@@ -211,6 +213,12 @@ impl AutoscalerController {
         scale: &Value,
         report: &mut Report,
     ) -> Option<Rescale> {
+        if autoscaler.spec.metrics.as_ref().is_some_and(|metrics| metrics.len() > METRICS_MAX) {
+            let message = format!("an autoscaler may have at most {METRICS_MAX} metrics");
+            report.deactivate("TooManyMetrics", &message);
+            return None;
+        }
+
         let (selector, pods) = self.select_pods(autoscaler, scale, report)?;
         let reader = MetricsReader {
             client: pass.client(),

@@ -7,6 +7,7 @@ pub(super) mod failure_backoff;
 pub(super) mod handlers;
 pub(super) mod int_or_percent;
 pub(super) mod own_updates;
+pub(super) mod pod_budget;
 pub(super) mod pods;
 pub(super) mod revisions;
 pub(super) mod service_pods;

@@ -12,18 +12,23 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::duration;
+use super::pod_budget::PodBudget;
 use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta, time};
-use crate::reconcile::change::Pass;
+use crate::reconcile::change::{CONCURRENT_WRITES_MAX, Pass};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{CachedPod, Change, EventType, Object};
+use crate::stdx::budget::KIB;
+use crate::stdx::json_size::json_size;
 
 /// The annotation with which users rank pods for scale-down.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Maximum length of an object name. The API server truncates `generateName` further, to 58.
 const NAME_BYTES_MAX: usize = 253;
+/// The limit of the JSON of the pods that are created at once. Decoded, they take up to 100 times as much.
+const BATCH_BYTES_MAX: usize = 256 * KIB;
 
 /// Returns the pod's `status.phase`, or "" if it is unset.
 pub fn phase(pod: &CachedPod) -> &str {
@@ -169,23 +174,61 @@ pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
     }
 }
 
-/// Creates pods in slow-start batches and records events. Returns the results of the attempted creations.
-pub async fn create<C: Object>(pass: &Pass, owner: &C, pods: Vec<Pod>) -> Vec<Result<Value>> {
-    let results = pass.slow_start(pods.iter().map(Change::create).collect()).await;
-    for result in &results {
-        match result {
-            Ok(pod) => {
-                let message = format!("Created pod: {}", meta::name(pod));
-                pass.event(owner, EventType::Normal, "SuccessfulCreate", message);
+/// Creates pods in batches of 1, 2, 4, … within the namespace's budget, and records events. It stops after
+/// a batch with a failure (upstream's `slowStartBatch`). Returns the results of the attempted creations.
+pub async fn create<C: Object>(
+    pass: &Pass,
+    cache: &Informer<CachedPod>,
+    owner: &C,
+    pods: Vec<Pod>,
+) -> Vec<Result<()>> {
+    let Some(first) = pods.first() else { return Vec::new() };
+    let mut budget = PodBudget::of(cache, owner);
+    let mut pod_bytes = json_size(first);
+    let mut batch = 1;
+
+    let mut results: Vec<Result<()>> = Vec::with_capacity(pods.len());
+    while results.len() < pods.len() && results.iter().all(Result::is_ok) {
+        let mut changes = Vec::new();
+        let mut refusal = None;
+        for pod in pods[results.len()..].iter().take(batch) {
+            refusal = budget.add_pod(pod_bytes).err();
+            if refusal.is_some() {
+                break;
             }
-            Err(status) if is_namespace_terminating(status) => {}
-            Err(status) => {
-                let message = format!("Error creating: {status}");
-                pass.event(owner, EventType::Warning, "FailedCreate", message);
-            }
+            changes.push(Change::create(pod));
+        }
+
+        let responses = pass.apply_each(changes).await;
+        if let [Ok(created)] = &responses[..]
+            && pods.len() > 1
+        {
+            // Admission can add much to a pod, such as all pull secrets of its service account.
+            pod_bytes = json_size(created);
+        }
+
+        for response in responses.into_iter().chain(refusal.map(Err)) {
+            record_creation(pass, owner, &response);
+            results.push(response.map(drop));
+        }
+        batch = (batch * 2).min(BATCH_BYTES_MAX / pod_bytes).clamp(1, CONCURRENT_WRITES_MAX);
+    }
+
+    results
+}
+
+fn record_creation<C: Object>(pass: &Pass, owner: &C, response: &Result<Value>) {
+    match response {
+        Ok(pod) => {
+            let message = format!("Created pod: {}", meta::name(pod));
+            pass.event(owner, EventType::Normal, "SuccessfulCreate", message);
+        }
+        Err(status) if is_namespace_terminating(status) => {}
+        Err(status) => {
+            let message = format!("Error creating: {status}");
+            pass.event(owner, EventType::Warning, "FailedCreate", message);
         }
     }
-    results
 }
 
 /// Deletes pods concurrently and records events. Returns the first error.

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
-use super::common::{pods, revisions};
+use super::common::{pod_budget, pods, revisions};
 use crate::object::Status;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -135,10 +135,10 @@ impl DaemonSetController {
         for (kind, reason, message) in steps.events {
             pass.event(set, kind, reason, message);
         }
-        let nodes = steps.create.iter().take(BURST_PODS);
-        let results =
-            pods::create(pass, set, nodes.map(|node| placement.build_pod_for_node(node)).collect())
-                .await;
+        let burst = pod_budget::burst(&set.spec, steps.create.len().min(BURST_PODS));
+        let nodes = steps.create.iter().take(burst);
+        let new_pods = nodes.map(|node| placement.build_pod_for_node(node)).collect();
+        let results = pods::create(pass, &self.pods, set, new_pods).await;
         let create_error = results.into_iter().find_map(Result::err);
         let create_error = create_error.filter(|status| !is_namespace_terminating(status));
         let surplus = &steps.delete[..steps.delete.len().min(BURST_PODS)];

@@ -93,7 +93,7 @@ impl JobController {
         // next reconcile counts them again.
         failure.and(pods::delete(pass, job, &plan.delete).await)?;
         let planned = plan.create.len();
-        let results = pods::create(pass, job, plan.create).await;
+        let results = pods::create(pass, &self.pods, job, plan.create).await;
         let created = results.iter().filter(|result| result.is_ok()).count();
         let create_error = results.into_iter().find_map(Result::err);
         let create_error = create_error.filter(|status| !is_namespace_terminating(status));

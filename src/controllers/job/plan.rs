@@ -16,13 +16,13 @@ use super::index::{CompletionIndexSet, pod_completion_index};
 use super::job_pods::{self, FINALIZER};
 use super::policy::{self, PolicyAction};
 use super::queued;
-use crate::controllers::common::duration;
+use crate::controllers::common::{duration, pod_budget};
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
 use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 
 /// Maximum number of pods created or deleted in one reconcile.
-pub(super) const BURST_PODS: usize = 500;
+const BURST_PODS: usize = 500;
 /// The backoff before new pods are created after failures.
 const POD_BACKOFF: Backoff =
     Backoff { base: Duration::from_secs(10), max: Duration::from_secs(600), jitter: 0.0 };
@@ -37,6 +37,8 @@ pub struct Plan {
     pub uncounted_delete: bool,
     /// Pods to create.
     pub create: Vec<Pod>,
+    /// Whether more pods are missing than one reconcile creates.
+    pub has_more_to_create: bool,
     /// The Job's new status.
     pub status: JobStatus,
     /// Events to record once the status is written: type, reason and message.
@@ -413,7 +415,7 @@ impl<'a> Planner<'a> {
             return;
         }
         let not_yet_replaced = if self.only_replaces_failed() { self.terminating } else { 0 };
-        let missing = wanted.saturating_sub(not_yet_replaced + active).min(BURST_PODS);
+        let missing = wanted.saturating_sub(not_yet_replaced + active);
         if missing == 0 || suspended(self.job, self.spec) {
             return;
         }
@@ -424,10 +426,13 @@ impl<'a> Planner<'a> {
                 return;
             }
         }
+
+        let burst = pod_budget::burst(&self.spec.template, missing.min(BURST_PODS));
+        self.plan.has_more_to_create = burst < missing;
         if self.is_indexed() {
-            self.create_indexed_pods(missing);
+            self.create_indexed_pods(burst);
         } else {
-            self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); missing];
+            self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); burst];
         }
     }
 

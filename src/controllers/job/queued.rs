@@ -4,7 +4,7 @@
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
-use super::plan::{BURST_PODS, Plan};
+use super::plan::Plan;
 use crate::controllers::common::admission::{self, ADMITTED, Grant};
 use crate::object::queue::{GANG, GANG_SIZE};
 use crate::reconcile::Object;
@@ -39,9 +39,9 @@ pub(super) fn constrain_pods(job: &Job, plan: &mut Plan) {
     if !avoided.is_empty() {
         plan.create.iter_mut().for_each(|pod| avoid_nodes(pod, &avoided));
     }
-    let size = match plan.create.len() {
-        BURST_PODS => admission::wanted_pods(job, admission::succeeded(job)),
-        _ => plan.status.active.unwrap_or(0),
+    let size = match plan.has_more_to_create {
+        true => admission::wanted_pods(job, admission::succeeded(job)),
+        false => plan.status.active.unwrap_or(0),
     };
     if size < 2 {
         return;

@@ -8,8 +8,10 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume,
 };
 
+use crate::controllers::common::pod_budget::CLAIM_BYTES;
 use crate::controllers::common::{pods, revisions};
 use crate::reconcile::{CachedPod, Object};
+use crate::stdx::json_size::json_size;
 
 /// The label with the pod's name, by which a Service can select one pod.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -40,6 +42,16 @@ pub fn replicas(set: &StatefulSet) -> i32 {
 /// Whether a pod ordinal is one of the `spec.replicas` ordinals that begin at `spec.ordinals.start`.
 pub fn is_in_range(set: &StatefulSet, ordinal: i32) -> bool {
     ordinal >= start(set) && ordinal - start(set) < replicas(set)
+}
+
+/// Returns about how much memory the PVCs of one pod take. Each gets a copy of the selector's labels.
+pub fn claim_bytes(set: &StatefulSet) -> usize {
+    let Some(spec) = &set.spec else { return 0 };
+    let Some(templates) = spec.volume_claim_templates.as_ref().filter(|all| !all.is_empty()) else {
+        return 0;
+    };
+
+    json_size(templates) + templates.len() * (CLAIM_BYTES + json_size(&spec.selector.match_labels))
 }
 
 /// The PVCs of the pod with this ordinal, each with the name of the pod volume that uses it.

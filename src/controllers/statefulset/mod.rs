@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
+use super::common::pod_budget::PodBudget;
 use super::common::{pods, revisions};
 use crate::object::Status;
 use crate::object::selector::Selector;
@@ -29,12 +30,16 @@ use crate::reconcile::errors::{is_namespace_terminating, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
+use crate::stdx::budget::MIB;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::json_size::json_size;
 use identity::ordinal;
 use plan::{Planner, Step};
 
 /// The label with the hash of a StatefulSet's revision.
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
+/// The limit of the claims of one pod, which are built several times in each reconcile: about 400 of them.
+const CLAIM_BYTES_MAX: usize = MIB;
 
 /// The StatefulSet controller.
 pub struct StatefulSetController {
@@ -200,13 +205,55 @@ impl StatefulSetController {
         Ok(())
     }
 
-    async fn apply_step(&self, pass: &Pass, set: &StatefulSet, step: Step) -> Result<()> {
+    /// Applies steps in order, up to the first failure. `own` are the set's pods.
+    async fn apply_steps(
+        &self,
+        pass: &Pass,
+        set: &StatefulSet,
+        own: &[Arc<CachedPod>],
+        steps: Vec<Step>,
+    ) -> Result<()> {
+        if steps.is_empty() {
+            return Ok(());
+        }
+
+        let claim_bytes = identity::claim_bytes(set);
+        let mut budget = PodBudget::of(&self.pods, set);
+        own.iter().for_each(|pod| budget.add_companions(pod, claim_bytes));
+
+        for step in steps {
+            self.apply_step(pass, set, step, &mut budget).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_pod(
+        &self,
+        pass: &Pass,
+        set: &StatefulSet,
+        pod: &Pod,
+        budget: &mut PodBudget,
+    ) -> Result<()> {
+        let bytes = json_size(pod);
+        budget.add_pod(bytes + identity::claim_bytes(set))?;
+
+        self.create_claims(pass, set, pod).await?;
+        let created = pass.apply(Change::create(pod)).await?;
+
+        budget.add_growth(bytes, json_size(&created));
+        Ok(())
+    }
+
+    async fn apply_step(
+        &self,
+        pass: &Pass,
+        set: &StatefulSet,
+        step: Step,
+        budget: &mut PodBudget,
+    ) -> Result<()> {
         match step {
             Step::Create(pod) => {
-                let created = match self.create_claims(pass, set, &*pod).await {
-                    Ok(()) => pass.apply(Change::create(&*pod)).await.map(drop),
-                    Err(status) => Err(status),
-                };
+                let created = self.create_pod(pass, set, &pod, budget).await;
                 // AlreadyExists means that an unowned pod has this name, or that the cache is stale.
                 if !created.as_ref().is_err_and(Status::is_already_exists) {
                     record_event(pass, set, "Create", &format!("Pod {}", pod.name()), &created);
@@ -276,6 +323,13 @@ impl Controller for StatefulSetController {
             return Ok(Action::Await);
         };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
+        if identity::claim_bytes(&set) > CLAIM_BYTES_MAX {
+            let message = "The volumeClaimTemplates are too many or too large: the claims of one pod, \
+                           with the selector's labels, may take 1 MiB";
+            pass.event(&*set, EventType::Warning, "FailedCreate", message.to_owned());
+            return Ok(Action::Await);
+        }
+
         let selector = selector_of(&spec.selector);
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len());
@@ -291,7 +345,7 @@ impl Controller for StatefulSetController {
             claims.iter().any(|claim| claims::has_stale_owner(claim, pod))
         };
         let now = self.clock.now();
-        let (steps, status) = {
+        let (mut steps, status) = {
             let planner = Planner {
                 set: &set,
                 current: &history.current,
@@ -302,14 +356,9 @@ impl Controller for StatefulSetController {
             };
             (planner.plan(&own), planner.status(&own))
         };
-        let mut result = Ok(());
         let delay = self.backoff.wait(pass, &*set);
-        for step in steps.into_iter().filter(|step| delay.is_none() || !step.is_pod_replacement()) {
-            result = self.apply_step(pass, &set, step).await;
-            if result.is_err() {
-                break;
-            }
-        }
+        steps.retain(|step| delay.is_none() || !step.is_pod_replacement());
+        let result = self.apply_steps(pass, &set, &own, steps).await;
         if set.status.as_ref() != Some(&status) {
             let changed = StatefulSet { status: Some(status), ..(*set).clone() };
             match pass.apply(Change::update_status(&changed)).await {

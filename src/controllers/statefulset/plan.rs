@@ -12,9 +12,11 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSta
 use k8s_openapi::api::core::v1::Pod;
 
 use super::identity::{self, has_identity, is_in_range, ordinal, replicas, start};
+use crate::controllers::common::pod_budget::BURST_BYTES;
 use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_available};
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::{CachedPod, Object};
+use crate::stdx::json_size::json_size;
 
 /// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
@@ -138,20 +140,24 @@ impl Planner<'_> {
     /// Plans the creation or repair of the pods in the desired ordinal range. Returns whether scale-down
     /// and rolling update must wait for one of them.
     fn process_replicas(&self, wanted: &Replicas<'_>, steps: &mut Vec<Step>) -> bool {
-        let (first, mut created) = (start(self.set), 0);
+        let first = start(self.set);
+        let mut created = 0;
+        let mut created_bytes = 0;
         for ordinal in first..first.saturating_add(replicas(self.set)) {
             let waits = match wanted.get(&ordinal) {
                 Some(pod) => self.process_replica(pod, ordinal, steps),
                 None => {
                     let pod = self.new_pod(ordinal);
                     if !(self.stale)(&pod) {
+                        created_bytes += json_size(&pod);
                         steps.push(Step::Create(Box::new(pod)));
                         created += 1;
                     }
                     true
                 }
             };
-            if created == BURST_PODS || (waits && !self.is_parallel()) {
+            let is_burst_full = created == BURST_PODS || created_bytes >= BURST_BYTES;
+            if is_burst_full || (waits && !self.is_parallel()) {
                 return true;
             }
         }

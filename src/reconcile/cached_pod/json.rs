@@ -24,6 +24,14 @@ impl Json {
             Self::Packed { base, delta } => delta::decode(base, delta).into(),
         }
     }
+
+    /// Returns about the length of the text. A packed one is within a fifth of its base's.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::Whole(text) => text.len(),
+            Self::Packed { base, .. } => base.len(),
+        }
+    }
 }
 
 impl PartialEq for Json {

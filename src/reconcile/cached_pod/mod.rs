@@ -97,6 +97,11 @@ impl CachedPod {
         Pod::from_json(&without_managed_fields(&self.json.text())).map_err(log).ok()
     }
 
+    /// Returns about the length of the pod's JSON.
+    pub(crate) fn json_size(&self) -> usize {
+        self.json.size()
+    }
+
     /// Whether the pod is Succeeded or Failed.
     pub(crate) fn is_terminal(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")

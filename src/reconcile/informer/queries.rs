@@ -36,6 +36,11 @@ impl<T: Object> Informer<T> {
         typed_list(self.inner.contents.read().lookup(index.id(), value))
     }
 
+    /// Returns how many objects are indexed under `value`, without visiting them.
+    pub(crate) fn count_by_index(&self, index: &'static IndexBy<T>, value: &str) -> usize {
+        self.inner.contents.read().count(index.id(), value)
+    }
+
     /// Returns the values under which an index has objects, in order.
     pub(crate) fn index_values(&self, index: &'static IndexBy<T>) -> Vec<String> {
         self.inner.contents.read().index_values(index.id())

@@ -1,0 +1,122 @@
+//! Bounds the memory of the pods that controllers create for one namespace.
+//!
+//! `replicas` multiplies a template by up to two billion. The nodes limit how many ordinary pods run, so
+//! only two things are charged: pods that are pending, and the size of others beyond an ordinary pod's.
+//! Creation goes on as pending pods start.
+
+use serde::Serialize;
+
+use super::pods::phase;
+use crate::object::Status;
+use crate::object::status::Result;
+use crate::reconcile::informer::{IndexBy, Informer};
+use crate::reconcile::{CachedPod, Object};
+use crate::stdx::budget::{Charge, KIB, MIB, Resource};
+use crate::stdx::json_size::json_size;
+
+const NAMESPACE_BYTES_MAX: usize = 48 * MIB;
+/// The JSON of a pod with several sidecars and its managed fields is well below this.
+const ORDINARY_BYTES_MAX: usize = 64 * KIB;
+/// The store packs ordinary pods as differences. Larger ones are whole in its history and on their node.
+const OVERSIZE_FACTOR: usize = 4;
+/// The least that a pod is charged, for its entries in caches and queues.
+const WEIGHT_MIN: usize = 4 * KIB;
+/// What each of a pending pod's claims adds, since it may have been created for the pod.
+pub(in crate::controllers) const CLAIM_BYTES: usize = 2 * KIB;
+/// The limit of the JSON of the pods that one reconcile builds.
+pub(in crate::controllers) const BURST_BYTES: usize = MIB;
+
+/// The pods by namespace and weight. Weights are powers of two, so a sum needs only a few counts.
+static BY_WEIGHT: IndexBy<CachedPod> = IndexBy(|pod| {
+    let claims = if is_pending(pod) { pod.claims.len() * CLAIM_BYTES } else { 0 };
+    match weight(pod.json_size() + claims, is_pending(pod)) {
+        0 => Vec::new(),
+        weight => vec![index_value(pod.namespace(), weight)],
+    }
+});
+
+fn index_value(namespace: &str, weight: usize) -> String {
+    format!("{namespace}/{weight}")
+}
+
+fn is_pending(pod: &CachedPod) -> bool {
+    matches!(phase(pod), "" | "Pending")
+}
+
+/// Returns what a pod with JSON of this length is charged: nothing, or a power of two.
+fn weight(bytes: usize, is_pending: bool) -> usize {
+    let oversize = bytes.saturating_sub(ORDINARY_BYTES_MAX) * OVERSIZE_FACTOR;
+    let waiting = if is_pending { bytes.min(ORDINARY_BYTES_MAX) } else { 0 };
+
+    match oversize + waiting {
+        0 => 0,
+        sum => sum.clamp(WEIGHT_MIN, NAMESPACE_BYTES_MAX).next_power_of_two(),
+    }
+}
+
+/// Returns how many of the `wanted` pods one reconcile builds from a template.
+pub(in crate::controllers) fn burst(template: &impl Serialize, wanted: usize) -> usize {
+    if wanted <= 1 {
+        return wanted;
+    }
+
+    (BURST_BYTES / json_size(template).max(1)).clamp(1, wanted)
+}
+
+/// What is left of a namespace's budget, for one reconcile of one workload.
+pub(in crate::controllers) struct PodBudget {
+    left: Charge,
+    /// A workload without a pending pod may create an ordinary one, so that another workload of the
+    /// namespace cannot keep it from replacing its pods.
+    may_overdraw: bool,
+}
+
+impl PodBudget {
+    pub(in crate::controllers) fn of(pods: &Informer<CachedPod>, owner: &impl Object) -> Self {
+        pods.add_index(&BY_WEIGHT);
+
+        let mut used = 0;
+        let mut weight = WEIGHT_MIN;
+        while weight <= NAMESPACE_BYTES_MAX.next_power_of_two() {
+            used += weight * pods.count_by_index(&BY_WEIGHT, &index_value(owner.namespace(), weight));
+            weight *= 2;
+        }
+
+        let left = NAMESPACE_BYTES_MAX.saturating_sub(used);
+        let may_overdraw =
+            left < ORDINARY_BYTES_MAX && !pods.owned_by(owner.uid()).iter().any(|it| is_pending(it));
+        Self { left: Charge::standalone(Resource::Bytes("memory for pods"), left), may_overdraw }
+    }
+
+    /// Charges for other objects, of `bytes` together, that were created with an existing pod.
+    pub(in crate::controllers) fn add_companions(&mut self, pod: &CachedPod, bytes: usize) {
+        self.add_spent(weight(bytes, is_pending(pod)));
+    }
+
+    /// Charges for what admission has added to a new pod.
+    pub(in crate::controllers) fn add_growth(&mut self, sent_bytes: usize, stored_bytes: usize) {
+        self.add_spent(weight(stored_bytes, true).saturating_sub(weight(sent_bytes, true)));
+    }
+
+    fn add_spent(&mut self, amount: usize) {
+        if self.left.add(amount).is_err() {
+            self.left = Charge::standalone(Resource::Bytes("memory for pods"), 0);
+        }
+    }
+
+    /// Charges for a pod before it is created.
+    pub(in crate::controllers) fn add_pod(&mut self, bytes: usize) -> Result<()> {
+        let may_overdraw = std::mem::take(&mut self.may_overdraw) && bytes <= ORDINARY_BYTES_MAX;
+        if self.left.add(weight(bytes, true)).is_ok() || may_overdraw {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "the namespace's pods that are pending, or larger than {} KiB, have used up their {} MiB; \
+             lower the number of replicas, make the template smaller or delete such pods",
+            ORDINARY_BYTES_MAX / KIB,
+            NAMESPACE_BYTES_MAX / MIB
+        );
+        Err(Status::forbidden(&CachedPod::gvr(), "", &reason))
+    }
+}
