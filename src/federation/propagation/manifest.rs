@@ -8,6 +8,12 @@ use super::key::{Key, Resource};
 use crate::object::federation::{HUB_LABEL, workload};
 use crate::object::{Map, Value, meta, patch};
 use crate::reconcile::storage::BOUND_BY_CONTROLLER;
+use crate::stdx::budget::{self, Charge, MIB};
+use crate::stdx::json_size::json_size;
+use crate::stdx::limits::OBJECT_BYTES_MAX;
+
+/// The limit of the JSON of all overrides for one copy.
+const OVERRIDE_BYTES_MAX: usize = MIB;
 
 /// The annotation of a copy with the [`Manifest::digest`] that it was made from.
 pub(super) const REVISION: &str = "federation.clusterd.io/revision";
@@ -61,19 +67,14 @@ impl Manifest {
         object: &Value,
         patches: &[(&str, &[Value])],
     ) -> Result<Self, String> {
-        let (mut value, origin) =
-            (portable(resource, object.clone()), meta::uid(object).to_owned());
-        let (total, mut sets_replicas) = (replicas(&value), false);
-        for (policy, operations) in patches {
-            sets_replicas |= operations.iter().any(|it| it["path"] == "/spec/replicas");
-            value =
-                patch::json::apply(&value, &Value::from(operations.to_vec())).map_err(|error| {
-                    format!(
-                        "OverridePolicy {policy}: {}",
-                        describe(operations, &value, error.message)
-                    )
-                })?;
-        }
+        let origin = meta::uid(object).to_owned();
+        let value = portable(resource, object.clone());
+        let total = replicas(&value);
+
+        let mut operations = patches.iter().flat_map(|(_, operations)| *operations);
+        let sets_replicas = operations.any(|it| it["path"] == "/spec/replicas");
+        let mut value = apply_overrides(value, patches)?;
+
         let fixed_replicas = replicas(&value).filter(|own| sets_replicas || Some(*own) != total);
         let references = dependencies::references(resource, &value);
         Ok(Self { digest: digest(&mut value), value, origin, fixed_replicas, references })
@@ -97,19 +98,41 @@ impl Manifest {
     }
 }
 
-/// Names the operation at which a patch fails. The API's own message does not.
-fn describe(operations: &[Value], object: &Value, otherwise: String) -> String {
-    let mut object = object.clone();
-    for operation in operations {
-        match patch::json::apply(&object, &json!([operation])) {
-            Ok(patched) => object = patched,
-            Err(_) => {
-                let (op, path) = (meta::text(operation, &["op"]), meta::text(operation, &["path"]));
-                return format!("cannot {op} {path}; check that the object has this path");
-            }
-        }
+/// Applies all overrides as one JSON patch, so that the limits of a patch hold for them together.
+fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value, String> {
+    let mut charge = Charge::standalone(budget::Resource::Bytes("overrides"), OVERRIDE_BYTES_MAX);
+    let mut operations = Vec::new();
+    let mut policies = Vec::new();
+    for (policy, own) in patches {
+        let charged = charge.add(json_size(*own));
+        charged.map_err(|exceeded| format!("OverridePolicy {policy}: {exceeded}"))?;
+        operations.extend_from_slice(own);
+        policies.resize(operations.len(), *policy);
     }
-    otherwise
+    let Some(last_policy) = policies.last() else { return Ok(object) };
+
+    let apply_first = |count: usize| patch::json::apply(&object, &operations[..count].into());
+    let Ok(patched) = apply_first(operations.len()) else {
+        // The API's own message does not name the operation.
+        let counts = Vec::from_iter(1..operations.len());
+        let failed = counts.partition_point(|count| apply_first(*count).is_ok());
+        return Err(format!("OverridePolicy {}: {}", policies[failed], describe(&operations[failed])));
+    };
+
+    if json_size(&patched) > OBJECT_BYTES_MAX {
+        return Err(format!("OverridePolicy {last_policy}: the copy is larger than an object may be"));
+    }
+    Ok(patched)
+}
+
+fn describe(operation: &Value) -> String {
+    let op = meta::text(operation, &["op"]);
+    let path = meta::text(operation, &["path"]);
+
+    format!(
+        "cannot {op} {path}; check that the object has this path, and that the overrides together \
+         stay within the limits of one JSON patch"
+    )
 }
 
 pub(super) fn replicas(object: &Value) -> Option<i64> {
