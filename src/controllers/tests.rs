@@ -256,3 +256,38 @@ async fn endpoints_are_reconciled_after_foreign_updates_but_not_after_own_ones()
     }
     cluster.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_workload_cannot_multiply_a_large_template_and_others_go_on() {
+    use k8s_openapi::api::apps::v1::ReplicaSet;
+    use k8s_openapi::api::core::v1::Event;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    let mut random = StdRng::seed_from_u64(1);
+    for gvr in [ReplicaSet::gvr(), StatefulSet::gvr(), Job::gvr()] {
+        let cluster = Cluster::start();
+        let replicas = random.random_range(1000..=i32::MAX);
+        let padding = "x".repeat(random.random_range(400_000..1_000_000));
+
+        let labels = json!({"app": "big"});
+        let template = json!({"metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "c", "args": [padding]}]}});
+        let spec = json!({"replicas": replicas, "parallelism": replicas, "template": template,
+            "podManagementPolicy": "Parallel", "selector": {"matchLabels": labels}});
+        let metadata = json!({"namespace": "ns", "name": "big", "generation": 1});
+        cluster.server.put(&gvr, json!({"metadata": metadata, "spec": spec}));
+        sleep(Duration::from_millis(50)).await;
+
+        let created = cluster.server.all(&Pod::gvr()).len();
+        assert!((12..=24).contains(&created), "{created} pods of {}", gvr.resource);
+        let events = cluster.server.all(&Event::gvr());
+        let is_refusal = |event: &Value| meta::text(event, &["message"]).contains("48 MiB");
+        assert!(events.iter().any(|it| is_refusal(it) && it["involvedObject"]["name"] == "big"));
+
+        cluster.put_application::<Deployment>("small", 1);
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!(cluster.server.all(&Pod::gvr()).len(), created + 1);
+        cluster.tasks.shutdown().await;
+    }
+}

@@ -8,6 +8,8 @@ mod cli;
 mod commands;
 mod configuration;
 pub mod ctl;
+#[cfg(test)]
+mod multiplying_objects;
 mod node;
 mod process;
 mod scrape_targets;
