@@ -19,8 +19,8 @@ use tokio::time::Instant;
 
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
-use super::common::{handlers, pod_budget};
 use super::common::pods::{self, is_active, time_until_available};
+use super::common::{handlers, pod_budget};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::batching::BATCH_PERIOD;

@@ -270,7 +270,8 @@ impl ServiceSync {
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
         let service = self.services.get_by_key(key)?;
         let slices = self.slices.by_index(&BY_SERVICE, &key.to_string());
-        let endpoints = slices.iter().map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum();
+        let endpoints =
+            slices.iter().map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum();
 
         Some(ServiceState { service: service_budget::within_budget(service, endpoints), slices })
     }

@@ -118,7 +118,8 @@ mod tests {
     }
 
     fn from_apps(numbers: Range<usize>) -> Value {
-        let peers = numbers.map(|n| json!({"podSelector": {"matchLabels": {"app": n.to_string()}}}));
+        let peers =
+            numbers.map(|n| json!({"podSelector": {"matchLabels": {"app": n.to_string()}}}));
         json!({"from": Vec::from_iter(peers)})
     }
 

@@ -54,7 +54,8 @@ fn an_environment_is_small_or_refused() {
         let levels = size(random, 100);
         let references = size(random, 100);
 
-        let sources = list(copies, |n| json!({"prefix": "P".repeat(n), "configMapRef": {"name": "m"}}));
+        let sources =
+            list(copies, |n| json!({"prefix": "P".repeat(n), "configMapRef": {"name": "m"}}));
         let variables = list(levels, |_| json!({"name": "A", "value": "$(A)".repeat(references)}));
         let model = pod(json!({"name": "c", "envFrom": sources, "env": variables}));
         let found = env::environment(&model, &model.units[0], &snapshot_with_value(bytes));

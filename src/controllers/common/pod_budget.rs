@@ -78,13 +78,14 @@ impl PodBudget {
         let mut used = 0;
         let mut weight = WEIGHT_MIN;
         while weight <= NAMESPACE_BYTES_MAX.next_power_of_two() {
-            used += weight * pods.count_by_index(&BY_WEIGHT, &index_value(owner.namespace(), weight));
+            used +=
+                weight * pods.count_by_index(&BY_WEIGHT, &index_value(owner.namespace(), weight));
             weight *= 2;
         }
 
         let left = NAMESPACE_BYTES_MAX.saturating_sub(used);
-        let may_overdraw =
-            left < ORDINARY_BYTES_MAX && !pods.owned_by(owner.uid()).iter().any(|it| is_pending(it));
+        let may_overdraw = left < ORDINARY_BYTES_MAX
+            && !pods.owned_by(owner.uid()).iter().any(|it| is_pending(it));
         Self { left: Charge::standalone(Resource::Bytes("memory for pods"), left), may_overdraw }
     }
 

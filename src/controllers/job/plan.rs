@@ -16,8 +16,8 @@ use super::index::{CompletionIndexSet, pod_completion_index};
 use super::job_pods::{self, FINALIZER};
 use super::policy::{self, PolicyAction};
 use super::queued;
-use crate::controllers::common::{duration, pod_budget};
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
+use crate::controllers::common::{duration, pod_budget};
 use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 

@@ -26,7 +26,9 @@ use crate::reconcile::network_policy::{
     DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
     SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };
-use crate::reconcile::{CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue};
+use crate::reconcile::{
+    CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue,
+};
 use crate::stdx::cidr::Cidr;
 
 /// The prefix length of the addresses in one slice: the pods of 16 nodes.
@@ -245,7 +247,8 @@ impl Controller for NetworkPolicyController {
 
     fn keys(&self) -> Vec<ObjectKey> {
         let slices = self.slices.list(SYSTEM_NAMESPACE);
-        let mut ids: BTreeSet<String> = self.current_groups().iter().map(|(id, _)| id.clone()).collect();
+        let mut ids: BTreeSet<String> =
+            self.current_groups().iter().map(|(id, _)| id.clone()).collect();
         ids.extend(slices.iter().filter_map(|slice| group_of_slice(&**slice)).map(str::to_owned));
         ids.extend(self.policies.is_none().then(|| DISABLED_GROUP.to_owned()));
         ids.into_iter().map(|id| ObjectKey::new("", id)).collect()

@@ -116,11 +116,17 @@ fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value,
         // The API's own message does not name the operation.
         let counts = Vec::from_iter(1..operations.len());
         let failed = counts.partition_point(|count| apply_first(*count).is_ok());
-        return Err(format!("OverridePolicy {}: {}", policies[failed], describe(&operations[failed])));
+        return Err(format!(
+            "OverridePolicy {}: {}",
+            policies[failed],
+            describe(&operations[failed])
+        ));
     };
 
     if json_size(&patched) > OBJECT_BYTES_MAX {
-        return Err(format!("OverridePolicy {last_policy}: the copy is larger than an object may be"));
+        return Err(format!(
+            "OverridePolicy {last_policy}: the copy is larger than an object may be"
+        ));
     }
     Ok(patched)
 }

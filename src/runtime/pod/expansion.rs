@@ -108,7 +108,8 @@ mod tests {
         let value = "x".repeat(MIB);
         let words = vec!["$(A)".to_owned(); 1000];
 
-        let expanded = Expansion::new("the command").expand_all(Some(&words), |_| Some(value.as_str()));
+        let expanded =
+            Expansion::new("the command").expand_all(Some(&words), |_| Some(value.as_str()));
         assert!(expanded.unwrap_err().starts_with("the command is too large"));
     }
 }

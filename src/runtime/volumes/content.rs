@@ -301,7 +301,9 @@ mod tests {
     fn a_volume_that_repeats_a_large_value_is_refused() {
         let map = serde_json::json!({"data": {"k": "x".repeat(MIB)}});
         let mut snapshot = Snapshot::default();
-        snapshot.config_maps.insert("m".into(), serde_json::from_value::<core::ConfigMap>(map).unwrap().into());
+        snapshot
+            .config_maps
+            .insert("m".into(), serde_json::from_value::<core::ConfigMap>(map).unwrap().into());
         let spec = serde_json::json!({"containers": [{"name": "a"}]});
         let model = crate::runtime::pod::model::tests::pod_model_from_spec(spec);
 

@@ -83,7 +83,8 @@ pub fn prepare(
         |volume: &&core::Volume| !manager::is_managed(volume) && volume.image.is_none();
     for volume in model.spec().volumes.iter().flatten().filter(is_prepared_here) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
-        let path = prepare_volume(pod_dir, model, volume, snapshot, tokens, &mut charge).map_err(fail)?;
+        let path =
+            prepare_volume(pod_dir, model, volume, snapshot, tokens, &mut charge).map_err(fail)?;
         volumes.insert(volume.name.clone(), path);
     }
     Ok(volumes)

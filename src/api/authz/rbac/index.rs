@@ -121,8 +121,11 @@ impl State {
             } else {
                 ("RoleBinding", format!("{name}/{namespace}"))
             };
-            let head =
-                format!("{kind} {full:?} of {} {:?} to ", binding.role_kind, shortened(&binding.role_name));
+            let head = format!(
+                "{kind} {full:?} of {} {:?} to ",
+                binding.role_kind,
+                shortened(&binding.role_name)
+            );
             for (subject, text) in &binding.subjects {
                 let grant = Grant { reason: format!("{head}{text}"), rules: rules.clone() };
                 let subjects = index.grants.entry(namespace.clone()).or_default();

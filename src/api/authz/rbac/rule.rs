@@ -106,7 +106,8 @@ impl Rule {
         let groups = if self.resources.is_empty() { &[][..] } else { &self.api_groups[..] };
 
         self.verbs.iter().flat_map(move |verb| {
-            let of_resources = groups.iter().flat_map(move |group| self.atoms_in_group(verb, group));
+            let of_resources =
+                groups.iter().flat_map(move |group| self.atoms_in_group(verb, group));
             let of_urls = self.non_resource_urls.iter().map(move |url| Self {
                 verbs: vec![verb.clone()],
                 non_resource_urls: vec![url.clone()],

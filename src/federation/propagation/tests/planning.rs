@@ -82,11 +82,13 @@ fn an_override_may_fix_the_replicas_and_names_a_missing_path() {
 
 #[test]
 fn overrides_cannot_multiply_an_object() {
-    let copy = |number: usize| [json!({"op": "copy", "from": "/spec", "path": format!("/spec/{number}")})];
+    let copy =
+        |number: usize| [json!({"op": "copy", "from": "/spec", "path": format!("/spec/{number}")})];
     let doublings = Vec::from_iter((0..200).map(copy));
     let patches = Vec::from_iter(doublings.iter().map(|patch| ("east", &patch[..])));
 
-    let error = Manifest::new(&resource("apps", "Deployment"), &deployment(6), &patches).unwrap_err();
+    let error =
+        Manifest::new(&resource("apps", "Deployment"), &deployment(6), &patches).unwrap_err();
     assert!(error.starts_with("OverridePolicy east: cannot copy /spec/"), "{error}");
 }
 

@@ -87,7 +87,12 @@ mod tests {
     /// Encodes a field with the wire type of messages, and a length of three bytes.
     fn field(number: u8, content: &[u8]) -> Vec<u8> {
         let length = content.len();
-        let head = [(number << 3) | 2, length as u8 | 128, (length >> 7) as u8 | 128, (length >> 14) as u8];
+        let head = [
+            (number << 3) | 2,
+            length as u8 | 128,
+            (length >> 7) as u8 | 128,
+            (length >> 14) as u8,
+        ];
         [&head[..], content].concat()
     }
 
