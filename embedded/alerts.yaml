@@ -111,6 +111,14 @@ groups:
       description: >-
         The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has
         {{ $value | humanizePercentage }} free.
+  - alert: VolumeDataMissing
+    expr: max by (namespace, persistentvolumeclaim) (clusterd_volume_data_missing) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: The data of a volume is missing.
+      description: >-
+        The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has held data that is not on its
+        node now. Its pods wait until the data returns. See where with: clusterd ctl get events -n {{ $labels.namespace }}
   - alert: KubeNodeNotReady
     expr: max by (node) (kube_node_status_condition{namespace="", condition="Ready", status="true"}) == 0
     for: 5m
@@ -187,19 +195,68 @@ groups:
       summary: Alerts cannot be delivered.
       description: Requests to {{ $labels.alertmanager }} fail. The leader's log has the error.
   - alert: RemoteWriteFailing
-    expr: max by (instance, url) (clusterd_remote_write_failing{namespace=""}) == 1
+    expr: >-
+      max by (instance, url) (clusterd_remote_write_failing{namespace=""} or label_replace(
+      clusterd_background_job_failing{namespace="", name="remote-write"}, "url", "$1", "target", "(.*)")) == 1
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: Samples cannot be sent to remote storage.
       description: Node {{ $labels.instance }} cannot write to {{ $labels.url }}. Its log has the error.
   - alert: LogExportFailing
-    expr: max by (instance, url) (clusterd_log_export_failing{namespace=""}) == 1
+    expr: >-
+      max by (instance, url) (clusterd_log_export_failing{namespace=""} or label_replace(
+      clusterd_background_job_failing{namespace="", name="log-export"}, "url", "$1", "target", "(.*)")) == 1
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: Logs cannot be exported.
       description: Node {{ $labels.instance }} cannot send logs to {{ $labels.url }}. Its log has the error.
+  - alert: SnapshotFailing
+    expr: max by (target) (clusterd_background_job_failing{namespace="", name="snapshot"}) == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: Snapshots of the cluster cannot be saved.
+      description: >-
+        The scheduled snapshot to "{{ $labels.target }}" fails. See why with: clusterd ctl get events -n default
+  - alert: SnapshotPruningFailing
+    expr: max by (target) (clusterd_background_job_failing{namespace="", name="snapshot-pruning"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: Old snapshots cannot be deleted.
+      description: >-
+        The snapshots in "{{ $labels.target }}" pile up. See why with: clusterd ctl get events -n default
+  - alert: CertificateRenewalFailing
+    expr: max by (node, target) (clusterd_background_job_failing{namespace="", name="certificate-renewal"}) == 1
+    for: 15m
+    labels: {severity: critical}
+    annotations:
+      summary: A machine cannot renew its certificates.
+      description: >-
+        Node {{ $labels.node }} cannot renew a certificate ({{ $labels.target }}).
+        See why with: clusterd ctl get events -n default
+  - alert: AcmeCertificateFailing
+    expr: max by (namespace) (clusterd_background_job_failing{name="acme"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A certificate for an Ingress cannot be obtained or renewed.
+      description: >-
+        An ACME order in the namespace {{ $labels.namespace }} fails.
+        See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  # Every job that has no alert of its own.
+  - alert: BackgroundJobFailing
+    expr: >-
+      max by (node, name) (clusterd_background_job_failing{namespace="",
+      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: A background job keeps failing.
+      description: >-
+        The job {{ $labels.name }} fails on node {{ $labels.node }}. See why with: clusterd ctl get events -n default
   - alert: KubeStateMetricsIncomplete
     expr: max by (kind) (clusterd_state_metrics_omitted_objects{namespace=""}) > 0
     for: 5m

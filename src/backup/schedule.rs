@@ -18,10 +18,11 @@ use jiff::tz::TimeZone;
 
 use super::format::read_passphrase_file;
 use super::source::Source;
-use super::storage::Storage;
+use super::storage::{Name, Storage};
 use crate::api::pki::member::id_text;
 use crate::object::schedule::Schedule;
 use crate::object::time;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Op, Store, Txn};
@@ -34,6 +35,8 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The retry backoff after a failed snapshot. Each attempt may read the whole store.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(15 * 60));
+/// A snapshot that takes longer counts as failing, as on a network file system that hangs.
+const PATIENCE: Duration = Duration::from_secs(30 * 60);
 
 /// The configuration of automatic snapshots.
 #[derive(Clone)]
@@ -48,39 +51,74 @@ pub struct ScheduleConfig {
     pub passphrase_file: Option<PathBuf>,
 }
 
+/// The outcomes of the schedule. Pruning is a job of its own, because a snapshot is good without it.
+#[derive(Clone)]
+struct Jobs {
+    saving: BackgroundJob,
+    pruning: BackgroundJob,
+}
+
+impl Jobs {
+    fn new(plan: &ScheduleConfig) -> Self {
+        Self {
+            saving: BackgroundJob::with_target(JobKind::SNAPSHOT, &plan.storage),
+            pruning: BackgroundJob::with_target(JobKind::SNAPSHOT_PRUNING, &plan.storage),
+        }
+    }
+}
+
 /// Starts taking scheduled snapshots as the Raft leader of `term`, until `tasks` stop.
 pub fn start(source: Source, plan: ScheduleConfig, term: u64, tasks: &Tasks) {
+    let jobs = Jobs::new(&plan);
     tasks.spawn("snapshots", RESTART, move |stop| {
-        let (source, plan) = (source.clone(), plan.clone());
+        let source = source.clone();
+        let plan = plan.clone();
+        let jobs = jobs.clone();
         async move {
-            let result = stop.run_until_cancelled(run(&source, &plan, term)).await;
+            let result = stop.run_until_cancelled(run(&source, &plan, &jobs, term)).await;
             plan.storage.abort_incomplete_uploads().await;
             result.unwrap_or(Ok(()))
         }
     });
 }
 
-async fn run(source: &Source, plan: &ScheduleConfig, term: u64) -> anyhow::Result<()> {
-    let (mut last_taken, mut failures) = (None, 0);
+async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> anyhow::Result<()> {
+    let recorded = last_snapshot_time(&source.store, plan);
+    let mut last_taken = latest_plausible_time(recorded, source.clock.now());
+    if let Some(time) = last_taken {
+        jobs.saving.succeeded_at(time);
+    }
+
+    let mut failures = 0;
     loop {
         let now = source.clock.now();
-        let last = latest_plausible_time(
-            last_snapshot_time(&source.store, plan).into_iter().chain(last_taken),
-            now,
-        );
-        match time_until_due(last, &plan.schedule, now) {
-            Some(Duration::ZERO) => match ensure_snapshot(source, plan, term).await {
-                Ok(taken_at) => (last_taken, failures) = (Some(taken_at), 0),
-                Err(error) => {
-                    failures += 1;
-                    let backoff = RETRY.delay(failures);
-                    tracing::warn!(storage = %plan.storage, ?backoff, "failed to take a scheduled snapshot: {error:#}");
-                    tokio::time::sleep(backoff).await;
-                }
-            },
-            Some(left) => tokio::time::sleep(left.min(SLEEP_MAX)).await,
+        match time_until_due(latest_plausible_time(last_taken, now), &plan.schedule, now) {
+            Some(Duration::ZERO) => {}
+            Some(left) => {
+                tokio::time::sleep(left.min(SLEEP_MAX)).await;
+                continue;
+            }
             // The schedule never fires, for example on 30 February.
             None => std::future::pending().await,
+        }
+
+        let attempt = ensure_snapshot(source, plan, term);
+        match jobs.saving.fail_if_slow(PATIENCE, attempt).await {
+            Ok(newest) => {
+                jobs.saving.succeeded_at(newest.taken_at);
+                last_taken = Some(newest.taken_at);
+                failures = 0;
+
+                prune(plan, &newest, &jobs.pruning).await;
+            }
+            Err(error) => {
+                jobs.saving.failed(&error);
+                failures += 1;
+
+                let backoff = RETRY.delay(failures);
+                tracing::warn!(storage = %plan.storage, ?backoff, "failed to take a scheduled snapshot: {error:#}");
+                tokio::time::sleep(backoff).await;
+            }
         }
     }
 }
@@ -127,12 +165,12 @@ fn time_until_due(
 }
 
 /// Takes a snapshot, unless the directory or bucket already has a recent one that is missing from the
-/// last-snapshot record. Returns the snapshot's time.
+/// last-snapshot record. Returns the snapshot's name.
 async fn ensure_snapshot(
     source: &Source,
     plan: &ScheduleConfig,
     term: u64,
-) -> anyhow::Result<Timestamp> {
+) -> anyhow::Result<Name> {
     let (cluster, now) = (source.store.cluster_id(), source.clock.now());
     // Continue if listing fails, because the bucket credentials may be write-only.
     let existing = plan.storage.list().await.unwrap_or_else(|error| {
@@ -142,9 +180,10 @@ async fn ensure_snapshot(
     });
     let existing = existing.into_iter().map(|(name, _)| name);
     let existing = existing.filter(|name| name.belongs_to_cluster(cluster) && !name.manual);
-    match latest_plausible_time(existing.map(|name| name.taken_at), now) {
-        Some(last) if time_until_due(Some(last), &plan.schedule, now) != Some(Duration::ZERO) => {
-            tracing::info!(storage = %plan.storage, taken_at = %last, "skipping the scheduled snapshot because the storage has a recent one");
+    let existing = existing.filter(|name| name.taken_at <= now + CLOCK_SKEW_MAX);
+    match existing.max_by_key(|name| name.taken_at) {
+        Some(last) if time_until_due(Some(last.taken_at), &plan.schedule, now) != Some(Duration::ZERO) => {
+            tracing::info!(storage = %plan.storage, taken_at = %last.taken_at, "skipping the scheduled snapshot because the storage has a recent one");
             Ok(last)
         }
         _ => take_and_save_snapshot(source, plan, term).await,
@@ -155,7 +194,7 @@ async fn take_and_save_snapshot(
     source: &Source,
     plan: &ScheduleConfig,
     term: u64,
-) -> anyhow::Result<Timestamp> {
+) -> anyhow::Result<Name> {
     let taken = source.take(false).await?;
     let (name, passphrase) =
         (taken.name.clone(), read_passphrase_file(plan.passphrase_file.as_deref())?);
@@ -167,15 +206,17 @@ async fn take_and_save_snapshot(
     if let Err(error) = source.store.txn(txn).await {
         tracing::warn!(%name, %error, "failed to write the last-snapshot time to the datastore");
     }
-    match plan.storage.prune(plan.keep, Some(&name)).await {
-        Ok(deleted) => {
-            tracing::info!(%name, storage = %plan.storage, pruned = deleted.len(), "snapshot taken");
-        }
-        Err(error) => {
-            tracing::warn!(%name, storage = %plan.storage, "snapshot taken, but pruning failed: {error:#}");
-        }
+    tracing::info!(%name, storage = %plan.storage, "snapshot taken");
+    Ok(name)
+}
+
+/// Deletes the snapshots that exceed the retention, but never `newest`.
+async fn prune(plan: &ScheduleConfig, newest: &Name, job: &BackgroundJob) {
+    let result = plan.storage.prune(plan.keep, Some(newest)).await;
+    job.record(&result);
+    if let Err(error) = result {
+        tracing::warn!(storage = %plan.storage, "failed to prune snapshots: {error:#}");
     }
-    Ok(name.taken_at)
 }
 
 #[cfg(test)]
@@ -274,11 +315,12 @@ mod tests {
         assert_eq!(ensure_snapshot(&source, &plan, term).await.unwrap(), first);
         clock.advance(Duration::from_secs(12 * 3600));
         let second = ensure_snapshot(&source, &plan, term).await.unwrap();
-        assert!(second > first);
+        assert!(second.taken_at > first.taken_at);
         // Old snapshots are still pruned.
+        prune(&plan, &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         let left: Vec<Timestamp> = left.into_iter().map(|(name, _)| name.taken_at).collect();
-        assert_eq!(left, [second]);
+        assert_eq!(left, [second.taken_at]);
         tasks.shutdown().await;
     }
 
@@ -315,8 +357,12 @@ mod tests {
         plan.storage = Storage::parse(&plan.location).unwrap();
         assert!(plan.storage.list().await.is_err());
         let term = source.store.leadership().borrow().term;
-        let taken_at = ensure_snapshot(&source, &plan, term).await.unwrap();
-        assert_eq!(last_snapshot_time(&source.store, &plan), Some(taken_at));
+        let name = ensure_snapshot(&source, &plan, term).await.unwrap();
+        assert_eq!(last_snapshot_time(&source.store, &plan), Some(name.taken_at));
+
+        let jobs = Jobs::new(&plan);
+        prune(&plan, &name, &jobs.pruning).await;
+        assert!(jobs.pruning.is_failing());
         tasks.shutdown().await;
     }
 
@@ -325,7 +371,7 @@ mod tests {
         let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
         let (source, plan) = test_source_and_schedule(dir.path(), clock, pki, true, &tasks).await;
         let term = source.store.leadership().borrow().term;
-        let taken_at = ensure_snapshot(&source, &plan, term).await.unwrap();
+        let taken_at = ensure_snapshot(&source, &plan, term).await.unwrap().taken_at;
         assert_eq!(last_snapshot_time(&source.store, &plan), Some(taken_at));
         let elsewhere = ScheduleConfig { location: "elsewhere".to_owned(), ..plan };
         assert_eq!(last_snapshot_time(&source.store, &elsewhere), None);
@@ -385,9 +431,46 @@ mod tests {
         assert_eq!(last_snapshot_time(&copy.store, &plan), None);
         clock.advance(Duration::from_secs(3600));
         let second = ensure_snapshot(&copy, &plan, term(&copy)).await.unwrap();
-        assert!(second > first, "the original's snapshot must not count for the copy");
+        assert!(second.taken_at > first.taken_at, "the original's snapshot must not count for the copy");
+        prune(&plan, &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         assert_eq!(left.len(), 2, "{left:?}");
+        tasks.shutdown().await;
+    }
+
+    /// Runs the schedule, as one start of a master does, until its job has an outcome.
+    async fn run_until_outcome(source: &Source, plan: &ScheduleConfig) -> BackgroundJob {
+        let jobs = Jobs::new(plan);
+        let term = source.store.leadership().borrow().term;
+        let outcome = async {
+            while !jobs.saving.is_failing() && jobs.saving.last_success().is_none() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+
+        tokio::select! {
+            end = run(source, plan, &jobs, term) => panic!("the schedule ended: {end:?}"),
+            () = outcome => {}
+        }
+        jobs.saving
+    }
+
+    #[tokio::test]
+    async fn the_job_reports_a_failure_and_keeps_its_last_success_across_restarts() {
+        let ((dir, clock, pki), tasks) = (temporary_pki(), Tasks::new());
+        let (source, plan) =
+            test_source_and_schedule(dir.path(), clock.clone(), pki, true, &tasks).await;
+
+        std::fs::write(&plan.location, "not a directory").unwrap();
+        assert!(run_until_outcome(&source, &plan).await.is_failing());
+
+        std::fs::remove_file(&plan.location).unwrap();
+        let taken_at = source.clock.now();
+        for _ in 0..3 {
+            assert_eq!(run_until_outcome(&source, &plan).await.last_success(), Some(taken_at));
+            clock.advance(Duration::from_secs(60));
+        }
+        assert_eq!(plan.storage.list().await.unwrap().len(), 1);
         tasks.shutdown().await;
     }
 }

@@ -7,12 +7,15 @@
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 
 use super::format::{Passphrase, read_passphrase_file};
 use super::source::Source;
 use super::storage::Storage;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::tasks::Tasks;
 use crate::api::pki::{read_secret, write_secret};
 use crate::stdx::{aead, ids};
 
@@ -25,6 +28,8 @@ const GENERATED_PASSPHRASE: &str = "pki/snapshot-passphrase";
 const LAST_EXECUTABLE: &str = "last-executable";
 /// The number of snapshots to keep.
 const RETAINED: usize = 5;
+/// How long a failure at the start is reported. No retry can end it, because the state has changed since.
+const FAILURE_DURATION: Duration = Duration::from_secs(3600);
 
 /// Identifies the running executable by its size and the time at which it was installed. The version
 /// number is not enough, because builds from source share it.
@@ -36,6 +41,18 @@ fn executable_id() -> anyhow::Result<String> {
 /// Records that the running executable wrote the data in the directory `data`.
 pub(crate) fn record_executable(data: &Path) -> anyhow::Result<()> {
     Ok(write_secret(&data.join(LAST_EXECUTABLE), &executable_id()?)?)
+}
+
+/// Raises the event and the alert for a snapshot that could not be saved at the start.
+pub(crate) fn report_failure(error: &anyhow::Error, tasks: &Tasks) {
+    let job = BackgroundJob::new(JobKind::UPGRADE_SNAPSHOT);
+    job.failed(error);
+
+    let stop = tasks.stop_token();
+    tasks.spawn_once("upgrade snapshot failure", async move {
+        stop.run_until_cancelled(tokio::time::sleep(FAILURE_DURATION)).await;
+        drop(job);
+    });
 }
 
 /// Takes the upgrade snapshots of one master.

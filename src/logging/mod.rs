@@ -31,6 +31,7 @@ use jiff::Timestamp;
 use options::LoggingOptions;
 use parking_lot::Mutex;
 
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::reconcile::container_logs::ContainerLogs;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
@@ -56,6 +57,7 @@ struct Shared {
     /// The revision of the last event that this node has collected.
     event_revision: AtomicU64,
     counts: Mutex<Counts>,
+    storage_job: BackgroundJob,
     /// The exporter ends with its tasks.
     exporter: Mutex<Weak<Exporter>>,
     scans: api::ScanLimits,
@@ -78,6 +80,7 @@ impl NodeLogs {
             events: Inbox::default(),
             event_revision: AtomicU64::new(0),
             counts: Mutex::default(),
+            storage_job: BackgroundJob::new(JobKind::LOG_STORAGE),
             exporter: Mutex::default(),
             scans: api::ScanLimits::default(),
         }))

@@ -9,6 +9,7 @@ use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::api::object_store::failure;
 use crate::api::pki::member::parse_id;
 use crate::api::server::{Endpoint, EndpointRequest};
@@ -52,7 +53,9 @@ fn read_value(store: &Store, key: &str) -> String {
 pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks) {
     let (store, report_key, name) =
         (store.clone(), format!("{REPORT_PREFIX}{member}"), name.to_owned());
+    let job = BackgroundJob::new(JobKind::KEY_ROTATION);
     tasks.spawn_loop("encryption", RESTART, move || {
+        let job = job.clone();
         let (store, report_key, name) = (store.clone(), report_key.clone(), name.clone());
         async move {
             // Watch before reading, so that a concurrent rotation request is seen twice rather than
@@ -71,7 +74,9 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
                 // request.
                 if previous.as_ref().is_some_and(|previous| previous.request_id != request_id) {
                     tracing::info!("rotating the encryption key");
-                    store.rotate_key().await?;
+                    let rotated = store.rotate_key().await;
+                    job.record(&rotated);
+                    rotated?;
                     let now = state.borrow_and_update().clone();
                     publish_encryption_status(&store, &report_key, &name, request_id, &now).await?;
                     continue;

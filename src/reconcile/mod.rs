@@ -18,6 +18,7 @@ pub(crate) mod errors;
 pub(crate) mod grants;
 pub(crate) mod hub_view;
 pub mod informer;
+pub(crate) mod job_events;
 mod kinds;
 pub mod local_path;
 pub(crate) mod network_policy;

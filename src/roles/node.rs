@@ -21,6 +21,7 @@ use crate::object::Value;
 use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
 use crate::reconcile::{Informer, Informers};
 use crate::runtime::static_pods::{self, ManifestSource};
+use crate::stdx::background_job;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::{api, ingress, net, runtime};
@@ -112,6 +113,10 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());
     node.add_metrics(move |out| logs.write_metrics(out));
+    // A master has these series on its API port.
+    if options.api_port.is_none() {
+        node.add_metrics(background_job::write_metrics);
+    }
     let (streams, pods) = (node.streams(), node.pods());
     super::scrape_targets::add_network_metrics(&node, proxy);
     if let Some(listener) = options.kubelet {

@@ -20,6 +20,7 @@ use crate::monitoring::scrape::{Exposition, LocalTarget};
 use crate::monitoring::storage::Labels;
 use crate::reconcile::queue_metrics;
 use crate::runtime::stats::{KUBELET_JOB, node_exporter};
+use crate::stdx::background_job;
 use crate::store::Store;
 use crate::{net, runtime, scheduler};
 
@@ -55,6 +56,7 @@ pub(super) fn control_plane_metrics(store: &Store) -> Vec<Arc<dyn Metrics>> {
     let write_controllers = |out: &mut String| {
         queue_metrics::write(out);
         request_metrics::IN_PROCESS.write(out);
+        background_job::write_metrics(out);
     };
     vec![
         Arc::new(JobMetrics { job: STORE_JOB, write: Box::new(write_store) }),

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use url::{Host, Url};
 
+use super::background_job::BackgroundJob;
 use super::backoff::Backoff;
 use super::text;
 
@@ -90,6 +91,14 @@ pub(crate) enum Outcome {
         count: u64,
         reason: String,
     },
+}
+
+/// The end of one request.
+pub(crate) enum Attempt<T> {
+    Answered(T),
+    /// The request failed, and the time for a retry has come.
+    Failed,
+    ShuttingDown,
 }
 
 /// Limits how often one kind of warning is logged.
@@ -210,8 +219,13 @@ pub(crate) struct HttpSender {
     feature: &'static str,
     destination: Arc<Destination>,
     counters: Arc<DeliveryCounters>,
+    job: BackgroundJob,
     stop: CancellationToken,
     client: Option<reqwest::Client>,
+    /// The number of requests in a row that have failed.
+    failures: u32,
+    /// Whether one of those failures was logged.
+    has_warned: bool,
     failure_warnings: WarningLimiter,
     rejection_warnings: WarningLimiter,
 }
@@ -221,14 +235,18 @@ impl HttpSender {
         feature: &'static str,
         destination: Destination,
         counters: Arc<DeliveryCounters>,
+        job: BackgroundJob,
         stop: CancellationToken,
     ) -> Self {
         Self {
             feature,
             destination: Arc::new(destination),
             counters,
+            job,
             stop,
             client: None,
+            failures: 0,
+            has_warned: false,
             failure_warnings: WarningLimiter::default(),
             rejection_warnings: WarningLimiter::default(),
         }
@@ -241,54 +259,95 @@ impl HttpSender {
         body: Bytes,
         interpret: impl Fn(&Response) -> Result<T, String>,
     ) -> Option<T> {
-        let (stop, mut failures, mut has_warned) = (self.stop.clone(), 0_u32, false);
-        while !stop.is_cancelled() {
-            let grace_ended = async {
-                stop.cancelled().await;
-                tokio::time::sleep(SHUTDOWN_GRACE).await;
-            };
-            let response = tokio::select! {
-                response = self.post(headers, body.clone()) => response,
-                () = grace_ended => return None,
-            };
-            let retry_after = response.as_ref().ok().and_then(|response| response.retry_after);
-            let result =
-                response.map_err(|error| format!("{error:#}")).and_then(|it| interpret(&it));
-            self.counters.is_failing.store(result.is_err(), Ordering::Relaxed);
-            let (feature, url) = (self.feature, self.destination.display_url());
-            match result {
-                Ok(answer) => {
-                    if has_warned {
-                        tracing::info!(url, "{feature} works again");
-                    }
-                    return Some(answer);
-                }
-                Err(error) if self.failure_warnings.allows() => {
-                    has_warned = true;
-                    tracing::warn!(url, error = printable(&error), "{feature} failed; retrying");
-                }
-                Err(_) => {}
+        loop {
+            match self.attempt(headers, body.clone(), &interpret).await {
+                Attempt::Answered(answer) => return Some(answer),
+                Attempt::Failed => {}
+                Attempt::ShuttingDown => return None,
             }
-            failures = failures.saturating_add(1);
-            let delay = RETRY.delay(failures).max(retry_after.unwrap_or_default());
-            stop.run_until_cancelled(tokio::time::sleep(delay)).await;
         }
-        None
+    }
+
+    /// Posts `body` once. After a failure it waits for the backoff before it returns.
+    pub(crate) async fn attempt<T>(
+        &mut self,
+        headers: &[(&'static str, &'static str)],
+        body: Bytes,
+        interpret: impl Fn(&Response) -> Result<T, String>,
+    ) -> Attempt<T> {
+        let stop = self.stop.clone();
+        if stop.is_cancelled() {
+            return Attempt::ShuttingDown;
+        }
+
+        let grace_ended = async {
+            stop.cancelled().await;
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
+        };
+        let response = tokio::select! {
+            response = self.post(headers, body) => response,
+            () = grace_ended => return Attempt::ShuttingDown,
+        };
+
+        let retry_after = response.as_ref().ok().and_then(|response| response.retry_after);
+        let result = response.map_err(|error| format!("{error:#}")).and_then(|it| interpret(&it));
+        self.counters.is_failing.store(result.is_err(), Ordering::Relaxed);
+        match result {
+            Ok(answer) => {
+                self.end_failures();
+                return Attempt::Answered(answer);
+            }
+            Err(error) => self.report_failure(&printable(&error)),
+        }
+
+        let delay = RETRY.delay(self.failures).max(retry_after.unwrap_or_default());
+        stop.run_until_cancelled(tokio::time::sleep(delay)).await;
+        Attempt::Failed
+    }
+
+    fn end_failures(&mut self) {
+        self.failures = 0;
+        if std::mem::take(&mut self.has_warned) {
+            tracing::info!(url = self.destination.display_url(), "{} works again", self.feature);
+        }
+    }
+
+    fn report_failure(&mut self, error: &str) {
+        self.failures = self.failures.saturating_add(1);
+        self.job.failed(error);
+
+        if self.failure_warnings.allows() {
+            self.has_warned = true;
+            let url = self.destination.display_url();
+            tracing::warn!(url, error, "{} failed; retrying", self.feature);
+        }
     }
 
     /// Counts the outcome of a batch of `count` items.
     pub(crate) fn record(&mut self, count: u64, outcome: &Outcome) {
-        let mut rejected = 0;
-        if let Outcome::Rejected { count: rejected_count, reason } = outcome {
-            rejected = count.min(*rejected_count);
-            if self.rejection_warnings.allows() {
-                let (feature, url) = (self.feature, self.destination.display_url());
-                let reason = printable(reason);
-                tracing::warn!(url, rejected, reason, "{feature}: the receiver rejected data");
+        let rejected = match outcome {
+            Outcome::Accepted => {
+                self.job.succeeded();
+                0
             }
-        }
+            Outcome::Rejected { count: rejected, reason } => {
+                let rejected = count.min(*rejected);
+                self.report_rejection(rejected, &printable(reason));
+                rejected
+            }
+        };
+
         self.counters.accepted.fetch_add(count - rejected, Ordering::Relaxed);
         self.counters.rejected.fetch_add(rejected, Ordering::Relaxed);
+    }
+
+    fn report_rejection(&mut self, rejected: u64, reason: &str) {
+        self.job.failed(format_args!("the receiver rejected data, which is dropped: {reason}"));
+
+        if self.rejection_warnings.allows() {
+            let url = self.destination.display_url();
+            tracing::warn!(url, rejected, reason, "{}: the receiver rejected data", self.feature);
+        }
     }
 
     /// Sends one request. The client is kept only if there was a response, so that renewed certificates

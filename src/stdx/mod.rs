@@ -3,6 +3,7 @@
 
 pub mod accept;
 pub mod aead;
+pub(crate) mod background_job;
 pub mod backoff;
 pub(crate) mod budget;
 pub mod cidr;

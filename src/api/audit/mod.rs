@@ -27,6 +27,7 @@ pub(crate) use self::record::{
     is_recording, mark_as_handling_secrets, record_request_object, record_request_options,
     with_record,
 };
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::Tasks;
@@ -69,6 +70,7 @@ impl AuditLog {
             counters: counters.clone(),
             dropped_before_batch: 0,
             is_dropping: false,
+            job: BackgroundJob::new(JobKind::AUDIT_LOG),
         };
         let (stop, supervisor) = (tasks.stop_token(), tasks.clone());
         tasks.spawn_once("audit log", async move {
@@ -113,6 +115,7 @@ struct Writer {
     dropped_before_batch: u64,
     /// Whether events were lost during the last batch. Only the first such batch is logged.
     is_dropping: bool,
+    job: BackgroundJob,
 }
 
 impl Writer {
@@ -155,8 +158,12 @@ impl Writer {
             let cause = failure.map_or_else(|| "the queue is full".to_owned(), |it| it.to_string());
             let path = self.file.path().display();
             tracing::warn!(%path, "dropping audit events: {cause}");
+            self.job.failed(format_args!("events for {path} are dropped: {cause}"));
         } else if self.is_dropping && !is_dropping {
             tracing::info!(dropped, "audit log recovered; no longer dropping events");
+        }
+        if !is_dropping {
+            self.job.succeeded();
         }
         self.is_dropping = is_dropping;
     }

@@ -16,11 +16,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use tokio::time::Instant;
 
 use self::directory::{ChangeWatcher, Listing};
 use self::sync::Synchronizer;
 use super::Kinds;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::client::SharedClient;
 use crate::reconcile::Recorder;
 use crate::stdx::backoff::Backoff;
@@ -58,7 +60,11 @@ pub(crate) struct ManifestsContext {
 
 /// Keeps the cluster in sync with the manifest directory until `tasks` shut down.
 pub(crate) fn start(context: ManifestsContext, tasks: &Tasks) {
-    tasks.spawn_loop("manifests", RESTART, move || run(context.clone()));
+    let job = BackgroundJob::new(JobKind::MANIFESTS);
+    tasks.spawn_loop("manifests", RESTART, move || {
+        let job = job.clone();
+        run(context.clone(), job.clone()).inspect_err(move |error| job.failed(error))
+    });
 }
 
 /// Returns those of `names` that select no manifest.
@@ -75,7 +81,7 @@ pub(crate) async fn unmatched_names(data_dir: &Path, mut names: Vec<String>) -> 
     tokio::task::spawn_blocking(filter).await.unwrap_or_default()
 }
 
-async fn run(context: ManifestsContext) -> anyhow::Result<()> {
+async fn run(context: ManifestsContext, job: BackgroundJob) -> anyhow::Result<()> {
     let (directory, disabled) = (context.data_dir.join(DIRECTORY), context.disabled.clone());
     let mut synchronizer = Synchronizer::load(context).await?;
     let watcher = Arc::new(ChangeWatcher::new());
@@ -94,6 +100,11 @@ async fn run(context: ManifestsContext) -> anyhow::Result<()> {
         } else if due_at.is_some_and(|time| time <= Instant::now()) {
             let may_prune = changed_at.elapsed() >= PRUNE_DELAY;
             let outcome = synchronizer.sync(&listing, may_prune, failures).await?;
+            match &outcome.problem {
+                Some(problem) => job.failed(problem),
+                None if outcome.needs_retry => {}
+                None => job.succeeded(),
+            }
             failures = if outcome.needs_retry { failures + 1 } else { 0 };
             let retry_at = outcome.needs_retry.then(|| Instant::now() + RETRY.delay(failures));
             let prune_at = outcome.awaits_pruning.then_some(changed_at + PRUNE_DELAY);

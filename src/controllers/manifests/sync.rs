@@ -25,6 +25,8 @@ pub(super) struct Outcome {
     pub(super) needs_retry: bool,
     /// Whether there are objects to prune once the directory has been unchanged for long enough.
     pub(super) awaits_pruning: bool,
+    /// One of the problems that have been reported and still last.
+    pub(super) problem: Option<String>,
 }
 
 /// The state that the manifest controller keeps between syncs.
@@ -107,6 +109,7 @@ impl Synchronizer {
                 pass.outcome.awaits_pruning = !removed.is_empty();
             }
         }
+        pass.outcome.problem = pass.problems.first().cloned();
         self.reported = pass.problems;
         Ok(pass.outcome)
     }

@@ -20,6 +20,7 @@ use super::failure::Failure;
 use super::order::PendingOrder;
 use super::transport::Transport;
 use super::{AcmeConfig, account, sha256_hex};
+use crate::stdx::background_job::{JobKind, NamespacedJobs};
 use crate::client::{Target, WriteOptions};
 use crate::ingress::control::{Caches, get_secret};
 use crate::object::status::Result;
@@ -93,6 +94,7 @@ pub(crate) struct AcmeController {
     recent_orders: Mutex<Vec<(ObjectKey, Timestamp)>>,
     /// Keeps two workers from registering an account each.
     account_lock: tokio::sync::Mutex<()>,
+    jobs: NamespacedJobs,
 }
 
 /// Checks that the Secret can be written, so that no certificate is issued in vain.
@@ -116,6 +118,7 @@ impl AcmeController {
             pending: Mutex::default(),
             recent_orders: Mutex::default(),
             account_lock: tokio::sync::Mutex::default(),
+            jobs: NamespacedJobs::new(JobKind::ACME),
         }
     }
 
@@ -327,6 +330,12 @@ impl Controller for AcmeController {
         let ingresses = self.caches.ingresses.by_index(&BY_SECRET, &key.to_string());
         let request = self.collect_request(key, &ingresses);
         let (state, action) = self.next_step(&request, pass).await?;
+        match &state {
+            _ if request.hosts.is_empty() => self.jobs.forget(&key.namespace, &key.name),
+            // The outcome of a pending order is not known yet.
+            Some(order) if order.error.is_empty() => {}
+            _ => self.jobs.record(&key.namespace, &key.name, state.is_none()),
+        }
         let (annotation, text) = (state_key(&key.name), state.map(|it| json!(it).to_string()));
         for ingress in &ingresses {
             let is_requester = request.ingresses.iter().any(|it| Arc::ptr_eq(it, ingress));

@@ -129,6 +129,7 @@ impl Collector {
     pub(super) fn collect(&mut self, changes: Vec<ContainerChange>) -> Duration {
         changes.into_iter().for_each(|change| self.apply(change));
         let result = self.read_sources();
+        self.logs.0.storage_job.record(&result);
         match (&result, std::mem::replace(&mut self.counts.is_paused, result.is_err())) {
             (Err(error), false) => {
                 let directory = self.logs.0.directory.display();

@@ -37,7 +37,8 @@ pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Resu
     let opened = spawn_blocking(move || Collector::open(opening)).await?;
     let collector = opened
         .inspect_err(|_| logs.0.counts.lock().is_paused = true)
-        .with_context(|| format!("cannot open the log store in {}", logs.0.directory.display()))?;
+        .with_context(|| format!("cannot open the log store in {}", logs.0.directory.display()))
+        .inspect_err(|error| logs.0.storage_job.failed(error))?;
     own_log::IS_COLLECTED.store(true, Ordering::Relaxed);
     let mut job = None;
     let result = run_rounds(&logs, collector, &mut job, &stop).await;

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::entry::Entry;
 use super::index::Store;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::http_sender::{
     DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
 };
@@ -53,6 +54,7 @@ pub(crate) struct Exporter {
     destination: Destination,
     position_file: PathBuf,
     counters: Arc<DeliveryCounters>,
+    job: BackgroundJob,
 }
 
 impl Exporter {
@@ -84,7 +86,8 @@ impl Exporter {
             }
         };
         let (position_file, counters) = (dir.join("export.position"), Arc::default());
-        let exporter = Arc::new(Self { store, protocol, destination, position_file, counters });
+        let job = BackgroundJob::with_target(JobKind::LOG_EXPORT, destination.display_url());
+        let exporter = Arc::new(Self { store, protocol, destination, position_file, counters, job });
         let running = exporter.clone();
         tasks.spawn("log export", RESTART, move |stop| running.clone().run(stop));
         Some(exporter)
@@ -92,7 +95,8 @@ impl Exporter {
 
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         let (destination, counters) = (self.destination.clone(), self.counters.clone());
-        let mut sender = HttpSender::new("log export", destination, counters, stop.clone());
+        let job = self.job.clone();
+        let mut sender = HttpSender::new("log export", destination, counters, job, stop.clone());
         let (mut arrivals, mut loss_warnings) = (self.store.subscribe(), WarningLimiter::default());
         let mut position_warnings = WarningLimiter::default();
         let exporter = self.clone();

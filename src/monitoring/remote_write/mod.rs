@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::storage::{Labels, Matcher, Sample, SampleObserver};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::http_sender::{DeliveryCounters, Destination, HttpSender, Outcome, Response};
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -45,6 +46,7 @@ pub(crate) struct RemoteWriter {
     queue: BatchQueue,
     queued: Notify,
     counters: Arc<DeliveryCounters>,
+    job: BackgroundJob,
 }
 
 /// An uncompressed WriteRequest that is being filled.
@@ -76,6 +78,7 @@ impl RemoteWriter {
         let (destination, counters) = (options.destination()?, Arc::<DeliveryCounters>::default());
         let (dir, bytes_max) = (dir.join("remote-write"), options.remote_write_buffer_size);
         let writer = Arc::new(Self {
+            job: BackgroundJob::with_target(JobKind::REMOTE_WRITE, destination.display_url()),
             destination,
             external_labels: options.remote_write_labels.iter().cloned().collect(),
             selectors: options.remote_write_match.iter().map(|it| it.0.clone()).collect(),
@@ -119,7 +122,8 @@ impl RemoteWriter {
 
     async fn send_batches(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         let (destination, counters) = (self.destination.clone(), self.counters.clone());
-        let mut sender = HttpSender::new("remote write", destination, counters, stop.clone());
+        let job = self.job.clone();
+        let mut sender = HttpSender::new("remote write", destination, counters, job, stop.clone());
         while !stop.is_cancelled() {
             let writer = self.clone();
             let Some(batch) = spawn_blocking(move || writer.queue.start_sending()).await? else {

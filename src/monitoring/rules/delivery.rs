@@ -18,6 +18,7 @@ use super::group::LazyWriter;
 use super::receiver::{Connection, Protocol, Receiver};
 use super::status::{NEVER, format_time};
 use super::template_functions::graph_link;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE};
 use crate::object::Value;
 use crate::stdx::backoff::Backoff;
@@ -52,6 +53,7 @@ struct Delivery<'a> {
     shared: &'a Shared,
     receiver: Receiver,
     connection: Option<Connection>,
+    job: BackgroundJob,
     /// The firing alerts, and the resolved ones that the receiver still takes as firing.
     notifications: BTreeMap<Labels, Notification>,
     /// Alerts that fired before this time may have been announced by the previous leader.
@@ -68,6 +70,7 @@ pub(super) async fn run(shared: &Shared, receiver: Receiver) {
         shared,
         receiver,
         connection: None,
+        job: BackgroundJob::with_target(JobKind::ALERT_DELIVERY, &name),
         notifications: BTreeMap::new(),
         started_at: shared.now(),
         last_rejection: None,
@@ -161,9 +164,16 @@ impl Delivery<'_> {
     async fn send_due(&mut self) -> anyhow::Result<()> {
         let requests = self.due_requests(self.shared.now());
         if requests.is_empty() {
+            self.job.clear_failure();
             return Ok(());
         }
+
+        let errors_before = self.errors;
         let result = self.send(requests).await;
+        // A rejection is not an error here, but has been recorded as a failure.
+        if result.is_err() || self.errors == errors_before {
+            self.job.record(&result);
+        }
         self.errors += usize::from(result.is_err());
         result
     }
@@ -206,6 +216,7 @@ impl Delivery<'_> {
 
     fn report_rejection(&mut self, status: http::StatusCode, now: i64) {
         self.errors += 1;
+        self.job.failed(format_args!("the receiver rejected alerts with {status}"));
         if self.last_rejection.is_none_or(|last| now - last >= REJECTION_WARNING_PERIOD) {
             self.last_rejection = Some(now);
             let receiver = self.receiver.name();

@@ -239,6 +239,7 @@ impl Shared {
 
     fn report_write_failure(&self, error: &io::Error) {
         self.counters.write_failures.fetch_add(1, Relaxed);
+        self.job.failed(format_args!("cannot write to {}: {error}", self.config.dir.display()));
         if self.is_warning_due() {
             let dir = self.config.dir.display();
             tracing::warn!(%dir, %error, "cannot write metrics to disk; recent samples are kept in memory");

@@ -44,6 +44,7 @@ use self::series_limit::ActiveSeries;
 pub(crate) use self::writer::{Batch, Slot, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -93,6 +94,7 @@ struct Shared {
     log_bytes: AtomicU64,
     counters: Counters,
     last_warning: Mutex<Option<Duration>>,
+    job: BackgroundJob,
 }
 
 /// A frame and its write-ahead log.
@@ -151,6 +153,7 @@ impl Storage {
             log_bytes: AtomicU64::new(0),
             counters: Counters::default(),
             last_warning: Mutex::default(),
+            job: BackgroundJob::new(JobKind::METRICS_STORAGE),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -213,9 +216,17 @@ impl Storage {
 }
 
 async fn run_maintenance(shared: Arc<Shared>) -> anyhow::Result<()> {
+    let mut failures_before = 0;
     loop {
         let storage = shared.clone();
         tokio::task::spawn_blocking(move || storage.maintain()).await?;
+
+        // Writers fail between the rounds too, so only a whole period without a failure is a success.
+        let failures = shared.counters.write_failures.load(Relaxed);
+        if std::mem::replace(&mut failures_before, failures) == failures {
+            shared.job.succeeded();
+        }
+
         tokio::select! {
             () = shared.has_finished_frames.notified() => tokio::time::sleep(BLOCK_DELAY).await,
             () = tokio::time::sleep(MAINTENANCE_INTERVAL) => {}

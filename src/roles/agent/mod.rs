@@ -26,7 +26,8 @@ use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directo
 use crate::membership::{discovery, tunnel};
 use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
-use crate::reconcile::Informers;
+use crate::reconcile::{Informers, Recorder, job_events};
+use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
@@ -135,6 +136,10 @@ async fn start_node(
         informers: options.informers.clone(),
         clock: options.clock.clone(),
     };
+    let client = options.client.clone();
+    let recorder = Recorder::new(client, options.clock.clone(), tasks, "clusterd", &options.name);
+    job_events::spawn(Registry::of_process(), &options.name, recorder, tasks);
+
     let logs = options.logs.clone();
     let started = node::start(options, tasks).await?;
     let (kubelet, pods) = (started.streams.clone(), started.pods.clone());

@@ -23,8 +23,9 @@ use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, token, tunnel};
-use crate::reconcile::{Informers, Recorder};
+use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::{node, settings};
+use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
@@ -259,11 +260,12 @@ async fn start_telemetry(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
     Ok(())
 }
 
-/// Starts alarm reporting. Each master reports its own alarms.
+/// Starts alarm reporting. Each master reports its own alarms and failing background jobs.
 async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let (store, name) = (&deps.store, deps.options.node_name()?);
     let client = deps.client(&bootstrap::apiserver_user().name);
     let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", &name);
+    job_events::spawn(Registry::of_process(), &name, recorder.clone(), tasks);
     alarms::spawn_consistency_reporter(
         store.watch_consistency(),
         store.member_id(),

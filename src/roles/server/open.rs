@@ -70,6 +70,7 @@ pub(super) async fn open_data_dir(
     } else if let Err(error) = upgrade_snapshots(&master).save_if_executable_changed().await {
         // Not fatal: startup changes no data format, and a full disk needs a running master to free it.
         tracing::warn!("failed to save an upgrade snapshot, starting without it: {error:#}");
+        upgrade::report_failure(&error, &groups.components);
     }
     master.peers.start(&master.store, &master.pki);
     Ok((master, state))

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::records::{ImageRecord, PullRecords};
 use super::reference::canonical_name;
 use super::volumes;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::reconcile::EventType;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::predicates::is_terminal;
@@ -46,9 +47,11 @@ async fn collect_forever(host: SharedHost) -> Result<()> {
     host.pods.synced().await;
     let maximum_age = host.options().images.image_maximum_gc_age;
     let interval = if maximum_age.is_zero() { INTERVAL } else { maximum_age.min(INTERVAL) };
+    let job = BackgroundJob::new(JobKind::IMAGE_GC);
     loop {
         let has_volumes = volumes::remove_unused_extractions(&host).await;
         let has_images = collect_images(&host).await;
+        job.record(&has_volumes.as_ref().and(has_images.as_ref()));
         let mut is_idle = true;
         for result in [has_volumes, has_images] {
             is_idle &= !result.inspect_err(log_failure).unwrap_or(true);

@@ -17,6 +17,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio_util::io::ReaderStream;
 
 use super::{embedded, pull, with_tag};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::runtime::engine::EngineError;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
@@ -54,6 +55,8 @@ struct Importer {
     loaded: BTreeMap<String, LoadedArchive>,
     /// The files skipped until they change: invalid image archives and fully pulled image lists.
     finished: BTreeMap<String, FileVersion>,
+    /// The error of each file whose last import failed.
+    errors: BTreeMap<String, String>,
 }
 
 pub(super) fn start(host: &SharedHost) {
@@ -69,7 +72,8 @@ async fn import_forever(host: SharedHost) -> Result<()> {
     let state = tokio::fs::read(node_dir.join(STATE_FILE)).await.unwrap_or_default();
     let loaded = serde_json::from_slice(&state).unwrap_or_default();
     let dir = data_dir.join("images");
-    let mut importer = Importer { host, dir, loaded, finished: BTreeMap::new() };
+    let mut importer = Importer { host, dir, loaded, finished: BTreeMap::new(), errors: BTreeMap::new() };
+    let job = BackgroundJob::new(JobKind::IMAGE_IMPORT);
     let changes = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
     // An inotify descriptor is read like a pipe.
     let changes = changes.and_then(|changes| Receiver::from_owned_fd_unchecked(changes).ok());
@@ -78,6 +82,10 @@ async fn import_forever(host: SharedHost) -> Result<()> {
         let watched =
             changes.as_ref().filter(|changes| add_watches(changes, data_dir, &importer.dir));
         failures = if importer.import_files().await? { 0 } else { failures + 1 };
+        match importer.errors.first_key_value() {
+            Some((name, error)) => job.failed(format_args!("images/{name}: {error}")),
+            None => job.succeeded(),
+        }
         let changed = async {
             match watched {
                 Some(changes) => wait_for_change(changes).await,
@@ -148,6 +156,8 @@ impl Importer {
         self.loaded.retain(|name, _| files.contains_key(name));
         self.finished.retain(|name, version| files.get(name) == Some(version));
         files.retain(|name, _| !self.finished.contains_key(name));
+        // The other files are gone, or are tried again now.
+        self.errors.retain(|name, _| self.finished.contains_key(name));
         let is_new = |(name, version): (&String, &FileVersion)| {
             self.loaded.get(name).is_none_or(|loaded| loaded.version != *version)
         };
@@ -164,6 +174,7 @@ impl Importer {
             let Err(error) = self.load_archive(&name, version).await else { continue };
             let path = self.dir.join(&name);
             tracing::warn!(file = %path.display(), "failed to load image archive: {error:#}");
+            self.errors.insert(name.clone(), format!("{error:#}"));
             match error.downcast_ref() {
                 Some(EngineError::Unreachable(_)) => is_complete = false,
                 _ => _ = self.finished.insert(name, version),
@@ -173,7 +184,10 @@ impl Importer {
         for (name, version) in lists {
             match pull_listed_images(&host, self.dir.join(&name)).await {
                 true => _ = self.finished.insert(name, version),
-                false => is_complete = false,
+                false => {
+                    self.errors.insert(name, "a listed image could not be pulled".to_owned());
+                    is_complete = false;
+                }
             }
         }
         Ok(is_complete)

@@ -1,0 +1,36 @@
+//! The list of background jobs. `embedded/alerts.yaml` and docs/alerts.md refer to their names.
+
+/// What a background job does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct JobKind {
+    /// The value of the label `name`.
+    pub(crate) name: &'static str,
+    /// The reason of the failure event.
+    pub(crate) reason: &'static str,
+}
+
+impl JobKind {
+    pub(crate) const SNAPSHOT: Self = Self::new("snapshot", "SnapshotFailed");
+    pub(crate) const SNAPSHOT_PRUNING: Self =
+        Self::new("snapshot-pruning", "SnapshotPruningFailed");
+    pub(crate) const UPGRADE_SNAPSHOT: Self =
+        Self::new("upgrade-snapshot", "UpgradeSnapshotFailed");
+    pub(crate) const REMOTE_WRITE: Self = Self::new("remote-write", "RemoteWriteFailed");
+    pub(crate) const LOG_EXPORT: Self = Self::new("log-export", "LogExportFailed");
+    pub(crate) const ALERT_DELIVERY: Self = Self::new("alert-delivery", "AlertDeliveryFailed");
+    pub(crate) const CERTIFICATE_RENEWAL: Self =
+        Self::new("certificate-renewal", "CertificateRenewalFailed");
+    pub(crate) const ACME: Self = Self::new("acme", "CertificateFailed");
+    pub(crate) const KEY_ROTATION: Self = Self::new("key-rotation", "KeyRotationFailed");
+    pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
+    pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
+    pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
+    pub(crate) const AUDIT_LOG: Self = Self::new("audit-log", "AuditLogFailed");
+    pub(crate) const LOG_STORAGE: Self = Self::new("log-storage", "LogStorageFailed");
+    pub(crate) const METRICS_STORAGE: Self = Self::new("metrics-storage", "MetricsStorageFailed");
+    pub(crate) const OFFLINE_CACHE: Self = Self::new("offline-cache", "OfflineCacheFailed");
+
+    const fn new(name: &'static str, reason: &'static str) -> Self {
+        Self { name, reason }
+    }
+}
