@@ -151,7 +151,7 @@ pub struct Server {
     /// Pod network backend: a VXLAN overlay, or direct routes if all nodes share one link
     #[arg(long, value_enum, default_value = "vxlan")]
     pub pod_network: PodNetworkMode,
-    /// Take snapshots automatically: a cron expression in UTC, or an interval such as 6h
+    /// When to take snapshots: a cron expression in UTC, an interval such as 6h, or off [default: 12h]
     #[arg(long, value_name = "CRON|TIME")]
     pub snapshot_schedule: Option<String>,
     /// Number of automatic snapshots to keep
@@ -246,7 +246,7 @@ impl Server {
         checks::node_name(&self.node_name()?, self.node_name.is_some()).map_err(Error::Value)
     }
 
-    /// Parses `--snapshot-schedule`. Returns `None` if automatic snapshots are disabled.
+    /// Parses `--snapshot-schedule`. Returns `None` if it is not set.
     pub fn parsed_snapshot_schedule(&self) -> Result<Option<Schedule>, Error> {
         let Some(text) = &self.snapshot_schedule else { return Ok(None) };
         let is_interval = !text.starts_with('@') && !text.contains(' ');

@@ -42,8 +42,12 @@ const PATIENCE: Duration = Duration::from_secs(30 * 60);
 #[derive(Clone)]
 pub struct ScheduleConfig {
     pub schedule: Schedule,
+    /// How long after its start the leader takes no snapshot.
+    pub start_delay: Duration,
     /// The number of snapshots to retain.
     pub keep: usize,
+    /// The total size of the snapshots to retain.
+    pub max_bytes: Option<u64>,
     pub storage: Storage,
     /// The snapshot directory or S3 URL as configured. Any other spelling counts as a different location.
     pub location: String,
@@ -88,6 +92,8 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     if let Some(time) = last_taken {
         jobs.saving.succeeded_at(time);
     }
+
+    tokio::time::sleep(plan.start_delay).await;
 
     let mut failures = 0;
     loop {
@@ -212,7 +218,11 @@ async fn take_and_save_snapshot(
 
 /// Deletes the snapshots that exceed the retention, but never `newest`.
 async fn prune(plan: &ScheduleConfig, newest: &Name, job: &BackgroundJob) {
-    let result = plan.storage.prune(plan.keep, Some(newest)).await;
+    let mut result = plan.storage.prune(plan.keep, Some(newest)).await.map(drop);
+    if let Some(max_bytes) = plan.max_bytes {
+        result = result.and(plan.storage.prune_to_size(max_bytes, newest).await);
+    }
+
     job.record(&result);
     if let Err(error) = result {
         tracing::warn!(storage = %plan.storage, "failed to prune snapshots: {error:#}");
@@ -295,7 +305,9 @@ mod tests {
         let location = dir.join("kept").display().to_string();
         let plan = ScheduleConfig {
             schedule: Schedule::parse("@every 12h").unwrap(),
+            start_delay: Duration::ZERO,
             keep: 1,
+            max_bytes: None,
             storage: Storage::parse(&location).unwrap(),
             location,
             passphrase_file: None,

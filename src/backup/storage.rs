@@ -38,6 +38,9 @@ const WRITE_BYTES: usize = 1024 * 1024;
 /// Age at which a partial snapshot file is deleted. An active writer keeps updating its modification
 /// time.
 const PARTIAL_FILE_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+/// The same for a cluster's automatic snapshots, which one master writes one at a time. A master that keeps
+/// being killed while it writes must not fill the disk with them.
+const OWN_PARTIAL_FILE_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// A parsed snapshot name. Sorts by cluster, then oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -196,6 +199,22 @@ impl Storage {
         }
         Ok(deleted)
     }
+
+    /// Deletes the oldest automatic snapshots of `newest`'s cluster until the others fit into `max_bytes`.
+    /// `newest` stays whatever its size.
+    pub(super) async fn prune_to_size(&self, max_bytes: u64, newest: &Name) -> anyhow::Result<()> {
+        let mut snapshots = self.list().await?;
+        snapshots.retain(|(name, _)| name.cluster == newest.cluster && !name.manual);
+
+        let mut total: u64 = snapshots.iter().map(|(_, size)| size).sum();
+        for (name, size) in snapshots {
+            if total > max_bytes && name != *newest {
+                self.delete(&name).await?;
+                total -= size;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Display for Storage {
@@ -215,8 +234,7 @@ fn write_file(
     produce: Producer,
 ) -> anyhow::Result<()> {
     make_dir(dir)?;
-    let is_snapshot = |name: &str| Name::parse(name).is_some();
-    if let Err(error) = remove_stale_temp_files(dir, PARTIAL_FILE_MAX_AGE, is_snapshot) {
+    if let Err(error) = remove_partial_files(dir, name) {
         tracing::warn!(dir = %dir.display(), %error, "failed to remove partial snapshot files");
     }
     let path = dir.join(name);
@@ -227,6 +245,16 @@ fn write_file(
     produce(&mut out).with_context(failed)?;
     let written = out.into_inner().map_err(io::IntoInnerError::into_error);
     written.and_then(|written| written.file.commit()).with_context(failed)
+}
+
+/// Removes what killed writers have left, before the snapshot `next` is written.
+fn remove_partial_files(dir: &Path, next: &str) -> io::Result<()> {
+    remove_stale_temp_files(dir, PARTIAL_FILE_MAX_AGE, |name| Name::parse(name).is_some())?;
+
+    let Some(next) = Name::parse(next).filter(|next| !next.manual) else { return Ok(()) };
+    remove_stale_temp_files(dir, OWN_PARTIAL_FILE_MAX_AGE, |name| {
+        Name::parse(name).is_some_and(|name| name.cluster == next.cluster && !name.manual)
+    })
 }
 
 /// A file writer that fails when free space drops below a minimum.
@@ -404,5 +432,41 @@ mod tests {
         save(&complete, 0).unwrap();
         assert!(!file(&full).exists() && file(&complete).exists());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_size_limit_removes_the_oldest_automatic_snapshots_but_not_the_newest() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Storage::Directory(dir.path().to_owned());
+        let manual = Name { manual: true, ..snapshot_name_at("aaaaaaaa", 0) };
+        let foreign = snapshot_name_at("bbbbbbbb", 0);
+        let [oldest, older, newest] = [1, 2, 3].map(|second| snapshot_name_at("aaaaaaaa", second));
+        for name in [&manual, &foreign, &oldest, &older, &newest] {
+            std::fs::write(dir.path().join(name.to_string()), [0; 10]).unwrap();
+        }
+
+        storage.prune_to_size(20, &newest).await.unwrap();
+        let left = storage.list().await.unwrap();
+        assert!(left.iter().map(|(name, _)| name).eq([&manual, &older, &newest, &foreign]));
+
+        storage.prune_to_size(1, &newest).await.unwrap();
+        let left = storage.list().await.unwrap();
+        assert!(left.iter().map(|(name, _)| name).eq([&manual, &newest, &foreign]));
+    }
+
+    #[test]
+    fn a_restart_loop_leaves_no_pile_of_partial_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = snapshot_name_at("aaaaaaaa", 0);
+        let manual = Name { manual: true, ..own.clone() };
+        let names = [own, manual, snapshot_name_at("bbbbbbbb", 0)];
+        let partial_files = names.map(|name| dir.path().join(format!("{name}.new")));
+        let a_minute_ago = std::time::SystemTime::now() - Duration::from_secs(60);
+        for path in &partial_files {
+            std::fs::File::create(path).unwrap().set_modified(a_minute_ago).unwrap();
+        }
+
+        remove_partial_files(dir.path(), &snapshot_name_at("aaaaaaaa", 60).to_string()).unwrap();
+        assert_eq!(partial_files.map(|path| path.exists()), [false, true, true]);
     }
 }

@@ -68,7 +68,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "use a duration from 1s to 4m, like 30s".to_owned())
 }
 
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = Quantity::parse(text.trim()).ok().and_then(|it| u64::try_from(it.units()).ok());
     let bytes = bytes.filter(|bytes| *bytes >= SIZE_MIN);
     bytes.ok_or_else(|| "use a size of at least 1Mi, like 500Mi or 10Gi".to_owned())

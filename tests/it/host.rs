@@ -190,7 +190,7 @@ fn install_and_uninstall(host: &Host) {
     let containers = host.containers();
     assert!(!cgroups(&containers).is_empty(), "stopping the server must not stop containers");
 
-    let done = host.on_host("uninstall", &["--yes"]);
+    let done = host.on_host("uninstall", &["--yes", "--snapshots"]);
     assert!(done.status.success(), "{}", output_text(&done));
     assert_eq!(host.state(), before);
     assert_eq!(cgroups(&containers), Vec::<String>::new());

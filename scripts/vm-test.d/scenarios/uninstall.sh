@@ -22,7 +22,7 @@ scenario() {
   rm -r unpacked
   deploy_sample
   clusterd check
-  clusterd uninstall --yes
+  clusterd uninstall --yes --snapshots
   host_state >after
   diff before after
   passed "the host is as it was"

@@ -70,7 +70,7 @@ pub(super) fn translate(entries: &[Entry], flags: &Flags, merged: &mut Merged) {
     }
     match enabled(entries, "etcd-disable-snapshots") {
         Ok(None) => {}
-        Ok(Some(_)) => return,
+        Ok(Some(entry)) => return turn_off_default_schedule(entry, flags, merged),
         Err((entry, reason)) => return merged.refuse(entry, reason),
     }
     let retention = || find(entries, "etcd-snapshot-retention");
@@ -80,6 +80,18 @@ pub(super) fn translate(entries: &[Entry], flags: &Flags, merged: &mut Merged) {
         && !merged.settings.contains_key("snapshot-schedule")
     {
         merged.set("snapshot-schedule", vec![DEFAULT_SCHEDULE.to_owned()], entry, flags);
+    }
+
+    // Any other setting is merely unset by `false`, which here would leave the default schedule on.
+    let own_key = find(entries, "snapshot-schedule");
+    if let Some(entry) = own_key.filter(|entry| entry.scalar() == Some("false")) {
+        turn_off_default_schedule(entry, flags, merged);
+    }
+}
+
+fn turn_off_default_schedule(entry: &Entry, flags: &Flags, merged: &mut Merged) {
+    if !merged.settings.contains_key("snapshot-schedule") {
+        merged.set("snapshot-schedule", vec!["off".to_owned()], entry, flags);
     }
 }
 

@@ -163,8 +163,16 @@ fn parse_merged(
         let backend = PodNetworkBackend::from_str(&setting.values.concat(), true);
         server.additional.pod_network = backend.map_err(config::Error::Value)?;
     }
+    if let Command::Server(server) = &mut cli.command {
+        let off = server.options.snapshot_schedule.take_if(|schedule| means_off(schedule));
+        server.additional.snapshots.is_off = off.is_some();
+    }
     validate(&cli.command, &mut merged.warnings).map_err(|error| merged.with_origins(error))?;
     Ok(ParsedCommand { cli, merged: Some(merged) })
+}
+
+fn means_off(value: &str) -> bool {
+    ["off", "false", "no", "none", "never"].iter().any(|word| value.eq_ignore_ascii_case(word))
 }
 
 /// Converts the parser's message about flags that require or exclude each other. That message does not say

@@ -52,6 +52,22 @@ fn scalars_mean_what_was_typed() {
 }
 
 #[test]
+fn snapshots_are_on_unless_they_are_turned_off() {
+    for (file, flags, is_off) in [
+        ("", &[][..], false),
+        ("", &["--snapshot-schedule", "off"], true),
+        ("snapshot-schedule: off", &[], true),
+        ("snapshot-schedule: false", &[], true),
+        ("etcd-disable-snapshots: true", &[], true),
+        ("etcd-disable-snapshots: false", &[], false),
+        ("snapshot-schedule: false", &["--snapshot-schedule", "6h"], false),
+        ("etcd-disable-snapshots: true\nsnapshot-schedule: 6h", &[], false),
+    ] {
+        assert_eq!(server_flags(file, flags).additional.snapshots.is_off, is_off, "{file} {flags:?}");
+    }
+}
+
+#[test]
 fn names_urls_and_paths_are_completed() {
     let names =
         server("tls-san: [\"a.org, b.org.\", \"https://c.org:6443/\", \"[::1]\", '*.d']").tls_san;

@@ -4,7 +4,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 
-use super::disable::{self, DisableOptions};
+use super::disable;
+use super::options::AdditionalOptions;
+use super::snapshots::SnapshotOptions;
 use super::warnings::NetworkingWarnings;
 use super::{Master, advertised_url, backup_source, components};
 use crate::api::authn::oidc::{FetchJson, OidcAuthenticator, OidcConfig};
@@ -28,7 +30,7 @@ use crate::store::{self, Store};
 
 pub(super) fn build_api(
     master: &Master,
-    disabled: &DisableOptions,
+    flags: &AdditionalOptions,
     oidc: Option<(OidcConfig, JsonFetcher)>,
     tasks: &Tasks,
 ) -> anyhow::Result<(Arc<Api>, Arc<Authorization>)> {
@@ -42,7 +44,7 @@ pub(super) fn build_api(
     });
     let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?.with_oidc(oidc));
     let mut virtuals = resources::VIRTUAL.to_vec();
-    if disabled.contains(disable::METRICS_SERVER) {
+    if flags.disable.contains(disable::METRICS_SERVER) {
         virtuals.retain(|resource| resource.gvk.0 != metrics::GROUP);
     }
     let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
@@ -50,7 +52,7 @@ pub(super) fn build_api(
     let mut plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
     plugins.push(Arc::new(NetworkingWarnings {
         objects: objects.clone(),
-        disabled: disabled.clone(),
+        disabled: flags.disable.clone(),
     }));
     let masters = Arc::new(endpoints::EndpointState {
         store: store.clone(),
@@ -65,7 +67,7 @@ pub(super) fn build_api(
         (join::JOIN, join),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
         (backup::PATH, Arc::new(backup_source(master))),
-        (backup::stored::PATH, Arc::new(stored_snapshots(master))),
+        (backup::stored::PATH, Arc::new(stored_snapshots(master, &flags.snapshots))),
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
     let api = Api::new(Parts {
@@ -90,11 +92,11 @@ pub(super) fn build_api(
     Ok((api, authorization))
 }
 
-fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {
+fn stored_snapshots(master: &Master, flags: &SnapshotOptions) -> backup::stored::StoredSnapshots {
     let options = &master.options;
     let settings = backup::stored::Settings {
         location: backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
-        schedule: options.snapshot_schedule.clone(),
+        schedule: flags.schedule(options),
         retention: options.snapshot_retention,
         passphrase_file: options.snapshot_passphrase_file.clone(),
     };

@@ -12,6 +12,7 @@ mod listeners;
 mod oidc;
 mod open;
 pub mod options;
+mod snapshots;
 mod telemetry;
 mod warnings;
 
@@ -19,7 +20,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::watch;
 
@@ -33,8 +33,6 @@ use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
-use crate::backup::format::read_passphrase_file;
-use crate::backup::storage::Storage;
 use crate::config::{self, Server};
 use crate::controllers::Sign;
 use crate::membership::peers::Peers;
@@ -145,7 +143,7 @@ async fn start(
 ) -> anyhow::Result<RunningServer> {
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
-    let plan = snapshot_schedule_config(&options)?;
+    let plan = additional.snapshots.schedule_config(&options)?;
     let oidc = additional.oidc.load(&options.cluster_domain)?;
     let audit = additional.audit.open()?;
     let socket = listen(&options, options.https_port, "--https-port").await?;
@@ -156,7 +154,7 @@ async fn start(
     let etcd = etcd::listen(options.etcd_listen).await?;
     let (master, state) = open_data_dir(options, additional.pod_network, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
-    let (api, access) = build_api(&master, &additional.disable, oidc, tasks)?;
+    let (api, access) = build_api(&master, &additional, oidc, tasks)?;
     let telemetry = Telemetry::start(&master, &api, access, &additional, tasks)?;
     if let Some((policy, file)) = audit {
         // The audit log writer stops after the components, so that it logs their last requests.
@@ -266,17 +264,6 @@ fn component_dependencies(
         resource_of: resource_lookup(api),
         snapshots: plan.map(|plan| (backup_source(master), plan)),
     })
-}
-
-/// Builds the snapshot schedule from the flags, if there is one. Invalid values fail before startup.
-fn snapshot_schedule_config(options: &Server) -> anyhow::Result<Option<backup::ScheduleConfig>> {
-    let Some(schedule) = options.parsed_snapshot_schedule()? else { return Ok(None) };
-    let location = backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir);
-    let storage = Storage::parse(&location).context("--snapshot-dir")?;
-    let passphrase_file = options.snapshot_passphrase_file.clone();
-    read_passphrase_file(passphrase_file.as_deref()).context("--snapshot-passphrase-file")?;
-    let keep = options.snapshot_retention;
-    Ok(Some(backup::ScheduleConfig { schedule, keep, storage, location, passphrase_file }))
 }
 
 fn backup_source(master: &Master) -> backup::Source {

@@ -5,6 +5,7 @@ use clap::Args;
 use super::audit::AuditOptions;
 use super::disable::DisableOptions;
 use super::oidc::OidcOptions;
+use super::snapshots::SnapshotOptions;
 use crate::controllers::DEFAULT_NODE_PREFIX_LENGTH;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
@@ -19,6 +20,8 @@ use crate::stdx::cidr::Cidr;
 pub struct AdditionalOptions {
     #[command(flatten)]
     pub disable: DisableOptions,
+    #[command(flatten)]
+    pub snapshots: SnapshotOptions,
     #[command(flatten)]
     pub machine: crate::config::MachineOptions,
     #[command(flatten)]
