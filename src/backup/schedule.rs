@@ -188,7 +188,9 @@ async fn ensure_snapshot(
     let existing = existing.filter(|name| name.belongs_to_cluster(cluster) && !name.manual);
     let existing = existing.filter(|name| name.taken_at <= now + CLOCK_SKEW_MAX);
     match existing.max_by_key(|name| name.taken_at) {
-        Some(last) if time_until_due(Some(last.taken_at), &plan.schedule, now) != Some(Duration::ZERO) => {
+        Some(last)
+            if time_until_due(Some(last.taken_at), &plan.schedule, now) != Some(Duration::ZERO) =>
+        {
             tracing::info!(storage = %plan.storage, taken_at = %last.taken_at, "skipping the scheduled snapshot because the storage has a recent one");
             Ok(last)
         }
@@ -443,7 +445,10 @@ mod tests {
         assert_eq!(last_snapshot_time(&copy.store, &plan), None);
         clock.advance(Duration::from_secs(3600));
         let second = ensure_snapshot(&copy, &plan, term(&copy)).await.unwrap();
-        assert!(second.taken_at > first.taken_at, "the original's snapshot must not count for the copy");
+        assert!(
+            second.taken_at > first.taken_at,
+            "the original's snapshot must not count for the copy"
+        );
         prune(&plan, &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         assert_eq!(left.len(), 2, "{left:?}");

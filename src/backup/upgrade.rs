@@ -14,9 +14,9 @@ use anyhow::Context as _;
 use super::format::{Passphrase, read_passphrase_file};
 use super::source::Source;
 use super::storage::Storage;
+use crate::api::pki::{read_secret, write_secret};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::Tasks;
-use crate::api::pki::{read_secret, write_secret};
 use crate::stdx::{aead, ids};
 
 /// The subdirectory of the data directory that holds pre-upgrade snapshots.

@@ -31,8 +31,8 @@ use jiff::Timestamp;
 use options::LoggingOptions;
 use parking_lot::Mutex;
 
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::reconcile::container_logs::ContainerLogs;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};

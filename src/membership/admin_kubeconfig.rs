@@ -9,10 +9,11 @@ use anyhow::Context as _;
 use super::discovery::MasterUrls;
 use crate::api::pki::{self, Pki};
 use crate::client::kubeconfig;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::files;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How often to check for a renewed administrator certificate. Renewal happens months before expiry.
+/// How often to check for an administrator's certificate that was replaced by hand.
 const KUBECONFIG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The administrator's kubeconfig on a master.
@@ -39,26 +40,41 @@ impl AdminKubeconfig {
     /// Rewrites the admin kubeconfig whenever the set of masters changes or its certificate is renewed.
     pub fn spawn_updater(self, known: MasterUrls, tasks: &Tasks) {
         let this = Arc::new(self);
-        tasks.spawn("administrator's kubeconfig", RESTART, move |stop| {
-            let (this, mut known) = (this.clone(), known.clone());
-            async move {
-                let mut written = String::new();
-                loop {
-                    let masters = known.borrow_and_update().clone();
-                    let kubeconfig = this.pki.admin_kubeconfig(&this.url, &masters)?;
-                    // Manual edits to the kubeconfig are preserved until the generated content changes.
-                    let text = kubeconfig.to_yaml();
-                    if !masters.is_empty() && text != written {
-                        files::keep_permissions(&this.path, || this.write_file(&kubeconfig))?;
-                        written = text;
-                    }
-                    tokio::select! {
-                        changed = known.changed() => changed?,
-                        () = tokio::time::sleep(KUBECONFIG_INTERVAL) => {}
-                        () = stop.cancelled() => return Ok(()),
-                    }
-                }
-            }
+        let job = BackgroundJob::with_target(JobKind::CERTIFICATE_RENEWAL, "kubeconfig");
+        tasks.spawn_loop("administrator's kubeconfig", RESTART, move || {
+            this.clone().keep_updated(known.clone(), job.clone())
         });
+    }
+
+    async fn keep_updated(
+        self: Arc<Self>,
+        mut known: MasterUrls,
+        job: BackgroundJob,
+    ) -> anyhow::Result<()> {
+        let mut renewals = self.pki.renewals();
+        let mut written = String::new();
+        loop {
+            let masters = known.borrow_and_update().clone();
+            let updated = self.update(&masters, &mut written);
+            job.record(&updated);
+            updated?;
+
+            tokio::select! {
+                changed = known.changed() => changed?,
+                renewed = renewals.changed() => renewed?,
+                () = tokio::time::sleep(KUBECONFIG_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// `written` is the text that was last written. Manual edits are preserved until that changes.
+    fn update(&self, masters: &[String], written: &mut String) -> anyhow::Result<()> {
+        let kubeconfig = self.pki.admin_kubeconfig(&self.url, masters)?;
+        let text = kubeconfig.to_yaml();
+        if !masters.is_empty() && text != *written {
+            files::keep_permissions(&self.path, || self.write_file(&kubeconfig))?;
+            *written = text;
+        }
+        Ok(())
     }
 }

@@ -9,12 +9,12 @@ use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::api::object_store::failure;
 use crate::api::pki::member::parse_id;
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::ids;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{self, Encryption, KeyRange, Keyspace, Op, Store, Txn};

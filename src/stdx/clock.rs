@@ -19,6 +19,28 @@ pub trait Clock: Send + Sync + 'static {
 /// A reference-counted [`Clock`].
 pub type SharedClock = Arc<dyn Clock>;
 
+/// How often [`sleep_until_clock_is_set`] looks at the wall clock.
+const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A smaller step of the wall clock does not count as setting it.
+const JUMP_MIN: Duration = Duration::from_secs(60);
+
+/// Sleeps for `longest`, but ends early if the wall clock is set meanwhile, in either direction.
+pub(crate) async fn sleep_until_clock_is_set(clock: &dyn Clock, longest: Duration) {
+    let wall_start = clock.now();
+    let monotonic_start = clock.monotonic();
+
+    let is_set = async {
+        loop {
+            tokio::time::sleep(JUMP_CHECK_INTERVAL).await;
+            let expected = wall_start + clock.monotonic().saturating_sub(monotonic_start);
+            if clock.now().duration_since(expected).unsigned_abs() >= JUMP_MIN {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(longest, is_set).await.ok();
+}
+
 /// The operating system's clock.
 #[derive(Debug)]
 pub struct SystemClock {
@@ -81,6 +103,12 @@ impl ManualClock {
         let mut state = self.state.lock();
         state.0 += by;
         state.1 += by;
+    }
+
+    /// Sets only the wall-clock time, as an administrator or NTP does.
+    #[cfg(test)]
+    pub(crate) fn set(&self, now: Timestamp) {
+        self.state.lock().0 = now;
     }
 }
 

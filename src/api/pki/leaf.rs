@@ -226,6 +226,9 @@ impl Leaf {
         }
         let validity = certificate.validity();
         let (start, end) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        if now.as_second() < start {
+            return Some("it is not valid yet".to_owned());
+        }
         if end - now.as_second() < (end - start) / RENEW_BELOW_FRACTION {
             return Some("it expires soon".to_owned());
         }

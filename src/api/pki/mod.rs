@@ -2,8 +2,9 @@
 //!
 //! `DATA/pki` holds the cluster CA, the front-proxy CA, the service account signing key, and the leaf
 //! certificates ([`Leaf`]). They are PEM files with kubeadm's names, so an operator can inspect, back up
-//! or replace them with standard tools. A leaf is renewed when a third of its lifetime remains, or when
-//! its SANs no longer cover the configuration. The next TLS handshake uses the new certificate.
+//! or replace them with standard tools. A leaf is renewed when a third of its lifetime remains, when it
+//! is not valid yet, or when its SANs no longer cover the configuration. The next TLS handshake uses the new
+//! certificate.
 
 pub mod ca_hash;
 pub(crate) mod expiry;
@@ -11,6 +12,7 @@ mod files;
 mod kubeconfig;
 mod leaf;
 pub mod member;
+mod renewal;
 pub mod request;
 pub(crate) mod rotation;
 mod shared;
@@ -28,6 +30,7 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use tokio::sync::watch;
 
 pub use crate::object::csr::common_name;
 pub use files::{make_dir, read as read_secret, write as write_secret};
@@ -39,13 +42,11 @@ pub use tls::{
 };
 
 use crate::stdx::clock::SharedClock;
-use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long a CA is valid.
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// How often leaf certificates are checked for renewal. Far less than a third of the shortest certificate
-/// lifetime.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// A time that has certainly passed: 1 January 2026.
+const KNOWN_PAST: jiff::Timestamp = jiff::Timestamp::constant(1_767_225_600, 0);
 /// How far `notBefore` is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
@@ -163,7 +164,11 @@ impl Authority {
 
 fn ca_params(common_name: &str, now: jiff::Timestamp) -> CertificateParams {
     let mut params = CertificateParams::default();
-    leaf::set_validity(&mut params, now, CA_LIFETIME);
+    // A CA cannot be renewed, so it must also be valid once a wrong clock has been corrected.
+    let start = now.min(KNOWN_PAST);
+    let lifetime = now.duration_since(KNOWN_PAST).unsigned_abs() + CA_LIFETIME;
+    leaf::set_validity(&mut params, start, lifetime);
+
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -185,6 +190,8 @@ pub struct Pki {
     serving: Arc<SwapCertificate>,
     kubelet_serving: Arc<SwapCertificate>,
     member: Arc<SwapCertificate>,
+    /// Signals that leaf certificates have been renewed.
+    renewed: watch::Sender<()>,
 }
 
 impl Pki {
@@ -208,6 +215,7 @@ impl Pki {
             serving: Arc::default(),
             kubelet_serving: Arc::default(),
             member: Arc::default(),
+            renewed: watch::Sender::default(),
             options,
         };
         pki.renew()?;
@@ -316,24 +324,11 @@ impl Pki {
                 _ => {}
             }
         }
-        Ok(renewed)
-    }
 
-    /// Starts a task that renews the leaf certificates periodically.
-    pub fn spawn_renewal(self: &Arc<Self>, tasks: &Tasks) {
-        let this = self.clone();
-        tasks.spawn("certificate-renewal", RESTART, move |stop| {
-            let this = this.clone();
-            async move {
-                let mut ticks = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
-                loop {
-                    tokio::select! {
-                        _ = ticks.tick() => { this.renew()?; }
-                        () = stop.cancelled() => return Ok(()),
-                    }
-                }
-            }
-        });
+        if !renewed.is_empty() {
+            self.renewed.send_replace(());
+        }
+        Ok(renewed)
     }
 }
 

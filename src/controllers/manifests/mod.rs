@@ -22,9 +22,9 @@ use tokio::time::Instant;
 use self::directory::{ChangeWatcher, Listing};
 use self::sync::Synchronizer;
 use super::Kinds;
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::client::SharedClient;
 use crate::reconcile::Recorder;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -20,7 +20,6 @@ use super::failure::Failure;
 use super::order::PendingOrder;
 use super::transport::Transport;
 use super::{AcmeConfig, account, sha256_hex};
-use crate::stdx::background_job::{JobKind, NamespacedJobs};
 use crate::client::{Target, WriteOptions};
 use crate::ingress::control::{Caches, get_secret};
 use crate::object::status::Result;
@@ -28,6 +27,7 @@ use crate::object::time;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Action, Change, Controller, EventType, Object, ObjectKey, Queue};
+use crate::stdx::background_job::{JobKind, NamespacedJobs};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
 

@@ -87,7 +87,8 @@ impl Exporter {
         };
         let (position_file, counters) = (dir.join("export.position"), Arc::default());
         let job = BackgroundJob::with_target(JobKind::LOG_EXPORT, destination.display_url());
-        let exporter = Arc::new(Self { store, protocol, destination, position_file, counters, job });
+        let exporter =
+            Arc::new(Self { store, protocol, destination, position_file, counters, job });
         let running = exporter.clone();
         tasks.spawn("log export", RESTART, move |stop| running.clone().run(stop));
         Some(exporter)

@@ -19,7 +19,8 @@ use crate::api::pki::{self, ClientTlsOptions, request::key_id};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::object::Status;
-use crate::stdx::clock::SharedClock;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 use super::join;
@@ -30,9 +31,14 @@ pub(super) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// A certificate is renewed when its remaining lifetime falls below its total lifetime divided by this
 /// number.
 const RENEW_BELOW_FRACTION: i64 = 3;
-/// The fatal error for a certificate that expired before it could be renewed.
-const EXPIRED: &str = "the node's certificate expired before it could be renewed: restart the \
-    agent with a join token in --token-file or $CLUSTERD_TOKEN; pods keep running";
+/// A renewal that takes longer counts as failing, as when nobody approves its request.
+pub(super) const RENEWAL_PATIENCE: Duration = Duration::from_secs(15 * 60);
+/// The failure of a renewal that has succeeded but not helped.
+pub(super) const CLOCKS_DIFFER: &str =
+    "the new certificate does not fit this machine's clock: synchronize it with the masters' (NTP)";
+/// The advice for a certificate that the masters refuse, which therefore cannot request its successor.
+const REJOIN: &str =
+    "restart the agent with a join token in --token-file or $CLUSTERD_TOKEN; pods keep running";
 
 /// The files that hold an agent's private key, client certificate and CA, readable only by their owner.
 #[derive(Clone, Debug)]
@@ -97,6 +103,13 @@ impl Files {
         Ok(CertificateState::Valid)
     }
 
+    /// Returns whether the stored client certificate begins in the future. Either a master's clock was ahead
+    /// when it was issued, or this machine's is behind.
+    pub(super) fn is_postdated(&self, now: Timestamp) -> anyhow::Result<bool> {
+        let pem = self.read("node.crt")?.unwrap_or_default();
+        Ok(CertificateInfo::from_certificate_pem(&pem).is_some_and(|info| info.is_postdated(now)))
+    }
+
     /// Returns the CA certificate of the cluster that this machine last joined.
     pub fn authority(&self) -> anyhow::Result<Option<String>> {
         self.read("ca.crt")
@@ -137,8 +150,16 @@ impl CertificateInfo {
         self.user.strip_prefix(&node_user_name(""))
     }
 
+    fn is_postdated(&self, now: Timestamp) -> bool {
+        now.as_second() < self.start
+    }
+
     /// Returns the time until the certificate is due for renewal, or `None` if it is due now.
     pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
+        if self.is_postdated(now) {
+            return None;
+        }
+
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
         let left = u64::try_from(due - now.as_second()).ok()?;
         (left > 0).then(|| Duration::from_secs(left))
@@ -206,38 +227,50 @@ impl Identity {
     /// Starts a task that renews the client certificate in the last third of its lifetime, authenticating
     /// as the node, and switches the API client to the new certificate.
     pub fn spawn_renewal(self: &Arc<Self>, http: Http, clock: SharedClock, tasks: &Tasks) {
-        let (this, all) = (self.clone(), tasks.clone());
+        let this = self.clone();
+        let all = tasks.clone();
+        let job = BackgroundJob::with_target(JobKind::CERTIFICATE_RENEWAL, "node");
+
         tasks.spawn_loop("certificate renewal", RESTART, move || {
-            let (this, http, clock, all) = (this.clone(), http.clone(), clock.clone(), all.clone());
-            async move {
-                loop {
-                    match this.renew(&http, &clock).await {
-                        Ok(next) => tokio::time::sleep(next).await,
-                        Err(error) if this.is_expired_cert_rejection(&error, clock.now()) => {
-                            all.fail(EXPIRED.to_owned());
-                            return Ok(());
-                        }
-                        Err(error) => return Err(error),
-                    }
-                }
-            }
+            this.clone().keep_renewed(http.clone(), clock.clone(), job.clone(), all.clone())
         });
     }
 
-    /// Renews the certificate if it is due. Returns the time until the next check.
-    async fn renew(&self, http: &Http, clock: &SharedClock) -> anyhow::Result<Duration> {
-        if let Some(left) = self.certificate_info()?.until_renewal(clock.now()) {
-            return Ok(left.min(RENEWAL_CHECK_INTERVAL));
+    async fn keep_renewed(
+        self: Arc<Self>,
+        http: Http,
+        clock: SharedClock,
+        job: BackgroundJob,
+        tasks: Tasks,
+    ) -> anyhow::Result<()> {
+        loop {
+            if self.certificate_info()?.until_renewal(clock.now()).is_none()
+                && let Err(error) = job.fail_if_slow(RENEWAL_PATIENCE, self.renew(&http)).await
+            {
+                job.failed(&error);
+                if let Some(reason) = self.rejection_reason(&error, clock.now()) {
+                    tasks.fail(format!("the node's certificate {reason}: {REJOIN}"));
+                }
+                return Err(error);
+            }
+
+            // If the certificate just issued is already due for renewal, retrying sooner would not help.
+            let left = self.certificate_info()?.until_renewal(clock.now());
+            job.record(&left.ok_or(CLOCKS_DIFFER));
+
+            let pause = left.unwrap_or(RENEWAL_CHECK_INTERVAL).min(RENEWAL_CHECK_INTERVAL);
+            sleep_until_clock_is_set(&*clock, pause).await;
         }
+    }
+
+    async fn renew(&self, http: &Http) -> anyhow::Result<()> {
         let pem = join::certificate(http, &self.node, &self.key).await?;
         self.files.store(&pem, &self.ca_pem)?;
         self.current.write().certificate_pem = pem;
         http.set_credentials(&self.api_client_credentials())?;
+
         tracing::info!("renewed the node's client certificate");
-        let left = self.certificate_info()?.until_renewal(clock.now());
-        // If the certificate just issued is already due for renewal, a clock is wrong and retrying sooner
-        // would not help.
-        Ok(left.unwrap_or(RENEWAL_CHECK_INTERVAL).min(RENEWAL_CHECK_INTERVAL))
+        Ok(())
     }
 
     fn certificate_info(&self) -> anyhow::Result<CertificateInfo> {
@@ -245,11 +278,15 @@ impl Identity {
         CertificateInfo::from_certificate_pem(&current).context("the node's certificate is corrupt")
     }
 
-    /// Returns whether the request was rejected because the certificate has expired.
-    fn is_expired_cert_rejection(&self, error: &anyhow::Error, now: Timestamp) -> bool {
-        let is_unauthorized =
-            error.downcast_ref::<Status>().is_some_and(|status| status.code == 401);
-        is_unauthorized && self.certificate_info().is_ok_and(|info| now.as_second() >= info.end)
+    /// Says what is wrong with the certificate's dates, if the request was rejected because of them.
+    fn rejection_reason(&self, error: &anyhow::Error, now: Timestamp) -> Option<&'static str> {
+        error.downcast_ref::<Status>().filter(|status| status.code == 401)?;
+
+        let info = self.certificate_info().ok()?;
+        if info.is_postdated(now) {
+            return Some("is not valid yet, because a master's clock was ahead");
+        }
+        (now.as_second() >= info.end).then_some("expired before it could be renewed")
     }
 }
 
@@ -293,12 +330,18 @@ mod tests {
         assert!(unusable(files.check_certificate("b", now).unwrap()));
         let later = now + jiff::SignedDuration::from_hours(2);
         assert!(unusable(files.check_certificate("a", later).unwrap()));
+
+        // A machine that boots with its clock behind must still start, so such a certificate stays usable.
+        let earlier = Timestamp::UNIX_EPOCH;
+        assert_eq!(files.check_certificate("a", earlier).unwrap(), CertificateState::Valid);
+        assert!(files.is_postdated(earlier).unwrap() && !files.is_postdated(now).unwrap());
     }
 
     #[test]
     fn renewal_is_due_in_the_last_third_of_the_lifetime() {
         let info = CertificateInfo { user: String::new(), start: 1000, end: 1300 };
         let left = |now| info.until_renewal(Timestamp::from_second(now).unwrap());
+        assert_eq!(left(999), None, "not valid yet");
         assert_eq!(left(1000), Some(Duration::from_secs(200)));
         assert_eq!(left(1199), Some(Duration::from_secs(1)));
         assert_eq!(left(1200), None);

@@ -8,6 +8,7 @@ pub mod serving_certificate;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::fs::{FlockOperation, Mode, OFlags};
@@ -28,6 +29,9 @@ pub const CACHE: &str = "kept";
 
 /// The file that caches the cluster settings.
 pub const CLUSTER: &str = "cluster.json";
+
+/// How long a start waits for the replacement of a certificate that is not valid yet.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Loads the agent's stored credentials, or obtains new ones by TLS bootstrapping with the join token.
 pub async fn load_or_bootstrap(
@@ -59,8 +63,36 @@ pub async fn load_or_bootstrap(
             }
         }
         files.store(&joined.certificate_pem, &joined.ca_pem)?;
+    } else if files.is_postdated(clock.now())?
+        && let Err(error) = replace_certificate(servers, token_file, files, name).await
+    {
+        // Not fatal: it may be this machine's clock that is wrong, and only until NTP has set it.
+        tracing::warn!("the node's certificate is not valid yet, and was not replaced: {error:#}");
     }
     Identity::load(files, name)
+}
+
+/// Obtains a new certificate from the same cluster with the join token.
+async fn replace_certificate(
+    servers: &[String],
+    token_file: Option<&Path>,
+    files: &Files,
+    name: &str,
+) -> anyhow::Result<()> {
+    let token = identity::read_token(token_file)?.context("there is no join token")?;
+    let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
+    let key = files.key()?;
+
+    let joining =
+        tokio::time::timeout(REPLACEMENT_TIMEOUT, join::join(servers, &token, name, &key));
+    let joined = joining.await.context("no master has answered")??;
+    anyhow::ensure!(
+        files.authority()?.as_ref() == Some(&joined.ca_pem),
+        "the join token belongs to another cluster"
+    );
+
+    tracing::info!("replaced the node's certificate, which was not valid yet");
+    files.store(&joined.certificate_pem, &joined.ca_pem)
 }
 
 fn remove(path: &Path) -> std::io::Result<()> {

@@ -10,14 +10,18 @@ use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::identity::{CertificateInfo, RENEWAL_CHECK_INTERVAL, node_user_name};
+use super::identity::{
+    CLOCKS_DIFFER, CertificateInfo, RENEWAL_CHECK_INTERVAL, RENEWAL_PATIENCE, node_user_name,
+};
 use super::join;
 use crate::api::pki::{self, SwapCertificate};
 use crate::client::http::Http;
 use crate::client::{Client, Target, WriteOptions};
 use crate::object::meta;
 use crate::object::node_identity::SERVING_SIGNER;
-use crate::stdx::clock::SharedClock;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
+use crate::stdx::ids;
 
 /// The node that the kubelet serving certificate is for, and the API client that requests it.
 pub struct Owner {
@@ -38,6 +42,7 @@ pub struct ServingCertificate {
     /// The file that holds the CertificateSigningRequest's name on its first line, then the certificate.
     file: PathBuf,
     pub current: Arc<SwapCertificate>,
+    job: BackgroundJob,
 }
 
 impl ServingCertificate {
@@ -57,7 +62,8 @@ impl ServingCertificate {
         let digest = format!("{:x}", digest.finalize());
         let request = format!("kubelet-serving-{digest:.16}");
         let file = directory.join("kubelet.crt");
-        let serving = Self { owner, key, request, file, current: Arc::default() };
+        let job = BackgroundJob::with_target(JobKind::CERTIFICATE_RENEWAL, "kubelet");
+        let serving = Self { owner, key, request, file, current: Arc::default(), job };
         match serving.load_stored_certificate() {
             Some((pem, _)) => serving.install_certificate(pem)?,
             None => serving.install_certificate(
@@ -86,26 +92,46 @@ impl ServingCertificate {
         Ok(self.current.set(&identity)?)
     }
 
-    /// Requests a certificate whenever there is none or it is in the last third of its lifetime.
+    /// Requests a certificate whenever there is none, or it is not valid yet or in the last third of its
+    /// lifetime.
     pub async fn renew(self: Arc<Self>) -> anyhow::Result<()> {
         loop {
-            let now = self.owner.clock.now();
-            if self
-                .load_stored_certificate()
-                .and_then(|(_, info)| info.until_renewal(now))
-                .is_none()
-            {
-                let pem = self.request_certificate().await.with_context(|| self.request.clone())?;
-                self.install_certificate(pem.clone())?;
-                pki::write_secret(&self.file, &format!("{}\n{pem}", self.request))?;
-                tracing::info!("the kubelet port serves a certificate signed by the cluster CA");
+            if self.is_due() {
+                let replaced = self.job.fail_if_slow(RENEWAL_PATIENCE, self.replace()).await;
+                replaced.inspect_err(|error| self.job.failed(error))?;
             }
-            tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
+
+            match self.is_due() {
+                true => self.job.failed(CLOCKS_DIFFER),
+                false => self.job.succeeded(),
+            }
+            sleep_until_clock_is_set(&*self.owner.clock, RENEWAL_CHECK_INTERVAL).await;
         }
     }
 
-    async fn request_certificate(&self) -> anyhow::Result<String> {
-        let (http, name, requests) = (&self.owner.http, &self.request, join::csr_gvr());
+    fn is_due(&self) -> bool {
+        let now = self.owner.clock.now();
+        self.load_stored_certificate().is_none_or(|(_, info)| info.until_renewal(now).is_none())
+    }
+
+    async fn replace(&self) -> anyhow::Result<()> {
+        // The request for the stored certificate may still exist, and would return that one again.
+        let name = match self.load_stored_certificate() {
+            Some((pem, _)) => format!("{}-{:.8}", self.request, ids::hex(&Sha256::digest(pem))),
+            None => self.request.clone(),
+        };
+
+        let pem = self.request_certificate(&name).await.context(name)?;
+        self.install_certificate(pem.clone())?;
+        pki::write_secret(&self.file, &format!("{}\n{pem}", self.request))?;
+
+        tracing::info!("the kubelet port serves a certificate signed by the cluster CA");
+        Ok(())
+    }
+
+    async fn request_certificate(&self, name: &str) -> anyhow::Result<String> {
+        let http = &self.owner.http;
+        let requests = join::csr_gvr();
         let pem = self.certificate_params()?.serialize_request(&self.key)?.pem()?;
         let body = json!({
             "apiVersion": "certificates.k8s.io/v1",

@@ -18,9 +18,9 @@ use super::group::LazyWriter;
 use super::receiver::{Connection, Protocol, Receiver};
 use super::status::{NEVER, format_time};
 use super::template_functions::graph_link;
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE};
 use crate::object::Value;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));

@@ -63,7 +63,11 @@ fn snapshots_are_on_unless_they_are_turned_off() {
         ("snapshot-schedule: false", &["--snapshot-schedule", "6h"], false),
         ("etcd-disable-snapshots: true\nsnapshot-schedule: 6h", &[], false),
     ] {
-        assert_eq!(server_flags(file, flags).additional.snapshots.is_off, is_off, "{file} {flags:?}");
+        assert_eq!(
+            server_flags(file, flags).additional.snapshots.is_off,
+            is_off,
+            "{file} {flags:?}"
+        );
     }
 }
 

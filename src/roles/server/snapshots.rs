@@ -40,7 +40,10 @@ impl SnapshotOptions {
     }
 
     /// Builds the schedule, unless it is off. Invalid values fail before startup.
-    pub(super) fn schedule_config(&self, server: &Server) -> anyhow::Result<Option<ScheduleConfig>> {
+    pub(super) fn schedule_config(
+        &self,
+        server: &Server,
+    ) -> anyhow::Result<Option<ScheduleConfig>> {
         let effective = Server { snapshot_schedule: self.schedule(server), ..server.clone() };
         let Some(schedule) = effective.parsed_snapshot_schedule()? else { return Ok(None) };
 

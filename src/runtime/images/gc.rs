@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1 as core;
 use super::records::{ImageRecord, PullRecords};
 use super::reference::canonical_name;
 use super::volumes;
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::reconcile::EventType;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::predicates::is_terminal;
@@ -22,6 +21,7 @@ use crate::runtime::engine::{Engine, EngineError, Image};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::RESTART;
 
 /// Interval between image garbage collections (as upstream), while the node has pulled images or image

@@ -17,10 +17,10 @@ use tokio::net::unix::pipe::Receiver;
 use tokio_util::io::ReaderStream;
 
 use super::{embedded, pull, with_tag};
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::runtime::engine::EngineError;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::RESTART;
 use crate::stdx::{files, text};
@@ -72,7 +72,8 @@ async fn import_forever(host: SharedHost) -> Result<()> {
     let state = tokio::fs::read(node_dir.join(STATE_FILE)).await.unwrap_or_default();
     let loaded = serde_json::from_slice(&state).unwrap_or_default();
     let dir = data_dir.join("images");
-    let mut importer = Importer { host, dir, loaded, finished: BTreeMap::new(), errors: BTreeMap::new() };
+    let mut importer =
+        Importer { host, dir, loaded, finished: BTreeMap::new(), errors: BTreeMap::new() };
     let job = BackgroundJob::new(JobKind::IMAGE_IMPORT);
     let changes = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
     // An inotify descriptor is read like a pipe.
