@@ -5,6 +5,7 @@
 //! are upstream's.
 
 mod conditions;
+mod ended;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -87,8 +88,16 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     let phase = match inputs.failure {
         _ if was_terminal => old.phase.clone().unwrap_or_default(),
         Some(_) => "Failed".to_owned(),
-        None => compute_pod_phase(inputs, &status).to_owned(),
+        None => match compute_pod_phase(inputs, &status) {
+            // Controllers wait for a terminal phase before they release or replace a deleted pod.
+            "Pending" | "Running" if inputs.ended => ended::terminal_phase(&status).to_owned(),
+            phase => phase.to_owned(),
+        },
     };
+    if inputs.ended {
+        ended::terminate_waiting_containers(&mut status);
+    }
+
     match inputs.failure {
         Some((reason, message)) if !was_terminal => {
             status.reason = Some(reason.clone());
@@ -244,7 +253,9 @@ fn compute_container_status(
                 unit.spec.resources.as_ref().and_then(|resources| resources.requests.clone());
         }
     }
-    if let Some(waiting) = inputs.waiting.get(unit.name()).filter(|_| !inputs.ended) {
+
+    let may_start = !inputs.ended && !inputs.model.is_terminal();
+    if let Some(waiting) = inputs.waiting.get(unit.name()).filter(|_| may_start) {
         let now = status.state.take().unwrap_or_default();
         if now.terminated.is_some() {
             status.last_state = Some(now);

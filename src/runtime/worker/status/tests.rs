@@ -167,3 +167,33 @@ fn a_patch_contains_only_changed_fields() {
     assert_eq!(conditions[0]["message"], Value::Null);
     assert_eq!(patch["status"].get("podIP"), None);
 }
+
+#[test]
+fn a_stopped_pod_has_a_terminal_phase_however_far_it_got() {
+    let spec = json!({"initContainers": [{"name": "i"}, {"name": "j"}],
+        "containers": [{"name": "a"}]});
+    let unknown = "ContainerStatusUnknown";
+    for (exit_codes, phase, reasons) in [
+        (&[][..], "Failed", [unknown, "", ""]),
+        (&[143], "Failed", ["Error", "", ""]),
+        (&[0], "Failed", ["Completed", "", ""]),
+        (&[0, 0], "Failed", ["Completed", "Completed", unknown]),
+        (&[0, 0, 0], "Succeeded", ["Completed"; 3]),
+    ] {
+        let mut case = StatusTestCase { ended: true, ..StatusTestCase::new(spec.clone()) };
+        for (name, code) in ["i", "j", "a"].into_iter().zip(exit_codes) {
+            case = case.with_container(name, exited_state(*code));
+        }
+
+        let status = case.status();
+        let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+        let found: Vec<String> = containers.flatten().map(termination_reason).collect();
+        assert_eq!(status.phase.as_deref(), Some(phase), "{exit_codes:?}");
+        assert_eq!(found, reasons, "{exit_codes:?}");
+    }
+}
+
+fn termination_reason(container: &core::ContainerStatus) -> String {
+    let terminated = container.state.clone().and_then(|state| state.terminated);
+    terminated.and_then(|ended| ended.reason).unwrap_or_default()
+}

@@ -1,0 +1,22 @@
+//! Tests of pods whose containers never started, or no longer exist.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_is_deleted_before_it_starts_fails() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = fixture.start_node_with_flags("");
+    let mut spec = pod_spec("main");
+    spec["containers"][0]["envFrom"] = json!([{"configMapRef": {"name": "absent"}}]);
+    fixture.create_pod("early", spec).await;
+
+    let target = Target::object(&core::Pod::gvr(), "default", "early");
+    let held = json!({"metadata": {"finalizers": ["example.com/held"]}});
+    fixture.client.patch(&target, PatchKind::Merge, held, &WriteOptions::default()).await.unwrap();
+    sleep_seconds(5).await;
+    fixture.delete_pod("early", None).await;
+
+    let pod = fixture.wait_for_pod("early", |pod| pod_phase(pod) == "Failed").await;
+    assert_eq!(first_container_status(&pod)["state"]["terminated"]["exitCode"], 137);
+    host.tasks.shutdown().await;
+}
