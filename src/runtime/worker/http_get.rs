@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use url::{Position, Url};
 
 use crate::stdx::tls::unverified_client_config;
 
@@ -50,6 +51,15 @@ pub struct HttpResponse {
     location: Option<String>,
 }
 
+/// A redirect that cannot be followed.
+#[derive(Debug, thiserror::Error)]
+enum RedirectError {
+    #[error("failed to parse Location header {location:?}: {source}")]
+    Invalid { location: String, source: url::ParseError },
+    #[error("unsupported protocol scheme {0:?}")]
+    Scheme(String),
+}
+
 impl HttpGet {
     fn url(&self) -> String {
         let host = match self.host.contains(':') {
@@ -73,24 +83,43 @@ impl HttpGet {
                     ));
                 }
             };
-            let Some(location) = response.location.clone().filter(|_| response.code / 100 == 3)
-            else {
+
+            let is_redirect = matches!(response.code, 301 | 302 | 303 | 307 | 308);
+            let Some(location) = response.location.as_deref().filter(|_| is_redirect) else {
                 return Ok(response);
             };
-            if let Some(path) = location.strip_prefix('/').filter(|rest| !rest.starts_with('/')) {
-                self.path = format!("/{path}");
-                continue;
+            match self.redirected(location) {
+                Ok(Some(next)) => self = next,
+                Ok(None) => return Ok(response),
+                Err(error) => return Err(format!("Get {url:?}: {error}")),
             }
-            let Ok(next) = location.parse::<http::Uri>() else { return Ok(response) };
-            if next.host() != Some(self.host.as_str()) {
-                return Ok(response);
-            }
-            self.scheme = next.scheme_str().unwrap_or("http").to_owned();
-            let default_port = if self.scheme == "https" { 443 } else { 80 };
-            self.port = next.port_u16().unwrap_or(default_port);
-            self.path = next.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         }
         Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", self.url()))
+    }
+
+    /// Returns the request that a `Location` header asks for, or `None` if it names another host.
+    fn redirected(&self, location: &str) -> Result<Option<Self>, RedirectError> {
+        let invalid = |source| RedirectError::Invalid { location: location.to_owned(), source };
+        let current = Url::parse(&self.url()).map_err(invalid)?;
+        let next = current.join(location).map_err(invalid)?;
+        if next.host() != current.host() {
+            return Ok(None);
+        }
+        let ("http" | "https", Some(port)) = (next.scheme(), next.port_or_known_default()) else {
+            return Err(RedirectError::Scheme(next.scheme().to_owned()));
+        };
+
+        let mut request = Self {
+            scheme: next.scheme().to_owned(),
+            port,
+            path: next[Position::BeforePath..Position::AfterQuery].to_owned(),
+            ..self.clone()
+        };
+        // As in Go, a Host header of the probe's own applies only until an absolute URL replaces it.
+        if Url::parse(location).is_ok() {
+            request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
+        }
+        Ok(Some(request))
     }
 
     async fn send_once(&self) -> Result<HttpResponse, String> {
@@ -217,5 +246,32 @@ mod tests {
         let wanted =
             "Get \"http://127.0.0.1:1/\": dial tcp 127.0.0.1:1: connect: connection refused";
         assert_eq!(error, wanted);
+    }
+
+    #[test]
+    fn a_location_is_resolved_against_the_request() {
+        let request = HttpGet { path: "/a/b?c".into(), ..get(81) };
+        for (location, expected) in [
+            ("missing", Some("http://127.0.0.1:81/a/missing")),
+            ("../up?x=1#part", Some("http://127.0.0.1:81/up?x=1")),
+            ("?page=2", Some("http://127.0.0.1:81/a/b?page=2")),
+            ("/with space", Some("http://127.0.0.1:81/with%20space")),
+            ("//127.0.0.1:82", Some("http://127.0.0.1:82/")),
+            ("HTTPS://127.0.0.1/x", Some("https://127.0.0.1:443/x")),
+            ("//other.example/x", None),
+        ] {
+            let next = request.redirected(location).unwrap().map(|next| next.url());
+            assert_eq!(next.as_deref(), expected, "{location}");
+        }
+        assert!(request.redirected("ftp://127.0.0.1/").is_err());
+        assert!(request.redirected("http://[/").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_relative_redirect_to_a_missing_page_fails() {
+        let moved = "HTTP/1.1 302 Found\r\nlocation: missing\r\ncontent-length: 0\r\n\r\n";
+        let missing = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
+        let port = start_mock_server(vec![moved, missing]).await;
+        assert_eq!(get(port).send().await.unwrap().code, 404);
     }
 }

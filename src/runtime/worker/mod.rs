@@ -6,6 +6,7 @@
 
 mod admit;
 mod event;
+mod grpc_health;
 mod handlers;
 pub mod hooks;
 pub mod http_get;

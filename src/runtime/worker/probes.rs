@@ -6,12 +6,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1 as core;
 
-use super::{hooks, http_get};
+use super::{grpc_health, hooks, http_get};
 use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
@@ -20,8 +17,6 @@ use crate::runtime::{Host, SharedHost};
 
 /// Maximum attempts per probe period if the probe cannot be run (as upstream).
 const ATTEMPTS: usize = 3;
-/// The longest gRPC health response that is read.
-const GRPC_BYTES_MAX: usize = 10 * 1024;
 
 /// The kind of a container probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -212,8 +207,10 @@ pub async fn run_once(
     if let Some(action) = &probe.grpc {
         let port = u16::try_from(action.port).unwrap_or(0);
         let service = action.service.as_deref().unwrap_or("");
-        return match tokio::time::timeout(timeout, grpc_probe(&address, port, service)).await {
-            Ok(outcome) => outcome,
+        let check = grpc_health::check(&address, port, service);
+        return match tokio::time::timeout(timeout, check).await {
+            Ok(Ok(())) => Outcome::Success,
+            Ok(Err(error)) => Outcome::Failure(error.to_string()),
             Err(_) => {
                 let text =
                     format!("timeout: failed to connect service \"{address}:{port}\" within");
@@ -273,61 +270,6 @@ async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Durat
     }
 }
 
-/// Encodes a `HealthCheckRequest` as an uncompressed gRPC frame.
-fn health_check_request(service: &str) -> Vec<u8> {
-    let mut message = Vec::new();
-    if !service.is_empty() {
-        prost::encoding::string::encode(1, &service.to_owned(), &mut message);
-    }
-    let length = u32::try_from(message.len()).unwrap_or(0).to_be_bytes();
-    [&[0][..], &length, &message].concat()
-}
-
-/// Calls `grpc.health.v1.Health/Check`. Its two small messages are encoded by hand.
-async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
-    let fail = |error: String| Outcome::Failure(format!("service unhealthy: {error}"));
-    let stream = match http_get::dial(host, port).await {
-        Ok(stream) => stream,
-        Err(error) => return Outcome::Failure(error),
-    };
-    let connection = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
-        .handshake::<_, Full<Bytes>>(TokioIo::new(stream));
-    let (mut sender, connection) = match connection.await {
-        Ok(both) => both,
-        Err(error) => return fail(error.to_string()),
-    };
-    let call = async move {
-        let request =
-            http::Request::post(format!("http://{host}:{port}/grpc.health.v1.Health/Check"))
-                .header("content-type", "application/grpc")
-                .header("te", "trailers")
-                .header("user-agent", "kube-probe/1.36")
-                .body(Full::new(Bytes::from(health_check_request(service))))
-                .map_err(|error| error.to_string())?;
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let header_status = response.headers().get("grpc-status").cloned();
-        let body = Limited::new(response.into_body(), GRPC_BYTES_MAX);
-        let body = body.collect().await.map_err(|error| error.to_string())?;
-        let trailer_status =
-            body.trailers().and_then(|trailers| trailers.get("grpc-status").cloned());
-        let code =
-            header_status.or(trailer_status).and_then(|code| code.to_str().ok().map(str::to_owned));
-        match code.as_deref() {
-            None | Some("0") => Ok(body.to_bytes()),
-            Some(code) => Err(format!("rpc error: code = {code}")),
-        }
-    };
-    let result = tokio::select! { result = call => result, end = connection => Err(end.err().map_or("closed".to_owned(), |error| error.to_string())),
-    };
-    match result {
-        // A healthy gRPC response is the 5-byte frame header, then protobuf field 1 with the value
-        // SERVING.
-        Ok(bytes) if bytes.get(5..7) == Some(&[0x08, 0x01]) => Outcome::Success,
-        Ok(_) => fail("responded with \"NOT_SERVING\"".to_owned()),
-        Err(error) => fail(error),
-    }
-}
-
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::{
@@ -345,13 +287,6 @@ impl ThresholdTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_long_grpc_service_name_has_a_varint_length() {
-        assert_eq!(health_check_request(""), [0; 5]);
-        assert_eq!(health_check_request("a"), [0, 0, 0, 0, 3, 0x0a, 1, b'a']);
-        assert_eq!(health_check_request(&"a".repeat(200))[..8], [0, 0, 0, 0, 203, 0x0a, 0xc8, 1]);
-    }
 
     #[test]
     fn the_result_changes_after_consecutive_outcomes_reach_the_threshold() {
