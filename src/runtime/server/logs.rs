@@ -13,7 +13,7 @@ use crate::object::status::{Result, Status};
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::runtime::Host;
-use crate::runtime::engine::{LogQuery, Output};
+use crate::runtime::engine::{EngineError, LogQuery, Output};
 
 /// The query parameters of a log request.
 struct LogRequest {
@@ -122,7 +122,16 @@ pub async fn stream(
             started.pop().ok_or_else(|| Status::bad_request(error))?.id
         }
     };
-    let output = host.engine.logs(&id, &request.query).await.map_err(Status::internal)?;
+
+    let output = host.engine.logs(&id, &request.query).await.map_err(|error| match error {
+        EngineError::NotFound(_) => Status::bad_request(format!(
+            "unable to retrieve container logs for docker://{id}: container {container:?} in pod \
+             {:?} was removed from the node, and its log with it",
+            pod.name()
+        )),
+        other => Status::internal(other),
+    })?;
+
     let mut remaining = request.limit.unwrap_or(u64::MAX);
     let truncated = output.map(move |chunk| {
         let (Output::Stdout(bytes) | Output::Stderr(bytes)) =

@@ -4,7 +4,7 @@
 //! for `tail`. Before version 23 it also repeats entries when a followed log is rotated.
 
 use bollard::container::LogOutput;
-use bollard::query_parameters::LogsOptionsBuilder;
+use bollard::query_parameters::{InspectContainerOptions, LogsOptionsBuilder};
 use bollard::{ClientVersion, Docker};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -22,6 +22,10 @@ const TAIL_SEARCH_ENTRIES_MAX: u64 = 8192;
 const EXACT_FOLLOW_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 42 };
 
 pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Result<OutputStream> {
+    // bollard would report a missing container only in the stream, after the response has begun.
+    let options = None::<InspectContainerOptions>;
+    client.inspect_container(id, options).await.map_err(convert::to_engine_error)?;
+
     let tail = match query.tail {
         Some(lines) => count_tail_entries(client, id, lines).await?.to_string(),
         None => "all".to_owned(),

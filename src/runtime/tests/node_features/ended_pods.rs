@@ -20,3 +20,19 @@ async fn a_pod_that_is_deleted_before_it_starts_fails() {
     assert_eq!(first_container_status(&pod)["state"]["terminated"]["exitCode"], 137);
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_log_request_says_that_the_container_was_removed() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = fixture.start_node_with_flags("");
+    fixture.start_pod("job", |spec| spec["restartPolicy"] = json!("Never")).await;
+    let id = fixture.container_of("job").unwrap();
+    fixture.engine.exit(&id, 0);
+    sleep_seconds(5).await;
+    fixture.engine.remove(&id).await.unwrap();
+
+    let error = kubelet_get(&host, "/containerLogs/default/job/job").await.unwrap_err();
+    assert_eq!(error.code, 400);
+    assert!(error.message.contains("was removed from the node"), "{error}");
+    host.tasks.shutdown().await;
+}

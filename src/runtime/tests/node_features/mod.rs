@@ -49,3 +49,10 @@ fn condition<'a>(status: &'a Value, name: &str) -> &'a Value {
 async fn sleep_seconds(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
+
+/// Returns the body of a response of the kubelet API.
+async fn kubelet_get(host: &SharedHost, path: &str) -> Result<String, crate::object::Status> {
+    let request = Request::get(path).body(full_body("")).unwrap();
+    let body = crate::runtime::server::handle(host, request).await?.into_body();
+    Ok(String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap())
+}
