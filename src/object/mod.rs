@@ -21,6 +21,7 @@ pub(crate) mod node_identity;
 pub mod patch;
 pub(crate) mod pod_resources;
 pub(crate) mod pod_security;
+pub(crate) mod pod_support;
 pub mod quantity;
 pub(crate) mod queue;
 pub mod quota;

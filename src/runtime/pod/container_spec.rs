@@ -10,6 +10,7 @@ use super::env::{self, Snapshot};
 use super::expansion::Expansion;
 use super::model::{ContainerKind, PodContainer, PodModel};
 use super::{etc_files, resources, security};
+use crate::object::pod_support::{self, Effect};
 use crate::reconcile::Object;
 use crate::runtime::engine::{
     ContainerSpec, Image, Mount, Namespace, Propagation, Resources, Security,
@@ -26,62 +27,9 @@ const SANDBOX_OOM_SCORE: i64 = -998;
 
 /// Returns the path of the first pod field that this node does not support; such a pod is rejected.
 pub fn unsupported(model: &PodModel) -> Option<String> {
-    let spec = model.spec();
-    let pod = [
-        ("spec.hostUsers: false", spec.host_users == Some(false)),
-        ("spec.resourceClaims", spec.resource_claims.as_ref().is_some_and(|all| !all.is_empty())),
-    ];
-    if let Some((field, _)) = pod.iter().find(|(_, set)| *set) {
-        return Some((*field).to_owned());
-    }
-    spec.volumes.iter().flatten().find_map(unsupported_volume).or_else(|| {
-        let of = |unit: &PodContainer| {
-            let claims = unit.spec.resources.as_ref().and_then(|own| own.claims.as_ref());
-            let mut ports = unit.spec.ports.iter().flatten();
-            // A hostNetwork pod binds its ports directly and needs no hostPort mapping.
-            let own_network = !spec.host_network.unwrap_or(false);
-            let ipv6 = |ip: &str| own_network && ip.parse::<std::net::Ipv6Addr>().is_ok();
-            let fields = [
-                ("resources.claims", claims.is_some()),
-                ("ports.hostIP", ports.any(|port| port.host_ip.as_deref().is_some_and(ipv6))),
-            ];
-            let (field, _) = fields.into_iter().find(|(_, set)| *set)?;
-            Some(format!("{}.{field}", unit.field_path()))
-        };
-        model.units.iter().find_map(of)
-    })
-}
-
-fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<String> {
-    let name = &volume.name;
-    let projected = volume.projected.iter().flat_map(|all| all.sources.iter().flatten());
-    for source in projected {
-        if source.cluster_trust_bundle.is_some() {
-            return Some(format!("spec.volumes[{name}].projected.sources.clusterTrustBundle"));
-        }
-        if source.pod_certificate.is_some() {
-            return Some(format!("spec.volumes[{name}].projected.sources.podCertificate"));
-        }
-    }
-    let medium = volume.empty_dir.as_ref().and_then(|source| source.medium.as_deref());
-    if medium.is_some_and(|medium| medium.starts_with("HugePages")) {
-        return Some(format!("spec.volumes[{name}].emptyDir.medium"));
-    }
-    let known = volume.config_map.is_some()
-        || volume.secret.is_some()
-        || volume.projected.is_some()
-        || volume.downward_api.is_some()
-        || volume.empty_dir.is_some()
-        || volume.host_path.is_some()
-        || volume.image.is_some()
-        || crate::runtime::volumes::manager::is_managed(volume);
-    if known {
-        return None;
-    }
-    // Name the unsupported volume type in the field path.
-    let value = serde_json::to_value(volume).unwrap_or_default();
-    let source = value.as_object().and_then(|all| all.keys().find(|key| *key != "name").cloned());
-    Some(format!("spec.volumes[{name}].{}", source.unwrap_or_else(|| "source".to_owned())))
+    let spec = serde_json::to_value(model.spec()).unwrap_or_default();
+    let fields = pod_support::unsupported_fields(&spec);
+    fields.iter().find(|field| field.effect == Effect::Rejected).map(|field| field.describe("spec"))
 }
 
 fn base_labels(

@@ -93,7 +93,10 @@ impl Strategy for Pod {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        if old.is_some() { Vec::new() } else { podspec::warnings::pod_warnings(new) }
+        match old {
+            Some(old) => podspec::warnings::pod_update_warnings(new, old),
+            None => podspec::warnings::pod_warnings(new),
+        }
     }
 
     fn grace_seconds(&self, object: &Value, requested: Option<i64>) -> Option<i64> {

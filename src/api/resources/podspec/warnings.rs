@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::super::field::Field;
 use super::super::{names, validate};
 use super::{PodSpecOwner, each_container, profiles};
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, pod_support};
 
 /// Maximum number of warnings per object. They are sent as response headers, whose number and size
 /// clients limit.
@@ -19,6 +19,19 @@ pub(in super::super) fn pod_warnings(pod: &Value) -> Vec<String> {
     let mut out = Vec::from_iter(name_warning(pod, "the Pod's hostname"));
     warn_pod_template(&Field::root(pod), PodSpecOwner::Pod, &mut out);
     truncate_warnings(out)
+}
+
+/// Returns the warnings for a changed Pod. Only ephemeral containers can bring it unsupported fields.
+pub(in super::super) fn pod_update_warnings(new: &Value, old: &Value) -> Vec<String> {
+    let path = ["spec", "ephemeralContainers"];
+    if meta::at(new, &path) == meta::at(old, &path) {
+        return Vec::new();
+    }
+
+    let known = pod_support::unsupported_fields(&old["spec"]);
+    let mut added = pod_support::unsupported_fields(&new["spec"]);
+    added.retain(|field| !known.contains(field));
+    truncate_warnings(added.iter().map(|field| field.container_warning("spec")).collect())
 }
 
 /// Returns the warnings for a new or changed workload whose pod template is at `path`.
@@ -73,6 +86,8 @@ fn name_warning(object: &Value, used_in: &str) -> Option<String> {
 fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String>) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
     let annotations = metadata.get("annotations");
+    let unsupported = pod_support::unsupported_fields(spec.value());
+    out.extend(unsupported.iter().take(WARNINGS_MAX).map(|field| field.warning(&spec.path())));
     warn_scheduling(&spec, out);
     for (key, annotation) in annotations.entries() {
         let (version, field) = match key {
@@ -113,11 +128,6 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
     each_container(&spec, |container| {
         warn_resources(container, out);
         warn_duplicate_env(container, out);
-        for rule in container.get("restartPolicyRules").items() {
-            if rule.get("action").str_or_empty() == "RestartAllContainers" {
-                add_field_warning(&rule, "RestartAllContainers has no effect yet", out);
-            }
-        }
     });
     warn_port_conflicts(&spec, out);
     let grace = spec.get("terminationGracePeriodSeconds");
@@ -362,5 +372,31 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
             }
             seen.insert(key, at);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn unsupported_fields_are_reported_in_pods_and_templates() {
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"hostUsers": false}});
+        let text = "hostUsers: false is not supported: the pod will fail with UnsupportedField";
+        assert_eq!(pod_warnings(&pod), [format!("spec.{text}")]);
+
+        let workload = json!({"metadata": {"name": "w"}, "spec": {"template": pod}});
+        let warnings = workload_warnings(&workload, None, &["spec", "template"]);
+        assert_eq!(warnings, [format!("spec.template.spec.{text}")]);
+
+        let mut debugged = pod.clone();
+        debugged["spec"]["ephemeralContainers"] =
+            json!([{"name": "d", "env": [{"valueFrom": {"fileKeyRef": {}}}]}]);
+        let expected = "spec.ephemeralContainers[d].env.valueFrom.fileKeyRef is not supported: the \
+                        container will not start";
+        assert_eq!(pod_update_warnings(&debugged, &pod), [expected]);
+        assert!(pod_update_warnings(&debugged, &debugged).is_empty());
     }
 }
