@@ -214,8 +214,8 @@ async fn watch_engine(
     };
     let result = async {
         let info = host.engine.info().await?;
+        host.set_engine_features(host.engine.features().await?);
         *host.engine_info.write() = info;
-        *host.runtime_handlers().lock() = host.engine.features().await?.runtimes;
         embedded::ensure_pause_image(host.engine.as_ref()).await?;
         let name = &host.config.name;
         let mut events = host.engine.events(labels::NODE, name).await?;

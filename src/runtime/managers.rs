@@ -1,5 +1,6 @@
 //! The kubelet's node-wide managers and flags.
 
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1 as core;
@@ -8,12 +9,13 @@ use tokio::sync::Notify;
 
 use super::cgroups::CgroupManager;
 use super::devices::{self, DeviceManager};
+use super::engine::{EngineFeatures, Limitation};
 use super::eviction::EvictionManager;
 use super::options::KubeletOptions;
 use super::shutdown::ShutdownState;
 use super::static_pods::StaticPods;
 use super::{Host, Node};
-use crate::reconcile::Informer;
+use crate::reconcile::{EventType, Informer};
 
 /// The kubelet's node-wide managers, kept out of the public [`Host`] struct.
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub(crate) struct Managers {
     eviction: EvictionManager,
     shutdown: ShutdownState,
     static_pods: StaticPods,
-    runtime_handlers: Mutex<Vec<String>>,
+    engine_features: Mutex<EngineFeatures>,
     node_status_changed: Notify,
     cluster_nodes: OnceLock<Informer<core::Node>>,
 }
@@ -54,9 +56,30 @@ impl Host {
         &self.sources.managers.static_pods
     }
 
-    /// The names of the engine's OCI runtimes, read when the kubelet last connected to it.
-    pub(super) fn runtime_handlers(&self) -> &Mutex<Vec<String>> {
-        &self.sources.managers.runtime_handlers
+    /// The engine's configuration, read when the kubelet last connected to it.
+    pub(super) fn engine_features(&self) -> &Mutex<EngineFeatures> {
+        &self.sources.managers.engine_features
+    }
+
+    /// Records the engine's configuration, and warns once about each setting that breaks pods.
+    pub(super) fn set_engine_features(&self, features: EngineFeatures) {
+        let found = features.limitations.clone();
+        let known = std::mem::replace(&mut *self.engine_features().lock(), features).limitations;
+
+        for limitation in found.into_iter().filter(|limitation| !known.contains(limitation)) {
+            // Few containers are affected by this one, so they get the event instead.
+            if limitation != Limitation::IgnoresFileCapabilities {
+                tracing::warn!("{limitation}");
+                let message = limitation.to_string();
+                self.record_node_event(EventType::Warning, "UnsupportedDocker", &message);
+            }
+        }
+    }
+
+    /// Returns the directory of images and writable layers; empty until the engine has been reached.
+    pub(crate) fn image_directory(&self) -> PathBuf {
+        let own = self.engine_features().lock().image_directory.clone();
+        own.unwrap_or_else(|| self.engine_info.read().root.clone().into())
     }
 
     pub(super) fn set_cluster_nodes(&self, nodes: Informer<core::Node>) {

@@ -97,6 +97,8 @@ pub mod labels {
     pub const IMAGE: &str = "io.clusterd.image";
     /// The termination grace period in seconds, used if the pod object no longer exists.
     pub const GRACE: &str = "io.clusterd.grace-seconds";
+    /// Present if the mounts that ask for it are recursively read-only.
+    pub(crate) const RECURSIVE_READ_ONLY: &str = "io.clusterd.recursive-read-only";
 }
 
 /// The kubelet's configuration.

@@ -15,7 +15,7 @@ use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{CheckOptions, HostOptions};
 use crate::roles::settings::ClusterSettings;
 use crate::runtime::engine::docker::DockerEngine;
-use crate::runtime::engine::{Engine, EngineFeatures};
+use crate::runtime::engine::{Engine, EngineFeatures, Limitation};
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
@@ -215,12 +215,24 @@ async fn check_docker(host: &str) -> (Result<String, String>, Vec<CheckResult>) 
         false => Err("Docker cannot limit memory: boot with cgroup_enable=memory".to_owned()),
     };
     let systemd_owns_cgroups = cgroup_version == "2" && Path::new("/run/systemd/system").exists();
-    let advice = vec![
+    let root = Path::new(&info.root);
+    let images = features.image_directory.as_deref();
+    let mut advice = vec![
         recommendation("driver", check_cgroup_driver(&features, systemd_owns_cgroups)),
         recommendation("restarts", check_live_restore(&features)),
-        recommendation("image disk", check_image_disk(Path::new(&info.root))),
+        recommendation("image disk", check_image_disk(images.unwrap_or(root))),
     ];
+    advice.extend(features.limitations.iter().copied().map(report_limitation));
     (state, advice)
+}
+
+fn report_limitation(limitation: Limitation) -> CheckResult {
+    let state = Err(limitation.to_string());
+    match limitation {
+        Limitation::Snap => requirement("snap", state),
+        Limitation::RemappedUsers => recommendation("userns", state),
+        Limitation::IgnoresFileCapabilities => recommendation("file caps", state),
+    }
 }
 
 fn check_cgroup_driver(features: &EngineFeatures, systemd: bool) -> Result<String, String> {

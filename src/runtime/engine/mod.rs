@@ -8,6 +8,7 @@ pub mod docker;
 pub mod fake;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -208,6 +209,8 @@ pub struct ContainerOptions {
     pub open_files_limit: Option<i64>,
     /// The maximum number of processes and threads.
     pub pids_limit: Option<i64>,
+    /// The targets of the read-only mounts whose submounts are read-only too.
+    pub(crate) recursive_read_only: Vec<String>,
 }
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.
@@ -220,6 +223,33 @@ pub struct EngineFeatures {
     pub runtimes: Vec<String>,
     /// Whether containers keep running while the engine restarts.
     pub live_restore: bool,
+    /// The runtimes that support recursive read-only mounts; "" stands for the default runtime.
+    pub(crate) recursive_read_only_runtimes: Vec<String>,
+    /// The directory of images and writable layers, if the engine does not keep them in its data root.
+    pub(crate) image_directory: Option<PathBuf>,
+    /// The properties of this installation that keep some pods from working.
+    pub(crate) limitations: Vec<Limitation>,
+}
+
+/// A property of a Docker installation that the node cannot make up for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Limitation {
+    #[error(
+        "Docker is installed as a snap, which cannot mount the node's directories into containers: \
+         remove the snap, and install Docker Engine from a distribution's or Docker's package"
+    )]
+    Snap,
+    #[error(
+        "Docker's userns-remap is not supported: pods run in the host's user namespace, where their \
+         images' files have the remapped owners, so setuid programs and writes by other users than \
+         root fail; remove \"userns-remap\" from /etc/docker/daemon.json"
+    )]
+    RemappedUsers,
+    #[error(
+        "this Docker release ignores file capabilities in containers that run as a user other than \
+         root with allowPrivilegeEscalation: false; they work from Docker 23.0.7 and 24.0.6"
+    )]
+    IgnoresFileCapabilities,
 }
 
 /// A container's lifecycle state.

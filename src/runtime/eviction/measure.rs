@@ -69,7 +69,7 @@ pub(super) fn observe_signals(host: &Host) -> Observations {
 }
 
 fn docker_root(host: &Host) -> PathBuf {
-    host.engine_info.read().root.clone().into()
+    host.image_directory()
 }
 
 /// Whether Docker's data is on another filesystem than the data directory.

@@ -217,10 +217,10 @@ fn display_name(image: &Image) -> &str {
     real_names(&image.tags).chain(real_names(&image.digests)).next().unwrap_or(&image.id)
 }
 
-/// Returns the disk usage in percent of Docker's data root; 0 until Docker has been reached.
+/// Returns the usage in percent of the filesystem that holds the images; 0 until Docker has been reached.
 async fn disk_use_percent(host: &Host) -> Result<u64> {
-    let root = host.engine_info.read().root.clone();
-    if root.is_empty() {
+    let root = host.image_directory();
+    if root.as_os_str().is_empty() {
         return Ok(0);
     }
     let disk = run_on_blocking_thread(move || Ok(rustix::fs::statvfs(root)?)).await?;

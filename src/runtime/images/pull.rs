@@ -8,7 +8,7 @@ use super::records::CompletedPull;
 use super::reference::Reference;
 use super::registries::Registries;
 use crate::runtime::Host;
-use crate::runtime::engine::{EngineError, Image};
+use crate::runtime::engine::{Credentials, EngineError, Image};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 
 /// An image name on a mirror or on the original registry, with the credentials to try.
@@ -135,7 +135,14 @@ async fn pull_from_source<'a>(
 ) -> Result<Option<&'a Login>, EngineError> {
     let mut first_error = None;
     for login in source.logins.iter().map(Option::as_ref) {
-        match host.engine.pull(&source.name, login.map(|login| &login.credentials)).await {
+        // The login's own key may be a pattern, but Docker's containerd image store sends a login only to
+        // the host of exactly that name.
+        let credentials = login.map(|login| Credentials {
+            server: Reference::parse(&source.name).registry,
+            ..login.credentials.clone()
+        });
+
+        match host.engine.pull(&source.name, credentials.as_ref()).await {
             Ok(()) => return Ok(login),
             Err(error) => first_error = first_error.or(Some(error)),
         }

@@ -264,3 +264,16 @@ async fn pods_share_an_image_volume_until_the_last_one_is_gone() {
     assert_eq!(gc::remove_unused_images(&host).await, 1000);
     assert!(!paths[0].exists());
 }
+
+#[tokio::test]
+async fn a_login_is_sent_with_the_name_of_the_registry_and_not_with_its_key() {
+    for key in ["*.test", "REG.TEST", "https://reg.test/v2/"] {
+        let fixture = Fixture::new();
+        let config = json!({"auths": {key: {"username": "u", "password": "right-password"}}});
+        std::fs::write(fixture.dir.path().join("config.json"), config.to_string()).unwrap();
+
+        request(&fixture.host(ImageOptions::default()), PRIVATE, "Always", None).await.unwrap();
+        let (_, credentials) = fixture.engine.pulls().remove(0);
+        assert_eq!(credentials.unwrap().server, "reg.test", "{key}");
+    }
+}

@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::engine::Image;
+use super::engine::{EngineFeatures, Image};
 use super::{Host, Machine, NodeConfig, SharedHost};
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
@@ -306,9 +306,9 @@ impl StatusUpdater {
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
             allocatable.extend(extended_resources);
         }
-        let handlers = host.runtime_handlers().lock().clone();
-        if !handlers.is_empty() {
-            status["runtimeHandlers"] = runtime_handler_list(handlers);
+        let features = host.engine_features().lock().clone();
+        if !features.runtimes.is_empty() {
+            status["runtimeHandlers"] = runtime_handler_list(features);
         }
         if let Ok(images) = host.engine.images().await {
             status["images"] = image_list(images);
@@ -379,10 +379,14 @@ fn node_info(host: &Host) -> Value {
     })
 }
 
-fn runtime_handler_list(mut names: Vec<String>) -> Value {
-    names.sort();
-    let features = json!({"recursiveReadOnlyMounts": false, "userNamespaces": false});
-    names.iter().map(|name| json!({"name": name, "features": features})).collect()
+fn runtime_handler_list(mut engine: EngineFeatures) -> Value {
+    engine.runtimes.sort();
+    let handlers = engine.runtimes.iter().map(|name| {
+        let is_recursive = engine.recursive_read_only_runtimes.contains(name);
+        let features = json!({"recursiveReadOnlyMounts": is_recursive, "userNamespaces": false});
+        json!({"name": name, "features": features})
+    });
+    handlers.collect()
 }
 
 fn image_list(mut images: Vec<Image>) -> Value {

@@ -196,11 +196,6 @@ fn build_container_mounts(
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let mut mounts = Vec::new();
     for (position, mount) in unit.spec.volume_mounts.iter().flatten().enumerate() {
-        if mount.recursive_read_only.as_deref() == Some("Enabled") {
-            return Err(format!(
-                "volumeMounts[{position}].recursiveReadOnly: Enabled is not supported by this node"
-            ));
-        }
         let Some(volume) = inputs.volumes.get(&mount.name) else {
             return Err(format!(
                 "cannot find volume {:?} to mount into container {:?}",
@@ -237,6 +232,33 @@ fn build_container_mounts(
     super::nested_mounts::create_missing_mount_points(model, inputs.volumes, &mounts)?;
     Ok(mounts)
 }
+
+/// Returns the targets of the mounts whose submounts must be read-only too, given whether the container's
+/// runtime can do that.
+pub(in crate::runtime) fn recursive_read_only_targets(
+    unit: &PodContainer,
+    is_supported: bool,
+) -> Result<Vec<String>, RecursiveReadOnlyUnsupported> {
+    let mut targets = Vec::new();
+    for mount in unit.spec.volume_mounts.iter().flatten() {
+        match mount.recursive_read_only.as_deref() {
+            Some("Enabled" | "IfPossible") if is_supported => {
+                targets.push(to_absolute_path(&mount.mount_path));
+            }
+            Some("Enabled") => return Err(RecursiveReadOnlyUnsupported(mount.name.clone())),
+            _ => {}
+        }
+    }
+    Ok(targets)
+}
+
+/// Holds the name of the volume.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "volume {0:?} requested recursive read-only mode, but it is not supported by the runtime: \
+     recursiveReadOnly needs Docker 25 and Linux 5.12 or later"
+)]
+pub(in crate::runtime) struct RecursiveReadOnlyUnsupported(String);
 
 fn to_absolute_path(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }

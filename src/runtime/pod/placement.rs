@@ -69,6 +69,10 @@ impl Placement {
         set.map(|(name, value)| (name.to_owned(), value.clone()))
     }
 
+    pub(in crate::runtime) fn supports_recursive_read_only(&self, host: &Host) -> bool {
+        host.engine_features().lock().recursive_read_only_runtimes.contains(&self.runtime)
+    }
+
     /// Sets the limits of the pod's cgroup, if the pod has one.
     pub(in crate::runtime) async fn set_pod_limits(
         &self,

@@ -160,8 +160,7 @@ fn node_stats_json(host: &SharedHost, rated: &SampleWithCpuRates, brief: bool, n
     if let Some(found) = machine::disk(&host.config.data_dir) {
         node["fs"] = disk_stats_json(found, now);
     }
-    let images = host.engine_info.read().root.clone();
-    if let Some(found) = machine::disk(std::path::Path::new(&images)) {
+    if let Some(found) = machine::disk(&host.image_directory()) {
         node["runtime"] = json!({"imageFs": disk_stats_json(found, now), "containerFs": disk_stats_json(found, now)});
     }
     node["rlimit"] = json!({"time": now, "maxpid": machine::pid_max(), "curproc": usage.pids});

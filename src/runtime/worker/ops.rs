@@ -247,7 +247,16 @@ impl StartContainerOperation {
         spec.mounts.append(&mut plugins.mounts);
         let devices = host.volume_manager().container_volume_devices(model, unit);
         plugins.devices.extend(devices.map_err(|error| self.create_error(&error))?);
-        Ok((spec, self.placement.container_options(host, model, plugins.devices)))
+
+        let mut options = self.placement.container_options(host, model, plugins.devices);
+        let is_supported = self.placement.supports_recursive_read_only(host);
+        options.recursive_read_only = container_spec::recursive_read_only_targets(unit, is_supported)
+            .map_err(|error| self.config_error(error.to_string()))?;
+        if !options.recursive_read_only.is_empty() {
+            spec.labels.insert(labels::RECURSIVE_READ_ONLY.to_owned(), "true".to_owned());
+        }
+
+        Ok((spec, options))
     }
 
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
-    EngineFeatures, EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace,
+    EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace,
     Propagation, Resources, Result, Security, State, Usage,
 };
 
@@ -73,17 +73,6 @@ pub(super) fn with_api_version<B>(mut request: http::Request<B>, prefix: &str) -
         *request.uri_mut() = uri;
     }
     request
-}
-
-pub(super) fn to_engine_features(info: models::SystemInfo) -> EngineFeatures {
-    let driver = info.cgroup_driver.map(|driver| driver.to_string());
-    let mut runtimes: Vec<String> = info.runtimes.unwrap_or_default().into_keys().collect();
-    runtimes.sort();
-    EngineFeatures {
-        cgroup_driver: driver.filter(|driver| driver != "none").unwrap_or_default(),
-        runtimes,
-        live_restore: info.live_restore_enabled.unwrap_or(false),
-    }
 }
 
 pub(super) fn to_engine_info(info: models::SystemInfo) -> EngineInfo {
@@ -159,13 +148,37 @@ pub(super) fn image_from_inspect(image: models::ImageInspect) -> Image {
         |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
     Image {
         id: image.id.unwrap_or_default(),
-        tags: image.repo_tags.unwrap_or_default(),
-        digests: image.repo_digests.unwrap_or_default(),
         size: image.size.unwrap_or(0),
         has_command: is_non_empty(&config.cmd) || is_non_empty(&config.entrypoint),
         user: config.user.unwrap_or_default(),
         env: config.env.unwrap_or_default(),
+        ..named_image(image.repo_tags.unwrap_or_default(), image.repo_digests.unwrap_or_default())
     }
+}
+
+/// Returns an image with its names in the same form for both of Docker's image stores. The containerd store
+/// lists a name that was pulled by digest as it was written, among the tags as well as the digests.
+fn named_image(tags: Vec<String>, digests: Vec<String>) -> Image {
+    let mut image = Image::default();
+    for name in digests.iter().chain(&tags).filter_map(|name| digest_name(name)) {
+        if !image.digests.contains(&name) {
+            image.digests.push(name);
+        }
+    }
+
+    image.tags = tags.into_iter().filter(|name| !name.contains('@')).collect();
+    image
+}
+
+/// Returns `REPOSITORY@DIGEST` if a name has a digest.
+fn digest_name(name: &str) -> Option<String> {
+    let (tagged, digest) = name.split_once('@')?;
+    let repository = match tagged.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        // A colon before the last slash belongs to the registry's port.
+        _ => tagged,
+    };
+    Some(format!("{repository}@{digest}"))
 }
 
 pub(super) fn healthcheck_command(image: models::ImageInspect) -> Vec<String> {
@@ -183,10 +196,8 @@ pub(super) fn healthcheck_command(image: models::ImageInspect) -> Vec<String> {
 pub(super) fn image_from_summary(image: models::ImageSummary) -> Image {
     Image {
         id: image.id,
-        tags: image.repo_tags,
-        digests: image.repo_digests,
         size: image.size,
-        ..Image::default()
+        ..named_image(image.repo_tags, image.repo_digests)
     }
 }
 
@@ -232,7 +243,7 @@ fn namespace_mode(namespace: &Namespace, own: &str, shared: &str) -> Option<Stri
     })
 }
 
-fn to_docker_mount(mount: &Mount) -> models::Mount {
+fn to_docker_mount(mount: &Mount, options: &ContainerOptions) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
         // Let Docker choose the mount propagation: it uses rprivate, except for paths that contain or lie
@@ -241,12 +252,22 @@ fn to_docker_mount(mount: &Mount) -> models::Mount {
         Propagation::FromHost => Some(Mode::RSLAVE),
         Propagation::Both => Some(Mode::RSHARED),
     };
+
+    // From version 25, Docker makes submounts read-only unless it is told not to.
+    let is_recursive = options.recursive_read_only.contains(&mount.target);
+    let bind_options = models::MountBindOptions {
+        propagation,
+        read_only_non_recursive: (mount.read_only && !is_recursive).then_some(true),
+        read_only_force_recursive: (mount.read_only && is_recursive).then_some(true),
+        ..Default::default()
+    };
+
     models::Mount {
         source: Some(mount.source.clone()),
         target: Some(mount.target.clone()),
         typ: Some(models::MountType::BIND),
         read_only: Some(mount.read_only),
-        bind_options: Some(models::MountBindOptions { propagation, ..Default::default() }),
+        bind_options: Some(bind_options),
         ..Default::default()
     }
 }
@@ -311,7 +332,10 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         ipc_mode: namespace_mode(&spec.ipc, "private", "shareable"),
         pid_mode: namespace_mode(&spec.pid, "", ""),
         uts_mode: (spec.network == Namespace::Host).then(|| "host".to_owned()),
-        mounts: Some(spec.mounts.iter().map(to_docker_mount).collect()),
+        // Pods are in the host's user namespace, also if Docker is set to remap users.
+        userns_mode: Some("host".to_owned()),
+        cgroupns_mode: security.privileged.then_some(models::HostConfigCgroupnsModeEnum::HOST),
+        mounts: Some(spec.mounts.iter().map(|mount| to_docker_mount(mount, options)).collect()),
         cap_add: non_empty_list(&security.cap_add),
         cap_drop: non_empty_list(&security.cap_drop),
         group_add: non_empty_list(&spec.groups),
@@ -453,6 +477,7 @@ mod tests {
             runtime: "runsc".into(),
             open_files_limit: Some(4096),
             pids_limit: Some(100),
+            recursive_read_only: Vec::new(),
         };
         let body = container_create_body(&ContainerSpec::default(), &options);
         let body = serde_json::to_value(body).unwrap();
@@ -495,5 +520,42 @@ mod tests {
             ..never
         };
         assert!(matches!(container_state(failed, at), State::Exited { code: 127, .. }));
+    }
+
+    #[test]
+    fn submounts_are_read_only_on_request_only() {
+        let mounts = [("/plain", true), ("/recursive", true), ("/writable", false)].map(
+            |(target, read_only)| Mount { target: target.into(), read_only, ..Mount::default() },
+        );
+        let recursive_read_only = vec!["/recursive".to_owned()];
+        let options = ContainerOptions { recursive_read_only, ..ContainerOptions::default() };
+
+        let found = mounts.map(|mount| to_docker_mount(&mount, &options).bind_options);
+        let expected = serde_json::json!([
+            {"ReadOnlyNonRecursive": true}, {"ReadOnlyForceRecursive": true}, {}]);
+        assert_eq!(serde_json::to_value(found).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_privileged_containers_get_the_cgroup_namespace_of_the_host() {
+        let host = Some(models::HostConfigCgroupnsModeEnum::HOST);
+        for (privileged, expected) in [(false, None), (true, host)] {
+            let security = Security { privileged, ..Security::default() };
+            let spec = ContainerSpec { security, ..ContainerSpec::default() };
+
+            let config = host_config(&spec, &ContainerOptions::default());
+            assert_eq!(config.cgroupns_mode, expected);
+            assert_eq!(config.userns_mode.as_deref(), Some("host"));
+        }
+    }
+
+    #[test]
+    fn names_with_a_digest_are_listed_once_and_without_a_tag() {
+        let tags = ["r:5000/a:1", "r:5000/a:1@sha256:d", "r:5000/a@sha256:d"].map(String::from);
+        let digests = ["r:5000/a:1@sha256:d", "r:5000/a@sha256:d", "sha256:d"].map(String::from);
+
+        let image = named_image(tags.into(), digests.into());
+        assert_eq!(image.tags, ["r:5000/a:1"]);
+        assert_eq!(image.digests, ["r:5000/a@sha256:d"]);
     }
 }

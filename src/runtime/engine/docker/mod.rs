@@ -5,6 +5,7 @@
 
 mod activation;
 mod convert;
+mod features;
 mod hijack;
 mod logs;
 mod pull_progress;
@@ -140,7 +141,7 @@ async fn log_files_size(path: &str) -> u64 {
 impl Engine for DockerEngine {
     async fn features(&self) -> Result<EngineFeatures> {
         let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
-        Ok(convert::to_engine_features(info))
+        Ok(features::detect(info).await)
     }
 
     async fn disk_usage(&self, id: &str) -> Result<u64> {

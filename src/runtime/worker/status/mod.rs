@@ -230,8 +230,8 @@ fn compute_container_status(
     let image = unit.spec.image.clone().unwrap_or_default();
     let mut status =
         core::ContainerStatus { name: unit.spec.name.clone(), image, ..Default::default() };
-    status.volume_mounts = volume_mount_statuses(unit);
     let list = inputs.attempts.get(unit.name()).map(Vec::as_slice).unwrap_or_default();
+    status.volume_mounts = volume_mount_statuses(unit, list.last());
     match list.split_last() {
         None => missing_container_status(inputs, unit, &mut status),
         Some((newest, before)) => {
@@ -293,19 +293,28 @@ fn set_started_and_ready(
     }
 }
 
-fn volume_mount_statuses(unit: &PodContainer) -> Option<Vec<core::VolumeMountStatus>> {
-    let mounts = unit.spec.volume_mounts.as_ref()?;
-    let status = |mount: &core::VolumeMount| core::VolumeMountStatus {
-        mount_path: mount.mount_path.clone(),
-        name: mount.name.clone(),
-        read_only: mount.read_only.filter(|read_only| *read_only),
-        recursive_read_only: mount
-            .read_only
-            .filter(|read_only| *read_only)
-            .map(|_| "Disabled".to_owned()),
-        volume_status: None,
-    };
-    Some(mounts.iter().map(status).collect())
+fn volume_mount_statuses(
+    unit: &PodContainer,
+    container: Option<&Container>,
+) -> Option<Vec<core::VolumeMountStatus>> {
+    let may_be_recursive =
+        container.is_some_and(|one| one.labels.contains_key(labels::RECURSIVE_READ_ONLY));
+
+    let statuses = unit.spec.volume_mounts.as_ref()?.iter().map(|mount| {
+        let read_only = mount.read_only.filter(|read_only| *read_only);
+        let mode = match mount.recursive_read_only.as_deref() {
+            Some("Enabled" | "IfPossible") if may_be_recursive => "Enabled",
+            _ => "Disabled",
+        };
+        core::VolumeMountStatus {
+            mount_path: mount.mount_path.clone(),
+            name: mount.name.clone(),
+            read_only,
+            recursive_read_only: read_only.map(|_| mode.to_owned()),
+            volume_status: None,
+        }
+    });
+    Some(statuses.collect())
 }
 
 /// Container counts from which the pod's phase is derived.
