@@ -148,7 +148,8 @@ fn check_volume(volume: &Value, found: &mut Vec<UnsupportedField>) {
 
     for kind in ["clusterTrustBundle", "podCertificate"] {
         if items(&volume["projected"]["sources"]).iter().any(|source| !source[kind].is_null()) {
-            found.push(UnsupportedField::new(format!("projected.sources.{kind}"), Effect::Rejected));
+            found
+                .push(UnsupportedField::new(format!("projected.sources.{kind}"), Effect::Rejected));
         }
     }
 

@@ -5,8 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,48 +19,12 @@ use super::{
     EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery, Output,
     OutputStream, Resources, Result, Session, State, Usage,
 };
-use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::stdx::clock::SharedClock;
+
+pub use super::fake_network::FakeNetwork;
 
 /// Capacity of the event channel. A subscriber that lags further loses events, as on a disconnect.
 const EVENTS_MAX: usize = 4096;
-
-/// An in-memory pod network that allocates sequential IPs.
-#[derive(Default)]
-pub struct FakeNetwork {
-    attached: Mutex<BTreeMap<String, IpAddr>>,
-}
-
-impl FakeNetwork {
-    /// Returns the IPs of attached pods, by pod uid.
-    pub fn attached(&self) -> BTreeMap<String, IpAddr> {
-        self.attached.lock().clone()
-    }
-}
-
-#[async_trait]
-impl PodNetwork for FakeNetwork {
-    async fn attach(
-        &self,
-        pod: &PodRef,
-        _netns: &Path,
-        _ports: &[PortMapping],
-    ) -> anyhow::Result<PodAddresses> {
-        let mut attached = self.attached.lock();
-        let next = Ipv4Addr::new(10, 42, 0, attached.len() as u8 + 2);
-        let address = *attached.entry(pod.uid.clone()).or_insert(IpAddr::V4(next));
-        Ok(PodAddresses { ips: vec![address] })
-    }
-
-    async fn detach(&self, uid: &str) -> anyhow::Result<()> {
-        self.attached.lock().remove(uid);
-        Ok(())
-    }
-
-    async fn list(&self) -> Vec<String> {
-        self.attached.lock().keys().cloned().collect()
-    }
-}
 
 /// A test callback that returns the output and exit code of an exec command.
 type ExecHandler = Box<dyn Fn(&ContainerSpec, &[String]) -> (String, i32) + Send + Sync>;
@@ -95,6 +57,8 @@ struct FakeState {
     pulled_ids: BTreeMap<String, String>,
     /// The command of each image's HEALTHCHECK, by image id.
     healthchecks: BTreeMap<String, Vec<String>>,
+    /// The files that every image has, by path.
+    image_files: BTreeMap<String, Bytes>,
     features: EngineFeatures,
     /// The options of each container, by id.
     options: BTreeMap<String, ContainerOptions>,
@@ -118,6 +82,12 @@ impl FakeEngine {
     #[cfg(test)]
     pub(crate) fn set_healthcheck(&self, id: &str, program: &str) {
         self.state.lock().healthchecks.insert(id.to_owned(), vec![program.to_owned()]);
+    }
+
+    /// Gives every image a file.
+    #[cfg(test)]
+    pub(crate) fn set_image_file(&self, path: &str, text: &'static str) {
+        self.state.lock().image_files.insert(path.to_owned(), text.into());
     }
 
     /// Makes pulls of this image succeed.
@@ -492,6 +462,12 @@ impl Engine for FakeEngine {
     async fn usage(&self, id: &str) -> Result<Usage> {
         self.lock_state_if_reachable()?.containers.get(id).ok_or_else(|| not_found(id))?;
         Ok(Usage { cpu_nanos: 1_000_000, memory: 4096, working_set: 4096, ..Usage::default() })
+    }
+
+    async fn read_image_files(&self, _: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
+        let host = self.lock_state_if_reachable()?;
+        let files = paths.iter().map(|path| host.image_files.get(*path).cloned());
+        Ok(files.map(Option::unwrap_or_default).collect())
     }
 
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {

@@ -6,6 +6,7 @@
 
 pub mod docker;
 pub mod fake;
+mod fake_network;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -526,6 +527,16 @@ pub trait Engine: Send + Sync + 'static {
     #[doc(hidden)]
     async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
+    }
+    /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine
+    /// may create for that, and never starts.
+    #[doc(hidden)]
+    async fn read_image_files(
+        &self,
+        _reader: &ContainerSpec,
+        _paths: &[&str],
+    ) -> Result<Vec<Bytes>> {
+        Err(EngineError::Failed("this engine cannot read the files of an image".to_owned()))
     }
     /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.
     #[doc(hidden)]

@@ -10,8 +10,10 @@
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |
 //! | `volumes`, `extract` | image volumes |
+//! | `accounts` | the users and groups that an image defines |
 //! | `populate` | copies of an image's files in empty volumes |
 
+pub(in crate::runtime) mod accounts;
 mod credentials;
 pub mod embedded;
 mod extract;
@@ -86,6 +88,7 @@ pub struct Images {
     volume_store: Arc<RwLock<()>>,
     /// Triggers an image garbage collection.
     collect: Notify,
+    accounts: accounts::AccountCache,
 }
 
 impl Images {
@@ -99,6 +102,7 @@ impl Images {
             importing: RwLock::default(),
             volume_store: Arc::default(),
             collect: Notify::new(),
+            accounts: accounts::AccountCache::default(),
         }
     }
 

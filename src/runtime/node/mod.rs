@@ -299,6 +299,7 @@ impl StatusUpdater {
                 {"type": "Hostname", "address": host.config.name},
             ],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": host.config.port}},
+            "features": {"supplementalGroupsPolicy": true},
             "nodeInfo": node_info(host),
             "conditions": conditions::node_conditions(host, node, &health),
         });

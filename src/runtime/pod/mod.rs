@@ -14,3 +14,4 @@ pub(super) mod preemption;
 pub mod resources;
 pub mod security;
 pub(super) mod sysctls;
+pub(in crate::runtime) mod user;

@@ -65,11 +65,6 @@ pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<
     };
     let mut groups = Vec::new();
     if let Some(pod) = effective.pod {
-        if pod.supplemental_groups_policy.as_deref() == Some("Strict") {
-            return Err("securityContext.supplementalGroupsPolicy: Strict is not supported by \
-                        this node"
-                .to_owned());
-        }
         let all = pod.fs_group.iter().chain(pod.supplemental_groups.iter().flatten());
         groups.extend(all.map(ToString::to_string));
     }

@@ -31,6 +31,7 @@ use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
+use crate::runtime::pod::user;
 use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{Host, SharedHost, cgroups, devices, images, labels, static_pods};
 
@@ -238,6 +239,9 @@ impl StartContainerOperation {
         };
         let spec = container_spec::container(host, model, unit, &inputs);
         let mut spec = spec.map_err(|error| self.config_error(error))?;
+        let user = Box::pin(user::apply(host, model, unit, &image, &mut spec)).await;
+        user.map_err(|error| self.config_error(error.to_string()))?;
+
         let plugins = devices::prepare_container(host, model, unit).await;
         let mut plugins = plugins.map_err(|error| self.create_error(&error))?;
         // The pod's own variables and mounts take precedence over those of device plugins.
@@ -250,8 +254,9 @@ impl StartContainerOperation {
 
         let mut options = self.placement.container_options(host, model, plugins.devices);
         let is_supported = self.placement.supports_recursive_read_only(host);
-        options.recursive_read_only = container_spec::recursive_read_only_targets(unit, is_supported)
-            .map_err(|error| self.config_error(error.to_string()))?;
+        options.recursive_read_only =
+            container_spec::recursive_read_only_targets(unit, is_supported)
+                .map_err(|error| self.config_error(error.to_string()))?;
         if !options.recursive_read_only.is_empty() {
             spec.labels.insert(labels::RECURSIVE_READ_ONLY.to_owned(), "true".to_owned());
         }

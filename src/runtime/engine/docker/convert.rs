@@ -11,8 +11,8 @@ use jiff::Timestamp;
 
 use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
-    EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace,
-    Propagation, Resources, Result, Security, State, Usage,
+    EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace, Propagation, Resources,
+    Result, Security, State, Usage,
 };
 
 /// The number of log files that Docker keeps for a container.
@@ -194,11 +194,7 @@ pub(super) fn healthcheck_command(image: models::ImageInspect) -> Vec<String> {
 }
 
 pub(super) fn image_from_summary(image: models::ImageSummary) -> Image {
-    Image {
-        id: image.id,
-        size: image.size,
-        ..named_image(image.repo_tags, image.repo_digests)
-    }
+    Image { id: image.id, size: image.size, ..named_image(image.repo_tags, image.repo_digests) }
 }
 
 pub(super) fn usage_from_stats(stats: models::ContainerStatsResponse) -> Usage {

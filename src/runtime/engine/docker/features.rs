@@ -127,7 +127,8 @@ struct Plugin {
 /// Returns the directory of a snapshotter, which Docker's API does not tell.
 async fn ask_containerd(socket: &Path, snapshotter: &str) -> Option<PathBuf> {
     let method = "containerd.services.introspection.v1.Introspection/Plugins";
-    let request = PluginsRequest { filters: vec![format!("type=={SNAPSHOTTER},id=={snapshotter}")] };
+    let request =
+        PluginsRequest { filters: vec![format!("type=={SNAPSHOTTER},id=={snapshotter}")] };
 
     match grpc::call::<PluginsResponse>(socket, method, &request, CONTAINERD_TIMEOUT).await {
         Ok(response) => response.plugins.first()?.exports.get("root").map(PathBuf::from),

@@ -7,6 +7,7 @@ mod activation;
 mod convert;
 mod features;
 mod hijack;
+mod image_files;
 mod logs;
 mod pull_progress;
 
@@ -443,6 +444,14 @@ impl Engine for DockerEngine {
             .chain(archive)
             .map_err(std::io::Error::other)
             .boxed())
+    }
+
+    async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
+        let client = self.client().await?;
+        let id = self.create(reader).await?;
+        let files = image_files::read_all(&client, &id, paths).await;
+        self.remove(&id).await?;
+        files
     }
 
     async fn load(&self, archive: Bytes) -> Result<()> {

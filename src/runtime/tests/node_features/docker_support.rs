@@ -57,3 +57,50 @@ async fn the_node_reports_unsupported_settings_and_measures_the_image_directory(
     assert_eq!(host.image_directory().to_str(), Some("/images"));
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_groups_of_the_image_are_merged_unless_the_policy_is_strict() {
+    let fixture = Fixture::with_simulated_clock();
+    fixture.engine.set_image_file("/etc/passwd", "app:x:1000:100::/:\n");
+    fixture.engine.set_image_file("/etc/group", "data:x:50:app\n");
+    let host = fixture.start_node_with_flags("");
+
+    for (name, policy, group, docker_user, added, reported) in [
+        ("merge", "Merge", None, "1000", &["4321"][..], &[100, 50, 4321][..]),
+        ("group", "Merge", Some(100), "1000:100", &["50", "4321"], &[100, 50, 4321]),
+        ("strict", "Strict", None, "1000:100", &["4321"], &[100, 4321]),
+    ] {
+        let context = json!({"runAsUser": 1000, "runAsGroup": group, "supplementalGroups": [4321],
+            "supplementalGroupsPolicy": policy});
+        let pod = fixture.start_pod(name, |spec| spec["securityContext"] = context).await;
+
+        let user = json!({"linux": {"uid": 1000, "gid": 100, "supplementalGroups": reported}});
+        assert_eq!(first_container_status(&pod)["user"], user);
+        let mut specs = fixture.engine.containers().into_values().map(|(spec, _)| spec);
+        let spec = specs.find(|spec| spec.labels[labels::CONTAINER] == name).unwrap();
+        assert_eq!(spec.user, docker_user);
+        assert_eq!(spec.groups, added);
+    }
+
+    assert_eq!(fixture.node_status()["features"]["supplementalGroupsPolicy"], true);
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_container_that_loses_its_file_capabilities_gets_an_event() {
+    let fixture = Fixture::with_simulated_clock();
+    let limitations = vec![Limitation::IgnoresFileCapabilities];
+    fixture.engine.set_features(EngineFeatures { limitations, ..Default::default() });
+    let host = fixture.start_node_with_flags("");
+
+    for (name, uid, may_escalate, events) in
+        [("root", 0, false, 0), ("free", 1, true, 0), ("confined", 1, false, 1)]
+    {
+        let context = json!({"runAsUser": uid, "allowPrivilegeEscalation": may_escalate,
+            "capabilities": {"add": ["NET_ADMIN"]}});
+        fixture.start_pod(name, |spec| spec["containers"][0]["securityContext"] = context).await;
+        sleep_seconds(5).await;
+        assert_eq!(count_events(&fixture, "FileCapabilitiesIgnored"), events, "{name}");
+    }
+    host.tasks.shutdown().await;
+}

@@ -19,6 +19,7 @@ use super::plan::{Health, attempt_of, is_pod_completed};
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
+use crate::runtime::pod::user;
 
 pub(super) use conditions::TrueCondition;
 
@@ -239,6 +240,7 @@ fn compute_container_status(
             status.container_id = Some(format!("docker://{}", newest.id));
             let reference = newest.labels.get(labels::IMAGE).unwrap_or(&newest.image_id);
             status.image_id = reference.clone();
+            status.user = user::status(newest);
             status.state = Some(container_state(inputs, newest));
             status.last_state = match before.last() {
                 Some(previous) => Some(container_state(inputs, previous)),
