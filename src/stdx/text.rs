@@ -74,6 +74,23 @@ fn edit_distance(left: &[char], right: &[char]) -> usize {
     row[right.len()]
 }
 
+/// Returns the character that a JSON escape at the start of `text` stands for, and the escape's length.
+pub(crate) fn decode_json_escape(text: &str) -> Option<(char, usize)> {
+    let unit = |at: usize| u16::from_str_radix(text.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
+    let character = match text.strip_prefix('\\')?.bytes().next()? {
+        b'n' => '\n',
+        b't' => '\t',
+        b'r' => '\r',
+        byte @ (b'"' | b'\\' | b'/') => byte.into(),
+        b'u' => {
+            let character = char::decode_utf16([unit(0)?, unit(6).unwrap_or(0)]).next()?.ok()?;
+            return Some((character, 6 * character.len_utf16()));
+        }
+        _ => return None,
+    };
+    Some((character, 2))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

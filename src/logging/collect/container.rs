@@ -8,12 +8,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::assemble::Assembler;
-use super::files::{LogFiles, Position};
+use super::level;
 use super::rate_limit::RateLimit;
-use super::{level, record};
 use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, Level};
 use crate::logging::index::Writer;
+use crate::reconcile::container_logs::files::{LogFiles, Position};
+use crate::reconcile::container_logs::record;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";

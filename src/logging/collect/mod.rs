@@ -8,10 +8,8 @@ mod assemble;
 mod collector;
 mod container;
 mod events;
-mod files;
 mod level;
 mod rate_limit;
-mod record;
 #[cfg(test)]
 mod tests;
 

@@ -5,6 +5,7 @@
 //! every line has a unique ID. Matches are verified against the text, so a collision costs only time.
 
 use crate::logging::entry::Level;
+use crate::stdx::text::decode_json_escape;
 
 const ESCAPE: char = '\u{1b}';
 const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
@@ -130,23 +131,6 @@ fn skip_colour(text: &str) -> &str {
     let Some(parameters) = text.strip_prefix('[') else { return text };
     let end = parameters.trim_start_matches(|one: char| one.is_ascii_digit() || one == ';');
     end.strip_prefix(|one: char| one.is_ascii_alphabetic()).unwrap_or(text)
-}
-
-/// Returns the character that a JSON escape at the start of `text` stands for, and the escape's length.
-pub(crate) fn decode_json_escape(text: &str) -> Option<(char, usize)> {
-    let unit = |at: usize| u16::from_str_radix(text.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
-    let character = match text.strip_prefix('\\')?.bytes().next()? {
-        b'n' => '\n',
-        b't' => '\t',
-        b'r' => '\r',
-        byte @ (b'"' | b'\\' | b'/') => byte.into(),
-        b'u' => {
-            let character = char::decode_utf16([unit(0)?, unit(6).unwrap_or(0)]).next()?.ok()?;
-            return Some((character, 6 * character.len_utf16()));
-        }
-        _ => return None,
-    };
-    Some((character, 2))
 }
 
 #[cfg(test)]

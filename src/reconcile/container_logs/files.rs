@@ -21,7 +21,7 @@ const CHECKED_BYTES: u64 = 48;
 /// The end of the last line that was read. A file is recognized by its content, because it is renamed and
 /// its inode number is reused.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Position {
+pub(crate) struct Position {
     offset: u64,
     checksum: u32,
 }
@@ -50,7 +50,7 @@ impl OpenFile {
     }
 }
 
-pub(super) struct LogFiles {
+pub(crate) struct LogFiles {
     path: PathBuf,
     /// The files that are not read to their end, oldest first. The newest always stays.
     files: VecDeque<OpenFile>,
@@ -63,7 +63,7 @@ pub(super) struct LogFiles {
 
 impl LogFiles {
     /// Continues at `position`. `opened` is the file as it was opened when the container was seen.
-    pub(super) fn open(path: &Path, opened: Option<Arc<File>>, position: Position) -> Self {
+    pub(crate) fn open(path: &Path, opened: Option<Arc<File>>, position: Position) -> Self {
         let mut files =
             Self { path: path.to_owned(), files: VecDeque::new(), offset: 0, position, gaps: 0 };
         files.open_newer_files();
@@ -113,7 +113,7 @@ impl LogFiles {
     }
 
     /// Returns the next whole lines that fit into `buffer`, or nothing at the end.
-    pub(super) fn read<'a>(&mut self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+    pub(crate) fn read<'a>(&mut self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         // The rotation is checked first: a file that has a successor is complete.
         if let Ok(current) = fs::metadata(&self.path) {
             if self.files.back().is_none_or(|newest| newest.inode != current.ino()) {

@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use crate::logging::query::text::decode_json_escape;
+use crate::stdx::text::decode_json_escape;
 
 /// A line of a container's output, or a piece of a long one.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Record<'a> {
+pub(crate) struct Record<'a> {
     /// Unix time in nanoseconds.
     pub time: i64,
     pub is_stderr: bool,
@@ -23,7 +23,7 @@ struct JsonRecord<'a> {
 }
 
 /// Returns `None` for a damaged line. `buffer` gets the text.
-pub(super) fn parse<'a>(line: &[u8], buffer: &'a mut Vec<u8>) -> Option<Record<'a>> {
+pub(crate) fn parse<'a>(line: &[u8], buffer: &'a mut Vec<u8>) -> Option<Record<'a>> {
     // After a power failure, zeros may precede a line.
     let line = std::str::from_utf8(&line[line.iter().position(|byte| *byte != 0)?..]).ok()?;
     let (stream, time) = match parse_usual_layout(line, buffer) {

@@ -1,5 +1,8 @@
 //! The log files of a node's containers. The kubelet publishes them, and the log collector subscribes.
 
+pub(crate) mod files;
+pub(crate) mod record;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
