@@ -167,6 +167,9 @@ impl Node {
             watch::channel(Err("container runtime status check may not have completed yet".into()));
         let (sender, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
         let health_sender = Arc::new(health_sender);
+        if self.log_links.is_some() {
+            host.start_cri_logs(self.container_logs.clone());
+        }
         let links = self.log_links.map(|links| (links, self.container_logs));
         tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
             let (host, health_sender, sender) =
@@ -254,6 +257,13 @@ async fn publish_log_files(
     message: EngineUpdate,
 ) -> anyhow::Result<EngineUpdate> {
     let Some((links, logs)) = links.cloned() else { return Ok(message) };
+    if let Some(cri_logs) = host.cri_logs() {
+        match &message {
+            EngineUpdate::Listed(all) => cri_logs.observe_containers(all),
+            EngineUpdate::Event(event) => cri_logs.observe_event(event),
+        }
+    }
+
     let docker = host.engine_info.read().root.clone();
     let update = move || {
         let docker = Path::new(&docker);

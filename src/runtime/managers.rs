@@ -11,10 +11,12 @@ use super::cgroups::CgroupManager;
 use super::devices::{self, DeviceManager};
 use super::engine::{EngineFeatures, Limitation};
 use super::eviction::EvictionManager;
+use super::node::cri_logs::CriLogs;
 use super::options::KubeletOptions;
 use super::shutdown::ShutdownState;
 use super::static_pods::StaticPods;
 use super::{Host, Node};
+use crate::reconcile::container_logs::ContainerLogs;
 use crate::reconcile::{EventType, Informer};
 
 /// The kubelet's node-wide managers, kept out of the public [`Host`] struct.
@@ -27,6 +29,7 @@ pub(crate) struct Managers {
     shutdown: ShutdownState,
     static_pods: StaticPods,
     engine_features: Mutex<EngineFeatures>,
+    cri_logs: OnceLock<CriLogs>,
     node_status_changed: Notify,
     cluster_nodes: OnceLock<Informer<core::Node>>,
 }
@@ -80,6 +83,18 @@ impl Host {
     pub(crate) fn image_directory(&self) -> PathBuf {
         let own = self.engine_features().lock().image_directory.clone();
         own.unwrap_or_else(|| self.engine_info.read().root.clone().into())
+    }
+
+    /// Offers the containers' logs to collectors in the CRI format.
+    pub(super) fn start_cri_logs(&self, logs: ContainerLogs) {
+        let directory = self.config.data_dir.join("cri-logs");
+        let cri_logs = &self.sources.managers.cri_logs;
+        cri_logs.get_or_init(|| CriLogs::start(directory, logs, self.clock.clone(), &self.tasks));
+    }
+
+    /// Returns `None` if the node does not publish its containers' logs.
+    pub(super) fn cri_logs(&self) -> Option<&CriLogs> {
+        self.sources.managers.cri_logs.get()
     }
 
     pub(super) fn set_cluster_nodes(&self, nodes: Informer<core::Node>) {

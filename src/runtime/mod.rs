@@ -11,7 +11,7 @@
 //! | `cgroups`, `eviction` | the pod cgroup hierarchy; eviction under resource pressure |
 //! | `static_pods`, `devices` | pods from manifest files; device plugins |
 //! | `shutdown` | graceful node shutdown |
-//! | [`node`] | the Node object and its Lease, log links, host cleanup |
+//! | [`node`] | the Node object and its Lease, log files for collectors, host cleanup |
 //! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
 //! | [`stats`] | resource usage and metrics |
 //!

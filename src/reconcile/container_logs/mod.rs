@@ -1,4 +1,4 @@
-//! The log files of a node's containers. The kubelet publishes them, and the log collector subscribes.
+//! The log files of a node's containers. The kubelet publishes them, and their readers subscribe.
 
 pub(crate) mod files;
 pub(crate) mod record;
@@ -36,7 +36,7 @@ pub(crate) struct ContainerLog {
     pub file: Option<Arc<File>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum ContainerChange {
     /// All containers that have started and are not removed.
     Listed(Vec<ContainerLog>),
@@ -56,25 +56,41 @@ pub(crate) struct ContainerLogs {
 struct State {
     /// `None` until the containers have been listed.
     containers: Option<BTreeMap<String, ContainerLog>>,
-    subscriber: Option<mpsc::Sender<ContainerChange>>,
-    /// The first list with open files, if it came before the subscriber. At its start, the kubelet removes
+    subscribers: Vec<mpsc::Sender<ContainerChange>>,
+    has_collector: bool,
+    /// The first list with open files, if it came before the collector. At its start, the kubelet removes
     /// the containers of the pods that were deleted while it was not running.
     first_list: Option<(Instant, Vec<ContainerLog>)>,
 }
 
 impl State {
-    fn send(&self, mut change: ContainerChange) {
-        let Some(Ok(permit)) = self.subscriber.as_ref().map(mpsc::Sender::try_reserve) else {
-            return;
-        };
-        let logs = match &mut change {
-            ContainerChange::Listed(logs) => logs.as_mut_slice(),
-            ContainerChange::Started(log) => std::slice::from_mut(log),
-            ContainerChange::Removed(_) => &mut [],
-        };
-        open_files(logs);
-        permit.send(change);
+    fn add_subscriber(
+        &mut self,
+        earlier_list: Option<Vec<ContainerLog>>,
+    ) -> mpsc::Receiver<ContainerChange> {
+        let (sender, receiver) = mpsc::channel(CHANGES_MAX);
+        let current = self.containers.as_ref().map(|all| all.values().cloned().collect());
+        for logs in earlier_list.into_iter().chain(current) {
+            send(&sender, &ContainerChange::Listed(logs));
+        }
+
+        self.subscribers.retain(|subscriber| !subscriber.is_closed());
+        self.subscribers.push(sender);
+        receiver
     }
+}
+
+fn send(subscriber: &mpsc::Sender<ContainerChange>, change: &ContainerChange) {
+    let Ok(permit) = subscriber.try_reserve() else { return };
+
+    let mut change = change.clone();
+    let logs = match &mut change {
+        ContainerChange::Listed(logs) => logs.as_mut_slice(),
+        ContainerChange::Started(log) => std::slice::from_mut(log),
+        ContainerChange::Removed(_) => &mut [],
+    };
+    open_files(logs);
+    permit.send(change);
 }
 
 fn open_files(logs: &mut [ContainerLog]) {
@@ -92,8 +108,8 @@ impl ContainerLogs {
     pub(crate) fn publish(&self, change: ContainerChange) {
         let mut state = self.state.lock();
         state.first_list.take_if(|(listed, _)| listed.elapsed() > SUBSCRIBER_WAIT);
-        if let (ContainerChange::Listed(logs), None, None) =
-            (&change, &state.containers, &state.subscriber)
+        if let (ContainerChange::Listed(logs), None, false) =
+            (&change, &state.containers, state.has_collector)
         {
             let mut logs = logs.clone();
             open_files(&mut logs);
@@ -109,21 +125,20 @@ impl ContainerLogs {
             (ContainerChange::Removed(id), Some(all)) => drop(all.remove(id)),
             (_, None) => {}
         }
-        state.send(change);
+        state.subscribers.iter().for_each(|subscriber| send(subscriber, &change));
     }
 
-    /// Replaces the subscriber. The first change lists the containers.
+    /// Subscribes the log collector. The first change lists the containers that the kubelet found at its start.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<ContainerChange> {
-        let (sender, receiver) = mpsc::channel(CHANGES_MAX);
         let mut state = self.state.lock();
-        state.subscriber = Some(sender);
-        if let Some((_, logs)) = state.first_list.take() {
-            state.send(ContainerChange::Listed(logs));
-        }
-        if let Some(all) = &state.containers {
-            state.send(ContainerChange::Listed(all.values().cloned().collect()));
-        }
-        receiver
+        state.has_collector = true;
+        let first_list = state.first_list.take().map(|(_, logs)| logs);
+        state.add_subscriber(first_list)
+    }
+
+    /// Subscribes another reader. The first change lists the containers that exist now.
+    pub(crate) fn subscribe_from_now(&self) -> mpsc::Receiver<ContainerChange> {
+        self.state.lock().add_subscriber(None)
     }
 }
 

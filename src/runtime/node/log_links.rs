@@ -95,7 +95,8 @@ impl LogLinks {
         id: &str,
         labels: &BTreeMap<String, String>,
     ) -> io::Result<()> {
-        let Some(paths) = container_symlink_paths(id, labels) else { return Ok(()) };
+        let log = container_log(docker, id, labels);
+        let Some(paths) = log.as_ref().and_then(log_paths) else { return Ok(()) };
         let (record, text) = (self.records.join(id), paths.join("\n"));
         if !fs::read_to_string(&record).is_ok_and(|old| old == text) {
             fs::write(record, text)?;
@@ -175,22 +176,25 @@ fn container_log(docker: &Path, id: &str, all: &BTreeMap<String, String>) -> Opt
     })
 }
 
-/// Returns a container's symlink paths under `/var/log/pods` and `/var/log/containers`, named as
-/// upstream; `None` for a sandbox.
-fn container_symlink_paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
-    let label = |name: &str| {
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
-        all.get(name).filter(|value| value.bytes().all(plain) && !value.starts_with('.'))
-    };
-    let container = label(labels::CONTAINER).filter(|name| *name != labels::SANDBOX_NAME)?;
-    let (namespace, pod) = (label(labels::POD_NAMESPACE)?, label(labels::POD_NAME)?);
-    let (uid, attempt) = (label(labels::POD_UID)?, label(labels::ATTEMPT)?);
+fn is_plain(name: &str) -> bool {
+    !name.starts_with('.')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+}
+
+/// Returns a container's paths in `pods` and in `containers`, relative to `/var/log` and named as upstream;
+/// `None` if a name could lead elsewhere.
+pub(super) fn log_paths(log: &ContainerLog) -> Option<[String; 2]> {
+    let ContainerLog { id, namespace, pod, pod_uid, container, restart, .. } = log;
+    if ![namespace, pod, pod_uid, container, restart].into_iter().all(|name| is_plain(name)) {
+        return None;
+    }
+
     // Truncate the pod name, not the uid or container id, which collectors match on.
     let fit = |rest: usize| &pod[..pod.len().min(STEM_BYTES_MAX.saturating_sub(rest))];
     let tail = format!("_{namespace}_{container}-{id}");
-    let short = fit(namespace.len() + uid.len() + 2);
+    let short = fit(namespace.len() + pod_uid.len() + 2);
     Some([
-        format!("pods/{namespace}_{short}_{uid}/{container}/{attempt}.log"),
+        format!("pods/{namespace}_{short}_{pod_uid}/{container}/{restart}.log"),
         format!("containers/{}{tail}.log", fit(tail.len())),
     ])
 }

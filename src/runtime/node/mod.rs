@@ -5,6 +5,7 @@
 
 pub mod cleanup;
 mod conditions;
+pub(in crate::runtime) mod cri_logs;
 pub(crate) mod log_links;
 mod resources;
 

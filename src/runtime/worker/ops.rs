@@ -26,6 +26,7 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, EngineError, LogQuery, Output, State,
 };
+use crate::runtime::node::cri_logs;
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::{PodContainer, PodModel};
@@ -241,6 +242,10 @@ impl StartContainerOperation {
         let mut spec = spec.map_err(|error| self.config_error(error))?;
         let user = Box::pin(user::apply(host, model, unit, &image, &mut spec)).await;
         user.map_err(|error| self.config_error(error.to_string()))?;
+        let mounted = cri_logs::mount_if_needed(host, model, unit, &mut spec).await;
+        mounted.map_err(|error| {
+            self.create_error(&format!("cannot provide /var/log/pods: {error}"))
+        })?;
 
         let plugins = devices::prepare_container(host, model, unit).await;
         let mut plugins = plugins.map_err(|error| self.create_error(&error))?;
