@@ -267,3 +267,30 @@ async fn a_runtime_class_selects_the_runtime_and_an_unknown_handler_is_named() {
     assert_eq!(fixture.engine.containers().len(), 2);
     node.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn deferred_resizes_are_served_by_priority_and_then_by_age() {
+    let fixture = fixture();
+    let (node, _, memory) = fixture.start_node_with_host().await;
+    let pods = [("low", 0), ("too-large", 9), ("older", 5), ("newer", 5)];
+    for (name, priority) in pods {
+        let mut spec = spec_with_memory(32);
+        spec["priority"] = json!(priority);
+        fixture.run_pod(name, spec).await;
+    }
+    fixture.run_pod("leaving", spec_with_memory(32)).await;
+    fixture.run_pod("large", spec_with_memory(memory - 5 * 32)).await;
+
+    for (name, _) in pods {
+        fixture.resize_memory(name, if name == "too-large" { 128 } else { 64 }).await;
+        fixture.wait_for_pod(name, |pod| !condition(pod, "PodResizePending").is_null()).await;
+    }
+    fixture.delete_pod("leaving", None).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+
+    assert_eq!(
+        pods.map(|(name, _)| fixture.running_resources(name).memory >> 20),
+        [32, 32, 64, 32]
+    );
+    node.shutdown().await;
+}

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::resize::order::PendingResize;
 use crate::reconcile::Object;
 use crate::reconcile::predicates::is_terminal;
 use crate::runtime::{Host, SharedHost};
@@ -51,8 +51,8 @@ struct SharedPodState {
     allocated: Mutex<Option<Arc<core::Pod>>>,
     request: Mutex<StopRequest>,
     activity: watch::Sender<Activity>,
-    /// Whether the worker must be woken when another pod releases resources.
-    has_deferred_resize: AtomicBool,
+    /// The resize that waits for room. Its worker must be woken when another pod releases resources.
+    pending_resize: Mutex<Option<PendingResize>>,
     wake: Notify,
 }
 
@@ -148,7 +148,7 @@ impl Registration {
             allocated: Mutex::default(),
             request: Mutex::default(),
             activity: watch::Sender::new(Activity::Running),
-            has_deferred_resize: AtomicBool::new(false),
+            pending_resize: Mutex::default(),
             wake: Notify::new(),
         });
         host.pod_states().lock().insert(uid.to_owned(), state.clone());
@@ -182,14 +182,30 @@ impl Registration {
         }
     }
 
-    pub(super) fn wake_deferred_resizes(&self) {
+    fn wake_deferred_resizes(&self) {
         let states = self.host.pod_states().lock();
-        let deferred = states.values().filter(|one| one.has_deferred_resize.load(Ordering::SeqCst));
+        let deferred = states.values().filter(|one| one.pending_resize.lock().is_some());
         deferred.for_each(|state| state.wake.notify_one());
     }
 
-    pub(super) fn set_deferred_resize(&self, is_deferred: bool) {
-        self.state.has_deferred_resize.store(is_deferred, Ordering::SeqCst);
+    /// Records the pod as its resize wants it, or that no resize is pending.
+    pub(super) fn set_pending_resize(&self, requested: Option<&Arc<core::Pod>>) {
+        let mut pending = self.state.pending_resize.lock();
+        let old = pending.take();
+        let since = old.as_ref().map_or_else(|| self.host.clock.monotonic(), |old| old.since);
+        *pending = requested.map(|requested| PendingResize { requested: requested.clone(), since });
+        drop(pending);
+
+        // Other resizes may have left room for the old request, or can use what it has freed.
+        if old.is_some_and(|old| requested.is_none_or(|new| new.spec != old.requested.spec)) {
+            self.wake_deferred_resizes();
+        }
+    }
+
+    /// Returns the pending resizes of all pods of the node.
+    pub(super) fn pending_resizes(&self) -> Vec<PendingResize> {
+        let states = self.host.pod_states().lock();
+        states.values().filter_map(|state| state.pending_resize.lock().clone()).collect()
     }
 
     pub(super) fn stop_request(&self) -> StopRequest {

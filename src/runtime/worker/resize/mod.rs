@@ -5,6 +5,7 @@
 //! always gets the allocated resources.
 
 mod operation;
+pub(super) mod order;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use super::status::{TrueCondition, Waiting};
 use super::{RETRY, Worker, plan};
 use crate::object::pod_resources::ResourceField;
 use crate::reconcile::EventType;
-use crate::reconcile::predicates::{pod_quantities, pod_requests};
+use crate::reconcile::predicates::pod_quantities;
 use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::pod::admission::{self, Shortage};
 use crate::runtime::pod::allocation::Allocation;
@@ -153,7 +154,7 @@ impl Worker {
     pub(super) fn sync_resize(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.update_outdated_containers();
         let is_wanted = self.resize.requested.is_some() || self.resize.is_in_progress();
-        self.registration.set_deferred_resize(self.resize.requested.is_some());
+        self.registration.set_pending_resize(self.resize.requested.as_ref());
         // After a kubelet restart, pod setup must restore the pod's cgroup before a resize continues.
         let is_adopting = self.sandbox_state() == plan::Sandbox::Found;
         if !is_wanted || !self.busy.is_empty() || is_adopting {
@@ -194,15 +195,14 @@ impl Worker {
     }
 
     fn try_accept_resize(&mut self, requested: Arc<core::Pod>) {
-        let (node, held) = (admission::cached_node(&self.host), pod_requests(&self.model.pod));
+        let node = admission::cached_node(&self.host);
+        let pending = self.registration.pending_resizes();
         let allocated = self.registration.try_allocate(&requested, |others| {
-            let mut shortages = admission::find_shortages(&requested, others, &node);
-            // A resource request that does not increase always fits, even on an overcommitted node.
-            shortages.retain(|one| one.requested > held.get(&one.resource).copied().unwrap_or(0));
-            shortages.retain(|one| one.resource != "pods");
-            shortages.sort_by_key(|one| one.requested <= one.capacity);
-            shortages.into_iter().next().map_or(Ok(()), Err)
+            let shortage =
+                order::find_shortage(&self.model.pod, &requested, others, pending, &node);
+            shortage.map_or(Ok(()), Err)
         });
+
         match allocated {
             Ok(()) => self.accept_resize(requested),
             Err(shortage) => self.refuse_resize(&requested, &shortage),
@@ -264,8 +264,7 @@ impl Worker {
         // start.
         self.stale_volumes = true;
         self.retry_at.clear();
-        self.registration.set_deferred_resize(false);
-        self.registration.wake_deferred_resizes();
+        self.registration.set_pending_resize(None);
     }
 
     /// Updates the containers that need no restart, then stops the others, then completes the resize.
