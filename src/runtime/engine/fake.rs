@@ -336,6 +336,10 @@ impl Engine for FakeEngine {
         Ok(host.disk_usage.get(id).copied().unwrap_or(0))
     }
 
+    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
+        Ok(self.lock_state_if_reachable()?.logs.get(id).map_or(0, |log| log.len() as u64))
+    }
+
     async fn start(&self, id: &str) -> Result<()> {
         let event = {
             let mut host = self.lock_state_if_reachable()?;

@@ -461,6 +461,11 @@ pub trait Engine: Send + Sync + 'static {
     async fn disk_usage(&self, _id: &str) -> Result<u64> {
         Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
     }
+    /// Returns the part of [`Engine::disk_usage`] that the container's log files take.
+    #[doc(hidden)]
+    async fn log_disk_usage(&self, _id: &str) -> Result<u64> {
+        Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
+    }
     /// Starts a created container.
     async fn start(&self, id: &str) -> Result<()>;
     /// Sends the stop signal, then SIGKILL after the grace period. Returns once the container has exited.

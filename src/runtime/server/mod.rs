@@ -6,6 +6,8 @@
 
 pub mod listener;
 pub mod logs;
+mod node_logs;
+mod running_pods;
 pub mod streaming;
 
 use std::collections::BTreeMap;
@@ -133,6 +135,8 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
                 json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
             Ok(text_response("application/json", list.to_string()))
         }
+        ["runningpods"] | ["runningpods", ""] => running_pods::list(host).await,
+        ["logs", rest @ ..] => node_logs::serve(rest, &query).await,
         ["stats", "summary"] => {
             let brief = query.is_set("only_cpu_and_memory");
             Ok(text_response("application/json", stats::summary(host, brief).await.to_string()))

@@ -7,6 +7,7 @@
 mod cadvisor;
 pub mod cgroup;
 mod cgroup_details;
+mod ephemeral;
 pub(super) mod kubelet;
 pub mod machine;
 pub mod metrics;
@@ -95,13 +96,20 @@ pub async fn summary(host: &SharedHost, brief: bool) -> Value {
     let rated = host.stats.sample_with_rates(host).await;
     let now = time::seconds(rated.sample.at);
     let pods = group_by_pod(&rated.sample.containers);
-    let mut pods: Vec<Value> =
+    let mut entries: Vec<Value> =
         pods.values().map(|all| pod_stats_json(&rated, all, brief, &now)).collect();
+
     if !brief {
-        let measured = volumes::collect_volume_stats(host).await;
-        pods.iter_mut().for_each(|pod| volumes::add_to_summary(pod, &measured));
+        let (measured, ()) =
+            tokio::join!(volumes::collect_volume_stats(host), ephemeral::refresh(host, &pods));
+        let filesystems = ephemeral::Filesystems::read(host);
+        for (entry, containers) in entries.iter_mut().zip(pods.values()) {
+            volumes::add_to_summary(entry, &measured);
+            host.stats.ephemeral.add_to_summary(entry, containers, &filesystems);
+        }
     }
-    json!({"node": node_stats_json(host, &rated, brief, &now), "pods": pods,
+
+    json!({"node": node_stats_json(host, &rated, brief, &now), "pods": entries,
         "window": rated.window.as_secs_f64()})
 }
 

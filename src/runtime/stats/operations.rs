@@ -1,11 +1,12 @@
-//! Counts and times what the kubelet does: requests to the container engine, pod starts and evictions.
+//! Counts and times what the kubelet does: requests to the container engine, pod starts, container
+//! terminations and evictions.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Instant;
 
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 
@@ -19,6 +20,14 @@ struct OperationMetrics {
     durations: Histograms,
     pod_starts: Histogram,
     evictions: Mutex<BTreeMap<&'static str, u64>>,
+    terminations: Mutex<BTreeMap<TerminationLabels, u64>>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TerminationLabels {
+    container_type: &'static str,
+    exit_code: i32,
+    reason: String,
 }
 
 static METRICS: LazyLock<OperationMetrics> = LazyLock::new(|| OperationMetrics {
@@ -27,6 +36,7 @@ static METRICS: LazyLock<OperationMetrics> = LazyLock::new(|| OperationMetrics {
     durations: duration_histograms(),
     pod_starts: Histogram::new([0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0]),
     evictions: Mutex::default(),
+    terminations: Mutex::default(),
 });
 
 /// A running request to the container engine.
@@ -63,6 +73,53 @@ pub(in crate::runtime) fn record_if_started(old: &Pod, new: &Pod, age: SignedDur
     }
 }
 
+/// Counts the containers whose termination a pod's status shows for the first time.
+pub(in crate::runtime) fn record_terminations(old: &Pod, new: &Pod) {
+    for labels in new_terminations(old, new) {
+        *METRICS.terminations.lock().entry(labels).or_default() += 1;
+    }
+}
+
+fn new_terminations(old: &Pod, new: &Pod) -> Vec<TerminationLabels> {
+    let mut found = Vec::new();
+    for (container_type, container) in container_statuses(new) {
+        let before = container_statuses(old).find(|(_, known)| known.name == container.name);
+        for ended in terminations(container) {
+            let mut known = before.iter().flat_map(|(_, known)| terminations(known));
+            if !known.any(|known| known.container_id == ended.container_id) {
+                let reason = ended.reason.clone().unwrap_or_default();
+                found.push(TerminationLabels {
+                    container_type,
+                    exit_code: ended.exit_code,
+                    reason,
+                });
+            }
+        }
+    }
+    found
+}
+
+/// Returns a pod's container statuses, each with upstream's name of its type.
+fn container_statuses(pod: &Pod) -> impl Iterator<Item = (&'static str, &ContainerStatus)> {
+    let lists = pod.status.iter().flat_map(|status| {
+        [
+            ("init_container", &status.init_container_statuses),
+            ("container", &status.container_statuses),
+            ("ephemeral_container", &status.ephemeral_container_statuses),
+        ]
+    });
+    lists.flat_map(|(kind, list)| list.iter().flatten().map(move |status| (kind, status)))
+}
+
+/// A container that restarts at once shows its termination only as its last state.
+fn terminations(container: &ContainerStatus) -> impl Iterator<Item = &ContainerStateTerminated> {
+    container
+        .state
+        .iter()
+        .chain(&container.last_state)
+        .filter_map(|state| state.terminated.as_ref())
+}
+
 pub(in crate::runtime) fn record_eviction(signal: &'static str) {
     *METRICS.evictions.lock().entry(signal).or_default() += 1;
 }
@@ -83,4 +140,47 @@ pub(super) fn write(out: &mut String) {
         evictions.add_sample(&[("eviction_signal", signal)], *count as f64);
     }
     evictions.write(out);
+
+    let help = "Number of container terminations.";
+    let mut terminations = ScrapeTimeFamily::new("kubelet_terminated_containers_total", help);
+    for (labels, count) in METRICS.terminations.lock().iter() {
+        let exit_code = labels.exit_code.to_string();
+        let labels = [
+            ("container_type", labels.container_type),
+            ("exit_code", exit_code.as_str()),
+            ("reason", labels.reason.as_str()),
+        ];
+        terminations.add_sample(&labels, *count as f64);
+    }
+    terminations.write(out);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(state: &Value, last_state: &Value) -> Pod {
+        let status = json!({"name": "a", "image": "", "imageID": "", "ready": false,
+            "restartCount": 0, "state": state, "lastState": last_state});
+        serde_json::from_value(json!({"status": {"containerStatuses": [status]}})).unwrap()
+    }
+
+    #[test]
+    fn each_run_of_a_container_is_counted_once() {
+        let running = json!({"running": {}});
+        let first = json!({"terminated": {"containerID": "1", "exitCode": 1}});
+        let second = json!({"terminated": {"containerID": "2", "exitCode": 2}});
+        let history = [
+            pod(&running, &json!({})),
+            pod(&first, &json!({})),
+            pod(&running, &first),
+            pod(&running, &second),
+            pod(&running, &second),
+        ];
+
+        let counted = history.windows(2).flat_map(|pair| new_terminations(&pair[0], &pair[1]));
+        assert_eq!(counted.map(|labels| labels.exit_code).collect::<Vec<_>>(), [1, 2]);
+    }
 }

@@ -84,6 +84,7 @@ pub struct Sampler {
     pub(crate) probes: super::kubelet::ProbeCounts,
     /// Each appends the metrics of another component of the node to `/metrics`.
     pub(super) other_metrics: parking_lot::Mutex<Vec<JobMetrics>>,
+    pub(super) ephemeral: super::ephemeral::EphemeralUsageCache,
     processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
     /// It is locked while sampling, so that concurrent requests share one result.
     history: tokio::sync::Mutex<SampleHistory>,

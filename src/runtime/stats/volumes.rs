@@ -27,7 +27,7 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 const SLOW_AGE_FACTOR: u32 = 100;
 const SLOW_AGE_MAX: Duration = Duration::from_secs(3600);
 /// How long a stats request waits for new volume usage measurements.
-const WAIT: Duration = Duration::from_secs(1);
+pub(super) const WAIT: Duration = Duration::from_secs(1);
 /// Limits concurrent directory walks.
 static WALKS: Semaphore = Semaphore::const_new(2);
 
@@ -104,7 +104,7 @@ fn start_measurement_if_due(
     Some(ended)
 }
 
-fn cache_duration(measurement: Duration) -> Duration {
+pub(super) fn cache_duration(measurement: Duration) -> Duration {
     measurement.saturating_mul(SLOW_AGE_FACTOR).clamp(AGE_MAX, SLOW_AGE_MAX)
 }
 

@@ -340,6 +340,7 @@ impl Worker {
         self.set_allocated_pod(allocated);
         let age = self.host.clock.now().duration_since(self.first_seen);
         operations::record_if_started(&before.pod, &self.model.pod, age);
+        operations::record_terminations(&before.pod, &self.model.pod);
         if before.pod.spec != self.model.pod.spec {
             self.register_references();
             self.retry_at.clear();

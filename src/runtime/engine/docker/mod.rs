@@ -154,6 +154,13 @@ impl Engine for DockerEngine {
         Ok(writable_layer + log_files_size(&found.log_path.unwrap_or_default()).await)
     }
 
+    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
+        let options = None::<query::InspectContainerOptions>;
+        let found = self.client().await?.inspect_container(id, options).await;
+        let path = found.map_err(convert::to_engine_error)?.log_path;
+        Ok(log_files_size(&path.unwrap_or_default()).await)
+    }
+
     async fn info(&self) -> Result<EngineInfo> {
         // Renegotiate the API version on each reconnection, because an upgraded Docker may refuse the old
         // one.

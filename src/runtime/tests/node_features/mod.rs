@@ -5,6 +5,7 @@ mod docker_support;
 mod ended_pods;
 mod eviction;
 mod image_healthcheck;
+mod kubelet_api;
 mod shutdown;
 mod static_pods;
 
