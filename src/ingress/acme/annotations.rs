@@ -9,10 +9,12 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressTLS};
 use serde::{Deserialize, Serialize};
 
 use super::sha256_hex;
+use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Action, HostMatch, Listener, PathMatch, Route, Source, creation_seconds,
 };
 use crate::reconcile::Object;
+use crate::stdx::budget::{Charge, Exceeded};
 
 /// The annotation with which an Ingress asks for certificates.
 const OPT_IN: &str = "kubernetes.io/tls-acme";
@@ -22,6 +24,8 @@ const CERT_MANAGER_ISSUERS: [&str; 2] =
 const STATE_PREFIX: &str = "acme.clusterd.io/";
 /// Maximum length of the name part of an annotation key.
 const KEY_NAME_BYTES_MAX: usize = 63;
+/// Each warning becomes an event.
+const WARNINGS_MAX: usize = 20;
 
 /// The state of the attempts to get the certificate of one Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +110,7 @@ pub(crate) fn warnings(ingress: &Ingress) -> Vec<String> {
             )
         }));
     }
+    warnings.truncate(WARNINGS_MAX);
     warnings
 }
 
@@ -117,12 +122,16 @@ pub(super) fn challenge_path(key_authorization: &str) -> String {
 
 /// Returns the routes that answer an Ingress's pending challenges. They match only their own tokens, so
 /// the challenges of other ACME clients still reach their backends.
-pub(crate) fn challenge_routes(ingress: &Ingress) -> Vec<Arc<Route>> {
+pub(crate) fn challenge_routes(
+    ingress: &Ingress,
+    charge: &mut Charge,
+) -> Result<Vec<Arc<Route>>, Exceeded> {
     let (requested, mut routes) = (requested_hosts(ingress), Vec::new());
     for state in order_states(ingress) {
         let Some(hosts) = requested.get(state.secret.as_str()) else { continue };
         for (host, response) in state.challenges {
             if hosts.contains(host.as_str()) {
+                charge.add(2 * (ENTRY_BYTES + response.len()))?;
                 routes.push(Arc::new(Route::new(
                     Source::new("Ingress", ingress.namespace(), ingress.name()),
                     creation_seconds(&ingress.metadata),
@@ -135,5 +144,5 @@ pub(crate) fn challenge_routes(ingress: &Ingress) -> Vec<Arc<Route>> {
             }
         }
     }
-    routes
+    Ok(routes)
 }

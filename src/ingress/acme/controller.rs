@@ -39,6 +39,8 @@ const TRANSIENT_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::
 const HOURLY_ORDERS_MAX: usize = 5;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 const PENDING_ORDERS_MAX: usize = 10;
+/// So many of the pending orders may belong to one namespace.
+const NAMESPACE_ORDERS_MAX: usize = 5;
 /// The delay before an order that has to wait for others, or for a node, is tried again.
 const WAITING_RETRY: Duration = Duration::from_secs(5);
 
@@ -149,8 +151,14 @@ impl AcmeController {
         let earliest = time::parse(&state.retry_at).max(hourly_limit);
         earliest.and_then(|at| self.time_until(at)).or_else(|| {
             let has_node = self.caches.serving_nodes().iter().any(|node| node.is_ready);
-            (!has_node || self.pending.lock().len() >= PENDING_ORDERS_MAX).then_some(WAITING_RETRY)
+            (!has_node || !self.has_room_for_order(&key.namespace)).then_some(WAITING_RETRY)
         })
+    }
+
+    fn has_room_for_order(&self, namespace: &str) -> bool {
+        let pending = self.pending.lock();
+        let own = pending.keys().filter(|key| key.namespace == namespace).count();
+        pending.len() < PENDING_ORDERS_MAX && own < NAMESPACE_ORDERS_MAX
     }
 
     async fn next_step(&self, request: &CertificateRequest, pass: &Pass) -> Result<Outcome> {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::annotations::{requested_hosts, state_key};
 use super::certificate::{IssuedCertificate, renewal_time, updated_secret};
 use super::*;
+use crate::ingress::table::budget::object_charge;
 use crate::object::selector::is_qualified_name;
 use crate::reconcile::ObjectKey;
 
@@ -33,7 +34,8 @@ fn only_named_secrets_and_plain_hosts_are_requested() {
 fn an_ingress_answers_challenges_only_for_its_own_hosts() {
     let state =
         json!({"secret": "a", "challenges": {"a.test": "one.key", "other.test": "two.key"}});
-    let routes = challenge_routes(&ingress(json!({state_key("a"): state.to_string()})));
+    let ingress = ingress(json!({state_key("a"): state.to_string()}));
+    let routes = challenge_routes(&ingress, &mut object_charge()).unwrap();
     let paths: Vec<&str> = routes.iter().map(|route| route.path.as_str()).collect();
     assert_eq!(paths, ["/.well-known/acme-challenge/one"]);
 }

@@ -18,8 +18,7 @@ use super::problems::{Problem, ReferenceCheck, reachable_nodes, service_backends
 use super::{COMPONENT, Caches, ControlContext};
 use crate::client::PatchKind;
 use crate::ingress::acme;
-use crate::ingress::node::translate_ingress;
-use crate::ingress::table::References;
+use crate::ingress::node::try_translation;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
@@ -203,7 +202,14 @@ impl Controller for StatusController {
             pass.apply(set_addresses(&ingress, &addresses)).await?;
             return Ok(Action::Await);
         }
-        let mut warnings = translate_ingress(&ingress, &References::default()).warnings;
+
+        let mut warnings = match try_translation(&ingress, |it| it.warnings).await {
+            Ok(warnings) => warnings,
+            Err(error) => {
+                self.report(&ingress, [("LimitExceeded", error.to_string())].into(), pass);
+                return Ok(Action::Await);
+            }
+        };
         warnings.extend(acme::warnings(&ingress));
         let mut problems: BTreeSet<Problem> =
             warnings.into_iter().map(|message| ("InvalidConfiguration", message)).collect();

@@ -1,6 +1,7 @@
 //! Combines source ranges, basic authentication and external authentication into one decision.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
@@ -14,7 +15,7 @@ use super::{FilterState, RequestInfo, error_response};
 
 /// A list of IPv4 and IPv6 ranges.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct AddressRanges(Vec<IpNet>);
+pub(super) struct AddressRanges(Arc<[IpNet]>);
 
 impl AddressRanges {
     /// Parses comma-separated ranges and single addresses. There must be at least one.
@@ -29,7 +30,11 @@ impl AddressRanges {
             let invalid = || format!("{entry:?} is not an address or a range like 10.0.0.0/24");
             ranges.push(parse(entry).ok_or_else(invalid)?);
         }
-        if ranges.is_empty() { Err("it lists no range".to_owned()) } else { Ok(Self(ranges)) }
+        if ranges.is_empty() {
+            Err("it lists no range".to_owned())
+        } else {
+            Ok(Self(ranges.into()))
+        }
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
@@ -77,7 +82,7 @@ impl AccessControl {
     ) -> Verdict {
         let mut verdict = self.check_address(info.client);
         if let Some(basic) = self.basic.as_ref().filter(|_| !self.is_final(verdict.as_ref())) {
-            let next = basic.check(&state.hash_permits, &request.headers).await;
+            let next = basic.check(&state.passwords, &request.headers).await;
             verdict = Some(combine(verdict, next));
         }
         if let Some(external) = &self.external {

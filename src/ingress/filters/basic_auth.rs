@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use super::error_response;
 use super::password_hash::PasswordHash;
 use crate::ingress::table::{ObjectName, SecretData, SecretHandle};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Pool, Resource, Tenant, Turns};
 use crate::stdx::text;
 
 /// The time to hash a password grows with its length.
@@ -24,17 +25,69 @@ const PASSWORD_BYTES_MAX: usize = 256;
 /// How long a request waits for its password to be hashed before it gets a 503.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits how many passwords a node hashes at once.
-pub(super) struct HashPermits(Arc<Semaphore>);
+/// How many passwords a node hashes at once.
+const HASHES_MAX: usize = 2;
+/// The estimated memory of one user, without its text.
+const USER_BYTES: usize = 256;
+const NAMESPACE_USER_BYTES_MAX: usize = 16 * MIB;
+const TOTAL_USER_BYTES_MAX: usize = 64 * MIB;
 
-impl Default for HashPermits {
+/// What the basic authentication of all Ingresses shares.
+pub(super) struct PasswordChecker {
+    hashing: Turns,
+    memory: Pool,
+    /// The users of each Secret, so that they are parsed once however many Ingresses name it.
+    parsed: Mutex<HashMap<(ObjectName, SecretFormat), Weak<ParsedSecret>>>,
+}
+
+/// The users in one version of a Secret.
+struct ParsedSecret {
+    source: Arc<SecretData>,
+    users: Users,
+    _charge: Charge,
+}
+
+impl Default for PasswordChecker {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(2)))
+        let resource = Resource::Bytes("memory for passwords");
+        Self {
+            hashing: Turns::new(HASHES_MAX),
+            memory: Pool::new(resource, TOTAL_USER_BYTES_MAX, NAMESPACE_USER_BYTES_MAX),
+            parsed: Mutex::default(),
+        }
+    }
+}
+
+impl PasswordChecker {
+    fn parse(
+        &self,
+        name: &ObjectName,
+        format: SecretFormat,
+        data: Arc<SecretData>,
+    ) -> Result<Arc<ParsedSecret>, Exceeded> {
+        let key = (name.clone(), format);
+        let known = self.parsed.lock().get(&key).and_then(Weak::upgrade);
+        if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.source, &data)) {
+            return Ok(known);
+        }
+
+        let mut charge = self.memory.open(&Tenant::Namespace(name.namespace.clone()));
+        for value in data.values() {
+            charge.add_each(memchr::memchr_iter(b'\n', value).count() + 1, USER_BYTES)?;
+            charge.add(value.len())?;
+        }
+        let users = Users::parse(&data, format);
+        let secret = Arc::new(ParsedSecret { source: data, users, _charge: charge });
+
+        let mut parsed = self.parsed.lock();
+        parsed.retain(|_, secret| secret.strong_count() > 0);
+        parsed.insert(key, Arc::downgrade(&secret));
+        Ok(secret)
     }
 }
 
 /// How a Secret holds its users.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum SecretFormat {
     /// An htpasswd file in the key `auth`.
     File,
@@ -90,9 +143,8 @@ pub(super) struct BasicAuth {
     secret: Arc<SecretHandle>,
     format: SecretFormat,
     challenge: HeaderValue,
-    /// The users, and the version of the Secret that they were parsed from.
-    users: Mutex<Option<(Arc<SecretData>, Arc<Users>)>>,
-    /// One permit, so that wrong passwords for this Ingress leave a [`HashPermits`] permit to the others.
+    users: Mutex<Option<Arc<ParsedSecret>>>,
+    /// One permit, so that wrong passwords for this Ingress do not take all turns of its namespace.
     hash_permit: Arc<Semaphore>,
 }
 
@@ -137,25 +189,32 @@ impl BasicAuth {
         Some(format!("Requests are refused with 503 because the auth-secret {name} {problem}"))
     }
 
-    fn current_users(&self) -> Option<Arc<Users>> {
+    fn current_users(&self, checker: &PasswordChecker) -> Option<Arc<ParsedSecret>> {
         let data = self.secret.data()?;
         let mut cached = self.users.lock();
-        cached.take_if(|(source, _)| !Arc::ptr_eq(source, &data));
-        let parse = || (data.clone(), Arc::new(Users::parse(&data, self.format)));
-        Some(cached.get_or_insert_with(parse).1.clone()).filter(|users| !users.by_name.is_empty())
+        cached.take_if(|parsed| !Arc::ptr_eq(&parsed.source, &data));
+
+        if cached.is_none() {
+            match checker.parse(&self.secret.name, self.format, data) {
+                Ok(parsed) => *cached = Some(parsed),
+                Err(error) => tracing::debug!(secret = %self.secret.name, %error, "refused users"),
+            }
+        }
+        cached.clone().filter(|parsed| !parsed.users.by_name.is_empty())
     }
 
     pub(super) async fn check(
         &self,
-        permits: &HashPermits,
+        checker: &PasswordChecker,
         headers: &HeaderMap,
     ) -> Result<(), Response<Bytes>> {
         let unavailable = || error_response(StatusCode::SERVICE_UNAVAILABLE);
-        let users = self.current_users().ok_or_else(unavailable)?;
+        let parsed = self.current_users(checker).ok_or_else(unavailable)?;
+        let users = &parsed.users;
         if let Some((name, password)) = parse_credentials(headers)
             && let Some(user) = users.by_name.get(&name)
         {
-            let verified = self.verify(permits, &users.key, user, password);
+            let verified = self.verify(checker, &users.key, user, password);
             let verified = tokio::time::timeout(HASH_TIMEOUT, verified).await;
             if verified.ok().flatten().ok_or_else(unavailable)? {
                 return Ok(());
@@ -169,7 +228,7 @@ impl BasicAuth {
     /// `None` if the hash could not be computed.
     async fn verify(
         &self,
-        permits: &HashPermits,
+        checker: &PasswordChecker,
         key: &hmac::Key,
         user: &Arc<User>,
         password: Vec<u8>,
@@ -184,11 +243,12 @@ impl BasicAuth {
         if is_accepted() {
             return Some(true);
         }
-        let node_permit = permits.0.clone().acquire_owned().await.ok()?;
+        let tenant = Tenant::Namespace(self.secret.name.namespace.clone());
+        let turn = checker.hashing.acquire(&tenant).await;
         let user = user.clone();
         let hash = move || {
             // The permits are held until the work ends, even if the client has left.
-            let _permits = (ingress_permit, node_permit);
+            let _permits = (ingress_permit, turn);
             let is_correct = user.hash.verify(&password);
             if is_correct {
                 *user.accepted.lock() = Some(tag);

@@ -1,10 +1,11 @@
 //! Selects the requests that go to a canary Ingress instead of the main one.
 
 use http::{HeaderMap, HeaderName};
-use regex::Regex;
 
 use super::affinity::Session;
 use super::headers;
+use crate::ingress::table::SEARCH_COST_MAX;
+use crate::stdx::regex::Regex;
 
 /// Which values of the canary header select the canary.
 #[derive(Debug)]
@@ -49,7 +50,10 @@ impl Canary {
         match condition {
             HeaderCondition::AlwaysOrNever => always_or_never(value),
             HeaderCondition::Value(expected) => (expected == value).then_some(true),
-            HeaderCondition::Pattern(pattern) => pattern.is_match(value).then_some(true),
+            HeaderCondition::Pattern(pattern) => {
+                let is_affordable = pattern.size() * value.len() <= SEARCH_COST_MAX;
+                (is_affordable && pattern.is_match(value)).then_some(true)
+            }
         }
     }
 }

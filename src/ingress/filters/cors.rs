@@ -1,5 +1,7 @@
 //! Cross-origin resource sharing, as ingress-nginx and as Gateway API define it.
 
+use std::sync::Arc;
+
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
@@ -75,7 +77,7 @@ impl OriginPattern {
 #[derive(Clone, Debug)]
 pub(crate) struct Cors {
     pub(super) dialect: CorsDialect,
-    pub(super) origins: Vec<OriginPattern>,
+    pub(super) origins: Arc<[OriginPattern]>,
     pub(super) methods: Option<HeaderValue>,
     pub(super) headers: Option<HeaderValue>,
     pub(super) exposed_headers: Option<HeaderValue>,

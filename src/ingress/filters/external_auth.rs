@@ -90,8 +90,9 @@ impl AuthUrl {
 
     fn expand(&self, request: &Parts, info: &RequestInfo<'_>) -> Result<Uri, String> {
         let scheme = if self.https.unwrap_or(info.https) { "https" } else { "http" };
-        let authority = self.authority.expand(request, info, &[]);
-        let target = rewrite::encode_url(&self.target.expand(request, info, &[]));
+        let authority = self.authority.expand(request, info, &[]).map_err(|it| it.to_string())?;
+        let target = self.target.expand(request, info, &[]).map_err(|it| it.to_string())?;
+        let target = rewrite::encode_url(&target);
         let slash = if target.starts_with('/') { "" } else { "/" };
         let uri = format!("{scheme}://{authority}{slash}{target}").parse();
         uri.map_err(|_| "the URL is not valid after its variables are replaced".to_owned())
@@ -227,7 +228,7 @@ impl ExternalAuth {
         request: &Parts,
         info: &RequestInfo<'_>,
     ) -> Option<Response<Bytes>> {
-        let url = self.sign_in.as_ref()?.expand(request, info, &[]);
+        let url = self.sign_in.as_ref()?.expand(request, info, &[]).ok()?;
         Some(redirect_response(StatusCode::FOUND, &url))
     }
 
@@ -279,6 +280,7 @@ impl ExternalAuth {
         let uri = self.url.expand(request, info)?;
         let target = variables::path_and_query(&request.uri);
         let redirect = self.request_redirect.as_ref().map(|url| url.expand(request, info, &[]));
+        let redirect = redirect.transpose().map_err(|error| error.to_string())?;
         let original_host = text(HOST.as_str()).unwrap_or(info.host);
         let mut headers = request.headers.clone();
         for name in OMITTED_HEADERS {

@@ -32,8 +32,10 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 use self::access::AccessControl;
 use self::affinity::{CookieAffinity, Session};
-pub(crate) use self::annotations::{ParsedAnnotations, auth_secret_name, parse_annotations};
-use self::basic_auth::HashPermits;
+pub(crate) use self::annotations::{
+    ParsedAnnotations, annotation_cost, auth_secret_name, parse_annotations,
+};
+use self::basic_auth::PasswordChecker;
 use self::canary::Canary;
 pub(crate) use self::cors::Cors;
 use self::external_auth::AuthClient;
@@ -110,7 +112,7 @@ impl RequestInfo<'_> {
 /// The state that all routes of a node share. It outlives changes of the routes.
 pub(crate) struct FilterState {
     counters: Arc<ClientCounters>,
-    hash_permits: HashPermits,
+    passwords: PasswordChecker,
     auth_client: AuthClient,
 }
 
@@ -118,7 +120,7 @@ impl FilterState {
     pub(crate) fn new(cluster_domain: &str) -> Self {
         Self {
             counters: Arc::default(),
-            hash_permits: HashPermits::default(),
+            passwords: PasswordChecker::default(),
             auth_client: AuthClient::new(cluster_domain),
         }
     }
@@ -161,6 +163,18 @@ impl Filters {
     /// Whether [`Self::on_request`] has anything to do.
     pub(crate) fn has_rules(&self) -> bool {
         self.rules.is_some()
+    }
+
+    /// Estimates the memory of the rules, without the parts that the paths of an Ingress share.
+    fn unshared_bytes(&self) -> usize {
+        let rules = self.rules.as_deref().unwrap_or_default();
+        let on_heap = rules.iter().map(|rule| match rule {
+            FilterRule::CookieAffinity(it) => it.name.len() + it.path.len() + it.attributes.len(),
+            _ => 0,
+        });
+
+        // A rule's own allocation is no larger than the rule.
+        2 * size_of_val(rules) + on_heap.sum::<usize>()
     }
 
     /// Whether the route only takes a share of another route's requests.
@@ -254,7 +268,7 @@ impl ExchangeState {
                 self.session = Some(Session::new(affinity.clone(), &request.headers, info.https));
             }
             FilterRule::HashBy(key) => {
-                let key = key.expand(request, info, &[]);
+                let key = key.expand(request, info, &[]).map_err(|it| error_response(it.into()))?;
                 self.hash_key = Some(affinity::stable_hash(key.as_bytes()));
             }
         }

@@ -1,5 +1,6 @@
 //! Limits on the request rate and the concurrent requests of each client address, counted per node.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
@@ -16,8 +17,15 @@ const TRACKED_CLIENTS_MAX: usize = 28_000;
 /// Expired entries are not removed from a smaller table.
 const PRUNE_LENGTH_MIN: usize = 256;
 
+/// Identifies an Ingress and its rates by hashes, so that counts survive other changes of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct LimitId {
+    pub(super) namespace: u64,
+    pub(super) limit: u64,
+}
+
 /// A [`RateLimit::id`] and a client.
-type ClientKey = (u64, IpAddr);
+type ClientKey = (LimitId, IpAddr);
 
 /// A request rate, enforced with the generic cell rate algorithm.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -38,8 +46,7 @@ impl Rate {
 /// The limits of one Ingress. All its paths count together.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
-    /// Identifies the Ingress and its rates, so that counts survive other changes of it.
-    pub(super) id: u64,
+    pub(super) id: LimitId,
     /// Per second and per minute.
     pub(super) rates: [Option<Rate>; 2],
     pub(super) connections_max: Option<u32>,
@@ -103,17 +110,43 @@ impl RateTable {
     /// Removes the clients that are within their rates. If the table is still too full, it also removes the
     /// clients that are least ahead, so that many addresses cannot reset the count of a busy one.
     fn prune(&mut self, now: Instant) {
-        let latest = |due: &[Instant; 2]| due[0].max(due[1]);
         self.clients.retain(|_, due| latest(due) > now);
-        let excess = self.clients.len().saturating_sub(TRACKED_CLIENTS_MAX / 2);
-        if excess > 0 {
-            let mut times: Vec<Instant> = self.clients.values().map(latest).collect();
-            let cutoff = *times.select_nth_unstable(excess - 1).1;
-            self.clients.retain(|_, due| latest(due) > cutoff);
+        if self.clients.len() > TRACKED_CLIENTS_MAX / 2 {
+            let cutoffs = self.cutoffs(TRACKED_CLIENTS_MAX / 2);
+            self.clients.retain(|(id, _), due| {
+                cutoffs.get(&id.namespace).is_none_or(|cutoff| latest(due) > *cutoff)
+            });
         }
+
         self.prune_length = self.clients.len() * 2;
         self.clients.shrink_to(self.prune_length);
     }
+
+    /// Shares `room` entries equally between the namespaces. For each that has more, returns the time up to
+    /// which its entries must go.
+    fn cutoffs(&self, mut room: usize) -> HashMap<u64, Instant> {
+        let mut by_namespace: HashMap<u64, Vec<Instant>> = HashMap::new();
+        for ((id, _), due) in &self.clients {
+            by_namespace.entry(id.namespace).or_default().push(latest(due));
+        }
+        let mut largest_first: Vec<_> = by_namespace.into_iter().collect();
+        largest_first.sort_by_key(|(_, times)| Reverse(times.len()));
+
+        let mut cutoffs = HashMap::new();
+        while let Some((namespace, mut times)) = largest_first.pop() {
+            let kept = times.len().min(room / (largest_first.len() + 1));
+            room -= kept;
+            if let Some(last_removed) = (times.len() - kept).checked_sub(1) {
+                cutoffs.insert(namespace, *times.select_nth_unstable(last_removed).1);
+            }
+        }
+
+        cutoffs
+    }
+}
+
+fn latest(due: &[Instant; 2]) -> Instant {
+    due[0].max(due[1])
 }
 
 /// One request in progress.
@@ -155,7 +188,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn client(number: u32) -> ClientKey {
-        (1, Ipv4Addr::from(number).into())
+        (LimitId { namespace: 1, limit: 1 }, Ipv4Addr::from(number).into())
     }
 
     fn admitted(table: &mut RateTable, rates: &[Option<Rate>; 2], now: Instant) -> usize {
@@ -178,6 +211,22 @@ mod tests {
         assert_eq!(admitted(&mut table, &rates, start), 3);
         assert_eq!(admitted(&mut table, &rates, start + SECOND * 2), 2);
         assert_eq!(admitted(&mut table, &rates, start + SECOND * 15), 1);
+    }
+
+    #[test]
+    fn the_clients_of_another_namespace_reset_no_count() {
+        let mut table = RateTable::default();
+        let now = Instant::now();
+        let rates = [Rate::new(1, SECOND, 1), None];
+        assert_eq!(admitted(&mut table, &rates, now), 2);
+
+        // These are further ahead of their rate than the first client is of its own.
+        let slow = [None, Rate::new(1, SECOND * 60, 1)];
+        for limit in 0..2 * TRACKED_CLIENTS_MAX as u64 {
+            table.admit((LimitId { namespace: 2, limit }, client(0).1), &slow, now);
+        }
+
+        assert_eq!(admitted(&mut table, &rates, now), 0);
     }
 
     #[test]

@@ -89,6 +89,9 @@ pub(crate) struct TemplateRedirect {
 impl TemplateRedirect {
     pub(super) fn respond(&self, request: &Parts, info: &RequestInfo<'_>) -> Response<Bytes> {
         let captures = rewrite::capture(&self.path, &request.uri);
-        redirect_response(self.status, &self.url.expand(request, info, &captures))
+        match self.url.expand(request, info, &captures) {
+            Ok(url) => redirect_response(self.status, &url),
+            Err(error) => error_response(error.into()),
+        }
     }
 }

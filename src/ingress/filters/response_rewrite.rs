@@ -7,6 +7,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use super::RequestInfo;
 use super::variables::Template;
 
+/// What is longer is left as the backend sent it, because each replacement can be longer than its original.
+const REWRITTEN_BYTES_MAX: usize = 128 * 1024;
+
 /// Each pair is the text to find and its replacement.
 #[derive(Debug)]
 pub(crate) struct ResponseRewrite {
@@ -34,7 +37,8 @@ impl ResponseRewrite {
         info: &RequestInfo<'_>,
     ) -> Option<LocationRewrite> {
         let (from, to) = self.location.as_ref()?;
-        let (from, to) = (from.expand(request, info, &[]), to.expand(request, info, &[]));
+        let from = from.expand(request, info, &[]).ok()?;
+        let to = to.expand(request, info, &[]).ok()?;
         Some(LocationRewrite { from, to })
     }
 
@@ -53,6 +57,9 @@ impl ResponseRewrite {
                 for attribute in parts {
                     rewritten.push(';');
                     rewritten += self.cookie_attribute(attribute).as_deref().unwrap_or(attribute);
+                    if rewritten.len() > REWRITTEN_BYTES_MAX {
+                        return None;
+                    }
                 }
                 Some(rewritten)
             });
@@ -80,8 +87,14 @@ fn replace_values(
     replace: impl Fn(&str) -> Option<String>,
 ) {
     let Entry::Occupied(mut entry) = headers.entry(name) else { return };
+    let mut total = 0;
     for value in entry.iter_mut() {
         let text = value.to_str().ok().and_then(&replace);
+        total += text.as_ref().map_or(0, String::len);
+        if total > REWRITTEN_BYTES_MAX {
+            return;
+        }
+
         if let Some(replacement) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
             *value = replacement;
         }

@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::RequestInfo;
-use super::variables::{self, Template};
+use super::variables::{self, Template, TooLong};
 use crate::ingress::table::PathMatch;
 use crate::stdx::percent;
 
@@ -136,9 +136,9 @@ impl Target {
         request: &Parts,
         info: &RequestInfo<'_>,
         captures: &[&str],
-    ) -> String {
-        let target = self.template.expand(request, info, captures);
-        if self.appends_query { append_query(target, &request.uri) } else { target }
+    ) -> Result<String, TooLong> {
+        let target = self.template.expand(request, info, captures)?;
+        Ok(if self.appends_query { append_query(target, &request.uri) } else { target })
     }
 }
 
@@ -148,10 +148,11 @@ pub(super) fn capture<'a>(matcher: &PathMatch, uri: &'a Uri) -> Vec<&'a str> {
     let (Some(regex), path) = (matcher.regex(), uri.path()) else { return Vec::new() };
     let decoded = path.contains('%').then(|| decode_with_offsets(path));
     let offset = |index: usize| decoded.as_ref().map_or(index, |(_, offsets)| offsets[index]);
-    let Some(groups) = regex.captures(decoded.as_ref().map_or(path, |(text, _)| text)) else {
-        return Vec::new();
-    };
-    let texts = groups.iter().map(|group| path.get(offset(group?.start())..offset(group?.end())));
+
+    let mut groups = regex.create_captures();
+    regex.captures(decoded.as_ref().map_or(path, |(text, _)| text.as_str()), &mut groups);
+
+    let texts = groups.iter().map(|group| path.get(offset(group?.start)..offset(group?.end)));
     texts.map(Option::unwrap_or_default).collect()
 }
 
@@ -194,8 +195,9 @@ impl TemplateRewrite {
         let captures = capture(&self.path, &uri);
         let captures = &captures[..];
         let target = self.target.as_ref().map(|target| target.expand(request, info, captures));
+        let target = target.transpose()?;
         for (name, value) in &self.headers {
-            let value = HeaderValue::try_from(value.expand(request, info, captures));
+            let value = HeaderValue::try_from(value.expand(request, info, captures)?);
             request.headers.insert(name, value.map_err(|_| StatusCode::BAD_REQUEST)?);
         }
         target.map_or(Ok(()), |target| set_target(request, &with_leading_slash(target)))

@@ -1,17 +1,34 @@
 //! Annotation values with nginx variables, such as `https://$host$request_uri` or `/$2`.
 
 use std::fmt::Write;
+use std::sync::Arc;
 
 use http::header::HOST;
 use http::request::Parts;
-use http::{HeaderName, Uri};
+use http::{HeaderName, StatusCode, Uri};
 
 use super::{RequestInfo, headers};
 use crate::stdx::percent;
 
+const TEXT_BYTES_MAX: usize = 8 * 1024;
+const VARIABLES_MAX: usize = 64;
+/// The limit of a text whose variables are replaced. It holds the longest request target, escaped.
+const EXPANDED_BYTES_MAX: usize = 64 * 1024;
+
+/// The error for a request whose values make a template too long.
+#[derive(Debug, thiserror::Error)]
+#[error("a value has more than {EXPANDED_BYTES_MAX} bytes after its variables are replaced")]
+pub(crate) struct TooLong;
+
+impl From<TooLong> for StatusCode {
+    fn from(_: TooLong) -> Self {
+        Self::URI_TOO_LONG
+    }
+}
+
 /// Text in which variables are replaced with values of a request.
 #[derive(Clone, Debug)]
-pub(crate) struct Template(Vec<Part>);
+pub(crate) struct Template(Arc<[Part]>);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Part {
@@ -39,6 +56,12 @@ impl Template {
         if text.contains(char::is_control) {
             return Err("it contains a control character".to_owned());
         }
+        if text.len() > TEXT_BYTES_MAX || text.matches('$').count() > VARIABLES_MAX {
+            return Err(format!(
+                "it exceeds the limit of {TEXT_BYTES_MAX} bytes and {VARIABLES_MAX} variables"
+            ));
+        }
+
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once('$') {
             if !before.is_empty() {
@@ -52,15 +75,16 @@ impl Template {
         if !rest.is_empty() {
             parts.push(Part::Text(rest.to_owned()));
         }
-        Ok(Self(parts))
+        Ok(Self(parts.into()))
     }
 
     /// Parses the host and port of a URL that the proxy connects to. The client may select only the host
     /// name, which routing has checked, so `$http_host` loses its port and other variables are refused.
     pub(super) fn parse_authority(text: &str) -> Result<Self, String> {
-        let parts = Self::parse(text)?.0.into_iter().map(|part| match part {
+        let template = Self::parse(text)?;
+        let parts = template.0.iter().map(|part| match part {
             Part::Host | Part::Authority => Ok(Part::Host),
-            Part::Text(_) => Ok(part),
+            Part::Text(_) => Ok(part.clone()),
             _ => Err("its host may contain no variable other than $host".to_owned()),
         });
         parts.collect::<Result<_, _>>().map(Self)
@@ -76,12 +100,12 @@ impl Template {
         request: &Parts,
         info: &RequestInfo<'_>,
         captures: &[&str],
-    ) -> String {
+    ) -> Result<String, TooLong> {
         let header = |name: &HeaderName| {
             request.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
         };
         let (uri, mut out) = (&request.uri, String::new());
-        for part in &self.0 {
+        for part in self.0.iter() {
             match part {
                 Part::Text(text) => out += text,
                 Part::Capture(group) => {
@@ -112,8 +136,12 @@ impl Template {
                     out += find_parameter(uri.query().unwrap_or(""), name).unwrap_or("");
                 }
             }
+
+            if out.len() > EXPANDED_BYTES_MAX {
+                return Err(TooLong);
+            }
         }
-        out
+        Ok(out)
     }
 }
 

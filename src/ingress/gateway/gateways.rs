@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::addresses::{Addresses, assign_addresses, parse_pool};
 use super::caches::Caches;
 use super::conditions::Problem;
+use super::cost::GatewayAccount;
 use super::resources::{Gateway, GatewayClass, ListenerSpec, RouteKind};
 use super::{CONTROLLER_NAME, GROUP};
 use crate::ingress::table::{Listener, Scheme, creation_seconds};
@@ -100,16 +101,23 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
     }
     ours.sort_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
     let (mut gateways, mut port_owners) = (Gateways::new(), BTreeMap::new());
+    let mut accounts: BTreeMap<&str, GatewayAccount> = BTreeMap::new();
     for ((gateway, _), addresses) in ours.iter().zip(assign_addresses(&ours)) {
         let class = &gateway.spec.gateway_class_name;
         let class_problem = classes[class].as_ref().err().map(|problem| {
             let message = format!("GatewayClass {class} is not accepted: {}", problem.message);
             Problem::new(problem.reason, message)
         });
-        let rejection = class_problem.or_else(|| check_gateway(gateway).err());
-        let specs = gateway.spec.listeners.iter();
+
+        let limit_problem = accounts.entry(gateway.namespace()).or_default().add(gateway).err();
+        let limit_problem = limit_problem.map(|error| {
+            Problem::new("LimitExceeded", format!("with the namespace's older Gateways, {error}"))
+        });
+        let specs = if limit_problem.is_none() { &gateway.spec.listeners[..] } else { &[] };
+        let rejection = class_problem.or(limit_problem).or_else(|| check_gateway(gateway).err());
+
         let mut listeners: Vec<_> =
-            specs.map(|spec| resolve_listener(caches, gateway, spec)).collect();
+            specs.iter().map(|spec| resolve_listener(caches, gateway, spec)).collect();
         reject_conflicting_listeners(&mut listeners);
         if rejection.is_none() {
             claim_ports(&gateway.key(), &mut listeners, &mut port_owners);

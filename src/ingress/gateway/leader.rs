@@ -10,16 +10,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::attachment::attach_route;
+use super::attachment::{Attachment, attach_route};
 use super::caches::{Caches, ChangeQueue, Changes, differs};
 use super::certificates::CertificateWatches;
 use super::gateways::{Gateways, refresh_gateways};
 use super::installation::{Installation, spawn_per_installation};
-use super::resources::{GatewayClass, RouteKey};
+use super::resources::{GatewayClass, RouteKey, RouteKind, RouteObject};
 use super::rules::{TranslatedRules, translate_rules};
 use super::status::{GatewayInputs, class_status, gateway_status, route_rejection, route_status};
+use super::translate::{ServedHosts, off_the_workers};
 use super::{CLASS_NAME, CONTROLLER_NAME, GROUP};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
+use crate::ingress::table::budget::object_charge;
 use crate::ingress::table::{ObjectName, References};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta, time};
@@ -27,6 +29,7 @@ use crate::reconcile::errors::log_failure;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::budget::Exceeded;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
@@ -186,6 +189,31 @@ async fn send_writes(client: &SharedClient, writes: Vec<Write>, failures: u32) -
     results.into_iter().flatten().collect()
 }
 
+/// Translates a route's rules as the nodes do, within the limit of one object.
+pub(super) fn check_rules(
+    caches: &Caches,
+    kind: RouteKind,
+    route: &RouteObject,
+    attachments: &[Attachment<'_>],
+) -> TranslatedRules {
+    try_rules(caches, kind, route, attachments)
+        .unwrap_or_else(|error| TranslatedRules { exceeded: Some(error), ..Default::default() })
+}
+
+fn try_rules(
+    caches: &Caches,
+    kind: RouteKind,
+    route: &RouteObject,
+    attachments: &[Attachment<'_>],
+) -> std::result::Result<TranslatedRules, Exceeded> {
+    let mut charge = object_charge();
+    let hosts = ServedHosts::new(attachments, route, None, &mut charge)?;
+    let rules = translate_rules(caches, &References::default(), kind, route, &mut charge)?;
+
+    hosts.charge_routes(&rules, &mut charge)?;
+    Ok(rules)
+}
+
 /// Computes the writes that bring all status up to date.
 struct Planner {
     context: Arc<LeaderContext>,
@@ -206,8 +234,8 @@ impl Planner {
         }
         let mut route_writes = Vec::new();
         for key in self.caches.affected_routes(changes) {
-            route_writes.extend(self.plan_route(key, &now));
-            tokio::task::coop::consume_budget().await;
+            route_writes.extend(off_the_workers(|| self.plan_route(key, &now)));
+            tokio::task::yield_now().await;
         }
         let mut writes = self.plan_classes(&now);
         writes.extend(self.plan_gateways(node_addresses, &now));
@@ -291,7 +319,7 @@ impl Planner {
         let attachments = attach_route(&self.caches, &self.gateways, kind, &route);
         let rules = match attachments.is_empty() {
             true => TranslatedRules::default(),
-            false => translate_rules(&self.caches, &References::default(), kind, &route),
+            false => check_rules(&self.caches, kind, &route, &attachments),
         };
         if route_rejection(&route, &rules).is_none() {
             for attachment in &attachments {

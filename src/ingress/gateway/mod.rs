@@ -10,6 +10,7 @@ mod attachment;
 mod caches;
 mod certificates;
 mod conditions;
+mod cost;
 mod gateways;
 mod installation;
 mod leader;
@@ -19,6 +20,7 @@ mod rules;
 mod status;
 #[cfg(test)]
 mod tests;
+mod translate;
 
 pub(crate) use leader::{Demand, LeaderContext, remove_class, start_leader};
 pub(crate) use node::start_node;

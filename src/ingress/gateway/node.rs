@@ -1,6 +1,6 @@
 //! Keeps a node's route table equal to the Gateways and routes of our classes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,18 +8,20 @@ use futures::FutureExt;
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::sync::watch;
 
-use super::attachment::{attach_route, served_hostnames};
+use super::attachment::attach_route;
 use super::caches::{Caches, ChangeQueue, Changes};
 use super::gateways::{Gateways, ResolvedGateway, refresh_gateways, resolve_gateways};
 use super::installation::{Installation, spawn_per_installation};
 use super::resources::{RouteKind, RouteObject};
 use super::rules::translate_rules;
+use super::translate::{ServedHosts, off_the_workers};
 use crate::ingress::node::NodeContext;
 use crate::ingress::table::{
-    HostCertificate, HostMatch, Listener, ObjectName, Route, RouteSet, Router, Source,
-    creation_seconds,
+    Backlog, HostCertificate, HostMatch, ObjectName, RETRY_INTERVAL, RouteSet, Router, Source,
+    Translated, creation_seconds,
 };
-use crate::reconcile::{Informer, Object};
+use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::tasks::Tasks;
 
 const GATEWAY_KIND: &str = "Gateway";
@@ -59,8 +61,15 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
     caches.load_routes(&installation).await;
     loop {
         table.apply(&caches, queue.take()).await;
+        if !table.backlog.is_empty() {
+            continue;
+        }
+
         loaded.send_replace(true);
-        queue.wait().await;
+        tokio::select! {
+            () = queue.wait() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if table.router.ledger().has_waiting() => {}
+        }
     }
 }
 
@@ -71,45 +80,66 @@ pub(super) struct TableWriter {
     gateways: Gateways,
     /// What an earlier writer left in the table. It is served until the first pass replaces it.
     inherited: BTreeSet<Source>,
+    backlog: Backlog,
 }
 
 impl TableWriter {
     pub(super) fn new(router: Arc<Router>, node_ip: IpAddr) -> Self {
-        let is_ours = |source: &Source| {
-            source.kind == GATEWAY_KIND
-                || RouteKind::ALL.iter().any(|kind| kind.name() == source.kind)
-        };
-        let inherited = router.sources().into_iter().filter(is_ours).collect();
-        Self { router, node_ip, gateways: Gateways::new(), inherited }
+        let waiting = router.ledger().waiting().into_iter().map(|(source, _)| source);
+        let known = router.sources().into_iter().chain(waiting);
+        let inherited =
+            known.filter(|it| it.kind == GATEWAY_KIND || route_kind(it).is_some()).collect();
+
+        Self { router, node_ip, gateways: Gateways::new(), inherited, backlog: Backlog::default() }
     }
 
     fn remove_all(&mut self) {
         let sources = std::mem::take(&mut self.inherited);
         if !sources.is_empty() {
+            sources.iter().for_each(|source| self.router.ledger().release(source));
             self.router.update(sources.into_iter().map(|source| (source, None)).collect());
         }
     }
 
-    /// Applies all changes to the table at once.
+    /// Applies the changes of Gateways, and gives each namespace with changed routes one turn.
     pub(super) async fn apply(&mut self, caches: &Caches, mut changes: Changes) {
-        let inherited = std::mem::take(&mut self.inherited);
-        let mut updates: BTreeMap<_, _> = inherited.into_iter().map(|old| (old, None)).collect();
         if changes.recheck_gateways {
             changes.gateways = refresh_gateways(&mut self.gateways, caches);
         }
+
+        let mut sources = std::mem::take(&mut self.inherited);
         for key in &changes.gateways {
-            let listeners = self.gateways.get(key).map(|gateway| self.translate_gateway(gateway));
-            updates.insert(Source::new(GATEWAY_KIND, &key.namespace, &key.name), listeners);
+            sources.insert(Source::new(GATEWAY_KIND, &key.namespace, &key.name));
         }
         for (kind, key) in caches.affected_routes(changes) {
-            let route = caches.routes(kind).get_by_key(&key);
-            let routes = route.and_then(|route| self.translate_route(caches, kind, &route));
-            updates.insert(Source::new(kind.name(), &key.namespace, &key.name), routes);
-            tokio::task::coop::consume_budget().await;
+            sources.insert(Source::new(kind.name(), &key.namespace, &key.name));
         }
-        if !updates.is_empty() {
-            self.router.update(updates.into_iter().collect());
+        if self.backlog.is_empty() {
+            let retries = self.router.ledger().worth_retrying();
+            sources.extend(retries.into_iter().filter(|source| route_kind(source).is_some()));
         }
+
+        let mut updates = Vec::new();
+        for source in sources {
+            if let Some(kind) = route_kind(&source) {
+                let route = caches.routes(kind).get(&source.namespace, &source.name);
+                self.backlog.add(source, route.map(|route| creation_seconds(&route.metadata)));
+            } else {
+                let gateway = self.gateways.get(&ObjectKey::new(&*source.namespace, &*source.name));
+                updates.push((source, gateway.map(|gateway| self.translate_gateway(gateway))));
+            }
+        }
+        if updates.is_empty() && self.backlog.is_empty() {
+            return;
+        }
+
+        let mut backlog = std::mem::take(&mut self.backlog);
+        updates
+            .extend(off_the_workers(|| backlog.run_round(|source| self.translate(caches, source))));
+        self.backlog = backlog;
+
+        self.router.update(updates);
+        tokio::task::yield_now().await;
     }
 
     fn translate_gateway(&self, gateway: &ResolvedGateway) -> RouteSet {
@@ -133,48 +163,46 @@ impl TableWriter {
         set
     }
 
+    fn translate(&self, caches: &Caches, source: Source) -> Translated {
+        let ledger = self.router.ledger();
+        let mut charge = ledger.open(&source);
+        let kind = route_kind(&source);
+        let object = kind.and_then(|kind| caches.routes(kind).get(&source.namespace, &source.name));
+
+        let routes = match kind.zip(object) {
+            Some((kind, object)) => self.translate_route(caches, kind, &object, &mut charge),
+            None => Ok(None),
+        };
+        let spent = charge.amount();
+        if !matches!(routes, Ok(None)) {
+            ledger.settle(&source, charge, routes.as_ref().err());
+        }
+
+        Translated { change: Some((source, routes.unwrap_or_default())), spent }
+    }
+
     /// Returns `None` for a route that is served nowhere.
     fn translate_route(
         &self,
         caches: &Caches,
         kind: RouteKind,
         object: &RouteObject,
-    ) -> Option<RouteSet> {
-        let mut hosts: BTreeMap<(&str, Vec<&str>), BTreeSet<Listener>> = BTreeMap::new();
-        for attachment in attach_route(caches, &self.gateways, kind, object) {
-            for resolved in attachment.listeners.unwrap_or_default() {
-                for listener in attachment.gateway.table_listeners(resolved, Some(self.node_ip)) {
-                    for host in served_hostnames(attachment.gateway, resolved, object) {
-                        hosts.entry(host).or_default().insert(listener);
-                    }
-                }
-            }
-        }
+        charge: &mut Charge,
+    ) -> Result<Option<RouteSet>, Exceeded> {
+        let attachments = attach_route(caches, &self.gateways, kind, object);
+        let hosts = ServedHosts::new(&attachments, object, Some(self.node_ip), charge)?;
         if hosts.is_empty() {
-            return None;
+            return Ok(None);
         }
-        let rules = translate_rules(caches, self.router.references(), kind, object);
+
+        let rules = translate_rules(caches, self.router.references(), kind, object, charge)?;
+        hosts.charge_routes(&rules, charge)?;
+
         let source = Source::new(kind.name(), object.namespace(), object.name());
-        let mut set = RouteSet::default();
-        for ((host, excluded), listeners) in hosts {
-            for (index, matched) in (0..).zip(&rules.matches) {
-                let mut route = Route::new(
-                    source.clone(),
-                    creation_seconds(&object.metadata),
-                    index,
-                    listeners.iter().copied().collect::<Vec<_>>(),
-                    HostMatch::gateway(host),
-                    matched.path.clone(),
-                    matched.action.clone(),
-                );
-                route.filters = matched.filters.clone();
-                let mut conditions = matched.conditions.clone();
-                conditions.excluded_hosts =
-                    excluded.iter().map(|host| HostMatch::gateway(host)).collect();
-                route.conditions = Arc::new(conditions);
-                set.routes.push(Arc::new(route));
-            }
-        }
-        Some(set)
+        Ok(Some(hosts.routes(&source, object, &rules)))
     }
+}
+
+fn route_kind(source: &Source) -> Option<RouteKind> {
+    RouteKind::ALL.into_iter().find(|kind| kind.name() == source.kind)
 }

@@ -12,6 +12,7 @@ use http::{HeaderName, Method, StatusCode};
 
 use super::caches::Caches;
 use super::conditions::Problem;
+use super::cost::{filters_cost, match_cost};
 use super::resources::{
     BackendRef, Filter, HeaderFilter, Match, MethodMatch, NamedValue, OtherFields, RouteKind,
     RouteObject, Rule, UrlFilter,
@@ -20,11 +21,14 @@ use crate::ingress::filters::{
     BackendProtocol, Cors, FilterRule, Filters, HeaderModifier, PathModifier, Redirect,
     RouteSettings, UrlRewrite,
 };
+use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Action, Conditions, ObjectName, PathMatch, References, ServicePort, ValueMatch, WeightedBackend,
 };
 use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::duration;
+use crate::stdx::regex::Error as RegexError;
 
 /// Stands for a timeout of zero, which disables it.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
@@ -35,6 +39,37 @@ pub(super) struct TranslatedMatch {
     pub(super) conditions: Conditions,
     pub(super) filters: Arc<Filters>,
     pub(super) action: Action,
+    /// The cost of the conditions and backends, of which each host has a copy.
+    pub(super) copy_cost: usize,
+}
+
+/// Why a match cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum MatchError {
+    #[error("{0}")]
+    Invalid(String),
+    /// This refuses the whole route.
+    #[error(transparent)]
+    Exceeded(Exceeded),
+}
+
+impl From<RegexError> for MatchError {
+    fn from(error: RegexError) -> Self {
+        match error {
+            RegexError::TooLarge(exceeded) => Self::Exceeded(exceeded),
+            other => Self::Invalid(format!("invalid regular expression: {other}")),
+        }
+    }
+}
+
+impl From<String> for MatchError {
+    fn from(message: String) -> Self {
+        Self::Invalid(message)
+    }
+}
+
+fn unsupported_type(name: &str) -> MatchError {
+    MatchError::Invalid(format!("the match type {name} is not supported"))
 }
 
 #[derive(Default)]
@@ -46,6 +81,8 @@ pub(super) struct TranslatedRules {
     pub(super) unresolved: Option<Problem>,
     /// The Services and ports that the rules may use. They need not exist.
     pub(super) services: Vec<(ObjectKey, u16)>,
+    /// Set on the leader, instead of everything else, if the route is too large to be served.
+    pub(super) exceeded: Option<Exceeded>,
 }
 
 pub(super) fn translate_rules(
@@ -53,10 +90,12 @@ pub(super) fn translate_rules(
     references: &References,
     kind: RouteKind,
     route: &RouteObject,
-) -> TranslatedRules {
+    charge: &mut Charge,
+) -> Result<TranslatedRules, Exceeded> {
     let mut translated = TranslatedRules::default();
     let match_all = [Match::default()];
     for (index, rule) in route.spec.rules.iter().enumerate() {
+        charge.add_each(rule.backend_refs.len(), ENTRY_BYTES)?;
         let mut backends = Vec::new();
         for backend in &rule.backend_refs {
             let service = resolve_backend(caches, kind, route.namespace(), backend);
@@ -72,11 +111,17 @@ pub(super) fn translate_rules(
             }
         }
         translated.unresolved = translated.unresolved.or_else(|| find_extension_ref(rule));
+
+        let filters_cost = filters_cost(rule);
         let mut first_error = None;
         for spec in if rule.matches.is_empty() { &match_all[..] } else { &rule.matches[..] } {
-            let (path, conditions) = match translate_match(spec) {
+            let copy_cost = match_cost(spec) + size_of_val(&backends[..]);
+            charge.add(ENTRY_BYTES + copy_cost + filters_cost)?;
+
+            let (path, conditions) = match translate_match(spec, charge) {
                 Ok(matcher) => matcher,
-                Err(error) => {
+                Err(MatchError::Exceeded(exceeded)) => return Err(exceeded),
+                Err(MatchError::Invalid(error)) => {
                     first_error.get_or_insert(error);
                     continue;
                 }
@@ -88,14 +133,20 @@ pub(super) fn translate_rules(
                 let (status, body) = (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new());
                 (Arc::default(), Action::Respond { status, body })
             });
-            translated.matches.push(TranslatedMatch { path, conditions, filters, action });
+            translated.matches.push(TranslatedMatch {
+                path,
+                conditions,
+                filters,
+                action,
+                copy_cost,
+            });
         }
         if let Some(error) = first_error {
             let name = rule.name.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
             translated.invalid_rules.push(format!("spec.rules[{index}]{name}: {error}"));
         }
     }
-    translated
+    Ok(translated)
 }
 
 fn resolve_backend(
@@ -135,11 +186,14 @@ fn reject_other_fields(fields: &OtherFields) -> Result<(), String> {
     }
 }
 
-fn translate_match(spec: &Match) -> Result<(PathMatch, Conditions), String> {
+fn translate_match(
+    spec: &Match,
+    charge: &mut Charge,
+) -> Result<(PathMatch, Conditions), MatchError> {
     reject_other_fields(&spec.other)?;
     let mut conditions = Conditions::default();
     let mut path = match &spec.path {
-        Some(path) => translate_path(path)?,
+        Some(path) => translate_path(path, charge)?,
         None => PathMatch::prefix("/"),
     };
     match &spec.method {
@@ -148,7 +202,7 @@ fn translate_match(spec: &Match) -> Result<(PathMatch, Conditions), String> {
             conditions.method = Some(parsed.map_err(|_| format!("invalid method {method:?}"))?);
         }
         Some(MethodMatch::Grpc { type_, service, method }) => {
-            path = grpc_path(type_.as_deref(), service.as_deref(), method.as_deref())?;
+            path = grpc_path(type_.as_deref(), service.as_deref(), method.as_deref(), charge)?;
         }
         None => {}
     }
@@ -157,37 +211,33 @@ fn translate_match(spec: &Match) -> Result<(PathMatch, Conditions), String> {
         let name = HeaderName::from_bytes(header.name.as_bytes())
             .map_err(|_| format!("invalid header name {:?}", header.name))?;
         if conditions.headers.iter().all(|(known, _)| *known != name) {
-            conditions.headers.push((name, translate_value(header)?));
+            conditions.headers.push((name, translate_value(header, charge)?));
         }
     }
     for parameter in &spec.query_params {
         if conditions.query.iter().all(|(known, _)| *known != parameter.name) {
-            conditions.query.push((parameter.name.clone(), translate_value(parameter)?));
+            conditions.query.push((parameter.name.clone(), translate_value(parameter, charge)?));
         }
     }
     Ok((path, conditions))
 }
 
-fn translate_path(path: &NamedValue) -> Result<PathMatch, String> {
+fn translate_path(path: &NamedValue, charge: &mut Charge) -> Result<PathMatch, MatchError> {
     let value = if path.value.is_empty() { "/" } else { &path.value };
     match path.type_.as_deref().unwrap_or("PathPrefix") {
         "Exact" => Ok(PathMatch::exact(value)),
         "PathPrefix" => Ok(PathMatch::prefix(value)),
-        "RegularExpression" => PathMatch::full_regex(value).map_err(invalid_regex),
-        other => Err(format!("the match type {other} is not supported")),
+        "RegularExpression" => Ok(PathMatch::full_regex(value, charge)?),
+        other => Err(unsupported_type(other)),
     }
 }
 
-fn translate_value(spec: &NamedValue) -> Result<ValueMatch, String> {
+fn translate_value(spec: &NamedValue, charge: &mut Charge) -> Result<ValueMatch, MatchError> {
     match spec.type_.as_deref().unwrap_or("Exact") {
         "Exact" => Ok(ValueMatch::Exact(spec.value.clone())),
-        "RegularExpression" => ValueMatch::full_regex(&spec.value).map_err(invalid_regex),
-        other => Err(format!("the match type {other} is not supported")),
+        "RegularExpression" => Ok(ValueMatch::full_regex(&spec.value, charge)?),
+        other => Err(unsupported_type(other)),
     }
-}
-
-fn invalid_regex(error: String) -> String {
-    format!("invalid regular expression: {error}")
 }
 
 /// Translates a gRPC method match into a match on the path `/SERVICE/METHOD`.
@@ -195,7 +245,8 @@ fn grpc_path(
     type_: Option<&str>,
     service: Option<&str>,
     method: Option<&str>,
-) -> Result<PathMatch, String> {
+    charge: &mut Charge,
+) -> Result<PathMatch, MatchError> {
     let service = service.filter(|name| !name.is_empty());
     let method = method.filter(|name| !name.is_empty());
     // The service and the method are each matched as a whole, so their anchors are redundant.
@@ -209,13 +260,12 @@ fn grpc_path(
         }
         ("Exact", service, None) => Ok(PathMatch::prefix(&format!("/{}", service.unwrap_or("")))),
         ("Exact", None, Some(method)) => {
-            PathMatch::full_regex(&format!("/[^/]+/{}", regex::escape(method)))
+            Ok(PathMatch::full_regex(&format!("/[^/]+/{}", regex::escape(method)), charge)?)
         }
         ("RegularExpression", ..) => {
-            PathMatch::full_regex(&format!("/{}/{}", group(service), group(method)))
-                .map_err(invalid_regex)
+            Ok(PathMatch::full_regex(&format!("/{}/{}", group(service), group(method)), charge)?)
         }
-        (other, ..) => Err(format!("the match type {other} is not supported")),
+        (other, ..) => Err(unsupported_type(other)),
     }
 }
 

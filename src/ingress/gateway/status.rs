@@ -196,8 +196,12 @@ fn gateway_accepted(gateway: &ResolvedGateway) -> Condition {
     Condition::new("Accepted", has_accepted_listener, "ListenersNotValid", &rejected.join("; "))
 }
 
-/// Returns why a route is not accepted by any parent: all of its rules are invalid.
+/// Returns why a route is not accepted by any parent: it is too large, or all of its rules are invalid.
 pub(super) fn route_rejection(route: &RouteObject, rules: &TranslatedRules) -> Option<Problem> {
+    if let Some(exceeded) = &rules.exceeded {
+        return Some(Problem::new("LimitExceeded", format!("the route is not served: {exceeded}")));
+    }
+
     let invalid = &rules.invalid_rules;
     let is_invalid = !invalid.is_empty() && invalid.len() == route.spec.rules.len();
     is_invalid.then(|| Problem::new("UnsupportedValue", invalid.join("; ")))

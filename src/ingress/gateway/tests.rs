@@ -4,17 +4,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::{HeaderMap, Method, StatusCode};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::attachment::attach_route;
 use super::caches::{Caches, ChangeQueue};
 use super::gateways::resolve_gateways;
+use super::leader::check_rules;
 use super::node::TableWriter;
 use super::resources::{GatewayClass, RouteKind};
-use super::rules::translate_rules;
 use super::status::{GatewayInputs, class_status, gateway_status, route_status};
 use super::{CONTROLLER_NAME, GROUP};
-use crate::ingress::table::{Action, Listener, References, Route, RouteRequest, Router};
+use crate::ingress::table::{Action, Listener, Route, RouteRequest, Router};
 use crate::object::{Value, meta};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::reflector::Sink;
@@ -119,7 +121,7 @@ impl Fixture {
         let route = caches.routes(kind).get(namespace, name).unwrap();
         let gateways = resolve_gateways(caches);
         let attachments = attach_route(caches, &gateways, kind, &route);
-        let rules = translate_rules(caches, &References::default(), kind, &route);
+        let rules = check_rules(caches, kind, &route, &attachments);
         json!(route_status(&route, &attachments, &rules, &Informer::detached(), NOW).parents)
     }
 }
@@ -435,4 +437,60 @@ fn class_status_is_written_once_even_if_the_features_are_pruned() {
     assert_eq!(class_status(&class, "later"), None);
     class.status.supported_features.clear();
     assert_eq!(class_status(&class, "later"), None);
+}
+
+/// An HTTPRoute of the namespace `large`, whose matches each have a header value of `bytes`.
+fn large_route(hosts: usize, matches: usize, bytes: usize, pattern: &str) -> Value {
+    let headers = json!([{"name": "v", "value": "x".repeat(bytes)}]);
+    let path = json!({"type": "RegularExpression", "value": pattern});
+    let rules = json!([{"matches": vec![json!({"path": path, "headers": headers}); matches]}]);
+    let hostnames: Vec<String> = (0..hosts).map(|host| format!("{host}.test")).collect();
+
+    json!({"kind": "HTTPRoute", "metadata": {"namespace": "large", "name": "r"}, "spec": {
+        "parentRefs": [{"name": "public", "namespace": "default"}],
+        "hostnames": hostnames, "rules": rules}})
+}
+
+fn shared_gateway() -> Value {
+    let allowed = json!({"namespaces": {"from": "All"}});
+    with(open_gateway("public"), "/spec/listeners/0", "allowedRoutes", allowed)
+}
+
+#[tokio::test]
+async fn a_generated_route_is_served_within_its_limit_or_has_a_condition() {
+    let mut fixture = Fixture::new(&[shared_gateway(), route("web", "public", &["web"])]).await;
+    let mut random = StdRng::seed_from_u64(1);
+
+    let mut refused = 0;
+    for _ in 0..24 {
+        let hosts = [1, 16, 160][random.random_range(0..3)];
+        let matches = [1, 12, 64][random.random_range(0..3)];
+        let bytes = [1, 4096][random.random_range(0..2)];
+        let pattern = ["/a", r"/\w{36}", r"/\pL{999}"][random.random_range(0..3)];
+        fixture.apply(&[large_route(hosts, matches, bytes, pattern)]).await;
+
+        let is_served = fixture.router.sources().iter().any(|it| &*it.namespace == "large");
+        let accepted = condition(&fixture.route_parents("large", "r")[0], "Accepted");
+        assert_eq!(accepted, if is_served { "True Accepted" } else { "False LimitExceeded" });
+        assert!(!is_served || hosts * matches * bytes < 16 << 20);
+        assert!(is_served || hosts * matches > 200 || pattern.contains("pL"));
+        assert_eq!(fixture.outcome("web", "/"), "web");
+        refused += usize::from(!is_served);
+    }
+    assert!((1..24).contains(&refused), "{refused}");
+}
+
+#[tokio::test]
+async fn a_gateway_with_too_many_secrets_is_not_accepted() {
+    let mut listeners = Vec::new();
+    for number in 0..64 {
+        let names: Vec<_> = (0..64).map(|it| json!({"name": format!("s{number}-{it}")})).collect();
+        listeners.push(json!({"name": format!("l{number}"), "hostname": format!("h{number}"),
+            "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": names}}));
+    }
+    let fixture = Fixture::new(&[gateway("large", &listeners), open_gateway("public")]).await;
+
+    assert_eq!(condition(&fixture.gateway_status("large"), "Accepted"), "False LimitExceeded");
+    assert_eq!(condition(&fixture.gateway_status("public"), "Accepted"), "True Accepted");
+    assert!(fixture.router.references().secrets().is_empty());
 }

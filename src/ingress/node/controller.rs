@@ -10,13 +10,16 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::NodeContext;
 use super::classes::Classes;
 use super::secrets::SecretWatches;
-use super::translate::{INGRESS_KIND, translate_ingress};
+use super::translate::{INGRESS_KIND, refusing_routes, translate_ingress};
 use crate::ingress::gateway;
-use crate::ingress::table::{RouteSet, Router, Source};
+use crate::ingress::table::{
+    Backlog, RETRY_INTERVAL, Router, Source, Translated, creation_seconds,
+};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
@@ -80,6 +83,7 @@ impl Controller {
             }
             let sources = self.router.sources().into_iter();
             self.router.update(sources.map(|source| (source, None)).collect());
+            self.router.ledger().release_all();
             self.pending.classes_or_nodes_changed.notified().await;
         }
     }
@@ -102,8 +106,14 @@ impl Controller {
         let mut gateways = gateway::start_node(self.router.clone(), &self.context, &tasks);
         let _subscription = self.subscribe_to_ingresses();
         self.mark_all_ingresses();
-        self.apply_ingress_changes(&classes).await?;
+        let mut backlog = Backlog::default();
+        let deadline = Instant::now() + LOAD_TIMEOUT;
+        self.apply_ingress_changes(&classes, &mut backlog).await?;
+        while !backlog.is_empty() && Instant::now() < deadline {
+            self.apply_ingress_changes(&classes, &mut backlog).await?;
+        }
         secrets.sync(references);
+
         let loaded = async {
             gateways.wait_for(|is_loaded| *is_loaded).await.ok();
             secrets.sync(references);
@@ -111,10 +121,14 @@ impl Controller {
         };
         tokio::time::timeout(LOAD_TIMEOUT, loaded).await.ok();
         self.router.set_listeners_paused(false);
+
         loop {
             tokio::select! {
                 () = self.pending.ingress_changed.notified() => {
-                    self.apply_ingress_changes(&classes).await?;
+                    self.apply_ingress_changes(&classes, &mut backlog).await?;
+                }
+                () = tokio::time::sleep(RETRY_INTERVAL), if self.router.ledger().has_waiting() => {
+                    self.pending.ingress_changed.notify_one();
                 }
                 () = references.secrets_changed() => secrets.sync(references),
                 () = self.pending.classes_or_nodes_changed.notified() => {
@@ -162,37 +176,63 @@ impl Controller {
         self.pending.ingress_changed.notify_one();
     }
 
-    async fn apply_ingress_changes(self: &Arc<Self>, classes: &Classes) -> anyhow::Result<()> {
-        let keys = std::mem::take(&mut *self.pending.ingresses.lock());
-        if keys.is_empty() {
+    /// Adds the changed Ingresses to the backlog, and gives each namespace in it one turn.
+    async fn apply_ingress_changes(
+        self: &Arc<Self>,
+        classes: &Classes,
+        backlog: &mut Backlog,
+    ) -> anyhow::Result<()> {
+        let mut keys = std::mem::take(&mut *self.pending.ingresses.lock());
+        if backlog.is_empty() {
+            let retries = self.router.ledger().worth_retrying();
+            let ours = retries.iter().filter(|source| source.kind == INGRESS_KIND);
+            keys.extend(ours.map(|source| ObjectKey::new(&*source.namespace, &*source.name)));
+        }
+        for key in keys {
+            let created = self.ingresses.get_by_key(&key).map(|it| creation_seconds(&it.metadata));
+            backlog.add(Source::new(INGRESS_KIND, &key.namespace, &key.name), created);
+        }
+        if backlog.is_empty() {
             return Ok(());
         }
-        let (controller, classes) = (self.clone(), classes.clone());
+
         // Compiling regular expressions can take long.
-        let apply = move || {
-            let changes = keys.iter().filter_map(|key| controller.plan_change(key, &classes));
-            controller.router.update(changes.collect());
-        };
-        Ok(tokio::task::spawn_blocking(apply).await?)
+        let controller = self.clone();
+        let classes = classes.clone();
+        let mut moved = std::mem::take(backlog);
+        let round = tokio::task::spawn_blocking(move || {
+            let changes = moved.run_round(|source| controller.translate(source, &classes));
+            controller.router.update(changes);
+            moved
+        });
+        *backlog = round.await?;
+
+        if !backlog.is_empty() {
+            self.pending.ingress_changed.notify_one();
+        }
+        Ok(())
     }
 
-    /// Returns the table's change for one Ingress, or `None` to keep its current routes.
-    fn plan_change(
-        &self,
-        key: &ObjectKey,
-        classes: &Classes,
-    ) -> Option<(Source, Option<RouteSet>)> {
-        let source = Source::new(INGRESS_KIND, &key.namespace, &key.name);
-        let Some(ingress) = self.ingresses.get_by_key(key).filter(|it| classes.serves(it)) else {
-            return Some((source, None));
+    fn translate(&self, source: Source, classes: &Classes) -> Translated {
+        let ledger = self.router.ledger();
+        let ingress = self.ingresses.get(&source.namespace, &source.name);
+        let Some(ingress) = ingress.filter(|ingress| classes.serves(ingress)) else {
+            ledger.release(&source);
+            return Translated { change: Some((source, None)), spent: 0 };
         };
-        let translate = || translate_ingress(&ingress, self.router.references());
-        match catch_unwind(AssertUnwindSafe(translate)) {
-            Ok(translation) => Some((source, Some(translation.routes))),
-            Err(_) => {
-                tracing::error!(ingress = %key, "panicked while translating an Ingress; skipping it");
-                None
-            }
-        }
+
+        let mut charge = ledger.open(&source);
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            translate_ingress(&ingress, self.router.references(), &mut charge)
+        }));
+        let spent = charge.amount();
+        let Ok(translation) = outcome else {
+            tracing::error!(ingress = %ingress.key(), "panicked while translating an Ingress; skipping it");
+            return Translated { change: None, spent };
+        };
+
+        ledger.settle(&source, charge, translation.as_ref().err());
+        let routes = translation.ok().map(|it| it.routes).or_else(|| refusing_routes(&ingress));
+        Translated { change: Some((source, routes)), spent }
     }
 }

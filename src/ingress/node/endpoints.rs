@@ -23,6 +23,8 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent name lookups. Each occupies a blocking thread.
 const LOOKUPS_MAX: usize = 4;
+/// So many addresses of an external name are used. Each port that a route names has a copy of them.
+const EXTERNAL_ADDRESSES_MAX: usize = 16;
 
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of_slice(slice).iter().map(ToString::to_string).collect());
@@ -176,6 +178,9 @@ impl EndpointResolver {
                 users.entry(name).or_default().push(backend.service.clone());
             }
         }
+
+        // The backends are sorted, and each port of a Service has one.
+        users.values_mut().for_each(Vec::dedup);
         users
     }
 
@@ -197,6 +202,7 @@ impl EndpointResolver {
             found.ok()?.map(|address| address.ip()).filter(is_allowed_external_address).collect();
         addresses.sort();
         addresses.dedup();
+        addresses.truncate(EXTERNAL_ADDRESSES_MAX);
         Some(addresses)
     }
 }

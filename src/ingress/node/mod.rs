@@ -3,20 +3,24 @@
 //! It reads only through informers. On an agent, the watch cache therefore provides the routes, endpoints
 //! and certificates after a restart without a master.
 
+#[cfg(test)]
+mod budget_tests;
 mod classes;
 mod controller;
 mod endpoints;
 mod port_events;
+mod route_events;
 mod secrets;
 #[cfg(test)]
 mod tests;
 mod translate;
+mod trial;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use self::classes::{Classes, class_name};
-pub(crate) use self::translate::translate_ingress;
+pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::Proxy;
 use super::table::Router;
@@ -40,6 +44,7 @@ pub(crate) fn start(context: NodeContext, options: IngressOptions, tasks: &Tasks
     let router = Arc::new(Router::default());
     endpoints::start(&router, &context, tasks);
     controller::start(&router, &context, tasks);
+    route_events::start(&router, &context, tasks);
     let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, tasks);
     let (reporter, group) = (proxy.clone(), tasks.clone());
     tasks.spawn_loop("ingress port events", RESTART, move || {

@@ -9,16 +9,20 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use super::classes::{NGINX_CLASS_NAME, class_name};
 use crate::ingress::acme;
-use crate::ingress::filters::{Filters, ParsedAnnotations, parse_annotations};
+use crate::ingress::filters::{Filters, ParsedAnnotations, annotation_cost, parse_annotations};
+use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES};
 use crate::ingress::table::{
     Action, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
-    RouteSet, SecretHandle, ServicePort, Source, WeightedBackend, creation_seconds,
+    RouteSet, SecretHandle, ServicePort, Source, WeightedBackend, creation_seconds, literal_start,
 };
 use crate::reconcile::Object;
+use crate::stdx::budget::{Charge, Exceeded};
 
 /// The [`Source::kind`] of an Ingress's routes.
 pub(super) const INGRESS_KIND: &str = "Ingress";
 const LISTENERS: &[Listener] = &[Listener::HTTP, Listener::HTTPS];
+/// Each warning becomes an event.
+const WARNINGS_MAX: usize = 20;
 
 /// The routes of an Ingress, and the parts of it that do not work as written.
 #[derive(Debug, Default)]
@@ -27,52 +31,97 @@ pub(crate) struct Translation {
     pub(crate) warnings: Vec<String>,
 }
 
-pub(crate) fn translate_ingress(ingress: &Ingress, references: &References) -> Translation {
-    let Some(spec) = &ingress.spec else { return Translation::default() };
+/// Translates an Ingress. Each part is added to `charge` before it is built.
+pub(crate) fn translate_ingress(
+    ingress: &Ingress,
+    references: &References,
+    charge: &mut Charge,
+) -> Result<Translation, Exceeded> {
+    let Some(spec) = &ingress.spec else { return Ok(Translation::default()) };
+
+    charge.add(ENTRY_BYTES + annotation_cost(ingress))?;
+    let annotations = parse_annotations(ingress, references);
+    charge.add_each(annotations.server_aliases.len(), ENTRY_BYTES)?;
+
     let mut translator = Translator {
         source: Source::new(INGRESS_KIND, ingress.namespace(), ingress.name()),
         created: creation_seconds(&ingress.metadata),
-        annotations: parse_annotations(ingress, references),
+        aliases: annotations.server_aliases.iter().map(|it| HostMatch::ingress(it)).collect(),
+        annotations,
         references,
+        charge,
         routes: Vec::new(),
         warnings: Vec::new(),
     };
-    let mut hosts: Vec<&str> = Vec::new();
-    for rule in spec.rules.iter().flatten() {
-        let host = rule.host.as_deref().unwrap_or_default();
-        if !hosts.contains(&host) {
-            hosts.push(host);
-            translator.add_redirects(host);
-        }
-        for path in rule.http.iter().flat_map(|http| &http.paths) {
-            translator.add_path(host, path);
-        }
-    }
+    let hosts = translator.add_rules(spec)?;
     if let Some(backend) = &spec.default_backend {
         for host in &hosts {
-            translator.add_routes(host, "/", PathMatch::Fallback, backend);
+            translator.add_routes(host, "/", PathMatch::Fallback, backend)?;
         }
         // ingress-nginx sends other hosts to the default backend only if its Ingress has no rules.
         let is_nginx = class_name(ingress) == Some(NGINX_CLASS_NAME);
         if hosts.is_empty() || !(is_nginx || hosts.contains(&"")) {
-            translator.add_catch_all(backend, !hosts.is_empty());
+            translator.add_catch_all(backend, !hosts.is_empty())?;
         }
     }
-    let certificates = translator.certificates(spec, &hosts);
-    let Translator { mut routes, mut warnings, annotations, .. } = translator;
+    let certificates = translator.certificates(spec, &hosts)?;
+
+    let Translator { mut routes, mut warnings, annotations, charge, .. } = translator;
     warnings.extend(annotations.warnings);
-    routes.extend(acme::challenge_routes(ingress));
-    Translation {
-        routes: RouteSet { listeners: LISTENERS.to_vec(), certificates, routes },
-        warnings,
+    routes.extend(acme::challenge_routes(ingress, charge)?);
+
+    let routes = RouteSet { listeners: LISTENERS.to_vec(), certificates, routes };
+    Ok(Translation { routes, warnings })
+}
+
+/// Returns what stands in for an Ingress that is over a limit. If it restricts access, its paths answer 503,
+/// because a shorter path of the same backend would otherwise take their requests. That needs one route for
+/// each path, and so less memory than the Ingress itself.
+pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
+    let annotations = parse_annotations(ingress, &References::default());
+    if !annotations.is_protected() || annotations.is_canary() {
+        return None;
     }
+
+    let source = Source::new(INGRESS_KIND, ingress.namespace(), ingress.name());
+    let created = creation_seconds(&ingress.metadata);
+    let mut set = RouteSet { listeners: LISTENERS.to_vec(), ..RouteSet::default() };
+    for rule in ingress.spec.as_ref()?.rules.iter().flatten() {
+        let host = HostMatch::ingress(rule.host.as_deref().unwrap_or_default());
+        for path in rule.http.iter().flat_map(|http| &http.paths) {
+            let path = PathMatch::string_prefix(literal_start(path_text(path)));
+            let route = Route::new(
+                source.clone(),
+                created,
+                0,
+                LISTENERS,
+                host.clone(),
+                path,
+                unavailable(),
+            );
+            set.routes.push(Arc::new(route));
+        }
+    }
+
+    Some(set)
+}
+
+fn path_text(path: &HTTPIngressPath) -> &str {
+    path.path.as_deref().filter(|text| !text.is_empty()).unwrap_or("/")
+}
+
+fn unavailable() -> Action {
+    let body = Bytes::from_static(b"503 Service Unavailable\n");
+    Action::Respond { status: StatusCode::SERVICE_UNAVAILABLE, body }
 }
 
 struct Translator<'a> {
     source: Source,
     created: i64,
     annotations: ParsedAnnotations,
+    aliases: Vec<HostMatch>,
     references: &'a References,
+    charge: &'a mut Charge,
     routes: Vec<Arc<Route>>,
     warnings: Vec<String>,
 }
@@ -91,62 +140,100 @@ impl Translator<'_> {
         Route { filters: self.references.share_filters(filters), ..route }
     }
 
-    /// Returns a host of a rule, followed by its aliases.
-    fn with_aliases(&self, host: &str) -> Vec<HostMatch> {
-        let aliases = self.annotations.server_aliases.iter().filter(|_| !host.is_empty());
-        [host].into_iter().chain(aliases.map(String::as_str)).map(HostMatch::ingress).collect()
+    /// Returns a host of a rule, followed by its aliases, and charges one entry of the table for each.
+    fn with_aliases(&mut self, host: &str) -> Result<Vec<HostMatch>, Exceeded> {
+        let aliases = if host.is_empty() { &[][..] } else { &self.aliases[..] };
+        self.charge.add_each(1 + aliases.len(), ENTRY_BYTES)?;
+
+        Ok([HostMatch::ingress(host)].into_iter().chain(aliases.iter().cloned()).collect())
     }
 
-    fn add_redirects(&mut self, host: &str) {
+    /// Adds the routes of all rules, and returns the rules' hosts without repetitions.
+    fn add_rules<'s>(&mut self, spec: &'s IngressSpec) -> Result<Vec<&'s str>, Exceeded> {
+        let mut hosts = Vec::new();
+        let mut seen = HashSet::new();
+        for rule in spec.rules.iter().flatten() {
+            let host = rule.host.as_deref().unwrap_or_default();
+            if seen.insert(host) {
+                self.charge.add(ENTRY_BYTES)?;
+                hosts.push(host);
+                self.add_redirects(host)?;
+            }
+
+            for path in rule.http.iter().flat_map(|http| &http.paths) {
+                self.add_path(host, path)?;
+            }
+        }
+
+        Ok(hosts)
+    }
+
+    fn add_redirects(&mut self, host: &str) -> Result<(), Exceeded> {
         for (host, path, filters) in self.annotations.redirect_routes(host) {
+            // For the route, its filters and its host.
+            self.charge.add_each(3, ENTRY_BYTES)?;
             let route = self.route(host, path, filters, Action::Forward(Vec::new()));
             self.routes.push(Arc::new(route));
         }
+        Ok(())
     }
 
-    fn add_path(&mut self, host: &str, path: &HTTPIngressPath) {
-        let text = path.path.as_deref().filter(|text| !text.is_empty()).unwrap_or("/");
+    fn add_path(&mut self, host: &str, path: &HTTPIngressPath) -> Result<(), Exceeded> {
+        let text = path_text(path);
         let declared = match path.path_type.as_str() {
             "Exact" => PathMatch::exact(text),
             "Prefix" => PathMatch::prefix(text),
             _ => PathMatch::string_prefix(text),
         };
-        self.add_routes(host, text, declared, &path.backend);
+        self.add_routes(host, text, declared, &path.backend)
     }
 
-    fn add_routes(&mut self, host: &str, text: &str, path: PathMatch, backend: &IngressBackend) {
-        let Some((path, filters)) = self.annotations.for_path(host, text, path) else { return };
-        if path.regex().is_none() && text.contains(['*', '(', '[', '|']) {
+    fn add_routes(
+        &mut self,
+        host: &str,
+        text: &str,
+        path: PathMatch,
+        backend: &IngressBackend,
+    ) -> Result<(), Exceeded> {
+        self.charge.add(ENTRY_BYTES + host.len() + text.len())?;
+        let Some((path, filters)) = self.annotations.for_path(host, text, path, self.charge)?
+        else {
+            return Ok(());
+        };
+        if path.regex().is_none() && !filters.is_canary() && text.contains(['*', '(', '[', '|']) {
             self.warn(format!(
                 "the path {text:?} is matched literally; a regular expression needs pathType \
                  ImplementationSpecific and the annotation nginx.ingress.kubernetes.io/use-regex"
             ));
         }
+
         let action = self.action(backend);
-        for host in self.with_aliases(host) {
+        for host in self.with_aliases(host)? {
             let route = self.route(host, path.clone(), filters.clone(), action.clone());
             self.routes.push(Arc::new(route));
         }
+        Ok(())
     }
 
     /// Adds the default backend for all hosts. That of an Ingress without rules takes precedence.
-    fn add_catch_all(&mut self, backend: &IngressBackend, has_rules: bool) {
-        let Some((path, filters)) = self.annotations.for_path("", "/", PathMatch::Fallback) else {
-            return;
-        };
+    fn add_catch_all(&mut self, backend: &IngressBackend, has_rules: bool) -> Result<(), Exceeded> {
+        self.charge.add_each(2, ENTRY_BYTES)?;
+        let matched = self.annotations.for_path("", "/", PathMatch::Fallback, self.charge)?;
+        let Some((path, filters)) = matched else { return Ok(()) };
+
         let action = self.action(backend);
         let mut route = self.route(HostMatch::Any, path, filters, action);
         if has_rules {
             route.created += i64::MAX / 2;
         }
         self.routes.push(Arc::new(route));
+        Ok(())
     }
 
     fn action(&mut self, backend: &IngressBackend) -> Action {
         let Some(service) = &backend.service else {
             self.warn("a resource backend is not supported and answers 503; use a Service".into());
-            let body = Bytes::from_static(b"503 Service Unavailable\n");
-            return Action::Respond { status: StatusCode::SERVICE_UNAVAILABLE, body };
+            return unavailable();
         };
         let port = service.port.clone().unwrap_or_default();
         let port = match port.name.filter(|name| !name.is_empty()) {
@@ -157,27 +244,43 @@ impl Translator<'_> {
         Action::Forward(vec![WeightedBackend { weight: 1, backend, filters: None }])
     }
 
-    fn certificates(&self, spec: &IngressSpec, rule_hosts: &[&str]) -> Vec<HostCertificate> {
+    fn certificates(
+        &mut self,
+        spec: &IngressSpec,
+        rule_hosts: &[&str],
+    ) -> Result<Vec<HostCertificate>, Exceeded> {
         let mut certificates = Vec::new();
-        // A certificate shares the text of its host with the routes.
-        let routed: HashSet<&HostMatch> = self.routes.iter().map(|route| &route.host).collect();
+        let mut secret_names = HashSet::new();
         for tls in spec.tls.iter().flatten() {
+            let name = tls.secret_name.as_deref().unwrap_or_default();
+            self.charge.add(if secret_names.insert(name) { SECRET_BYTES } else { ENTRY_BYTES })?;
+
             // As in ingress-nginx, hosts without a Secret get the default certificate.
-            let secret = match tls.secret_name.as_deref() {
-                None | Some("") => SecretHandle::empty(),
-                Some(name) => self.references.secret(self.object_name(name)),
+            let secret = match name {
+                "" => SecretHandle::empty(),
+                name => self.references.secret(self.object_name(name)),
             };
             let listed: Vec<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
             let hosts = [&listed[..], rule_hosts].into_iter().find(|hosts| !hosts.is_empty());
-            let hosts = hosts.unwrap_or(&[""]).iter().flat_map(|host| self.with_aliases(host));
-            certificates.extend(hosts.map(|host| HostCertificate {
-                listener: Listener::HTTPS,
-                host: routed.get(&host).copied().cloned().unwrap_or(host),
-                secret: secret.clone(),
-                created: self.created,
-            }));
+            for host in hosts.unwrap_or(&[""]) {
+                let hosts = self.with_aliases(host)?;
+                certificates.extend(hosts.into_iter().map(|host| HostCertificate {
+                    listener: Listener::HTTPS,
+                    host,
+                    secret: secret.clone(),
+                    created: self.created,
+                }));
+            }
         }
-        certificates
+
+        // A certificate shares the text of its host with the routes.
+        let routed: HashSet<&HostMatch> = self.routes.iter().map(|route| &route.host).collect();
+        for certificate in &mut certificates {
+            if let Some(host) = routed.get(&certificate.host) {
+                certificate.host = HostMatch::clone(host);
+            }
+        }
+        Ok(certificates)
     }
 
     fn object_name(&self, name: &str) -> ObjectName {
@@ -185,7 +288,7 @@ impl Translator<'_> {
     }
 
     fn warn(&mut self, warning: String) {
-        if !self.warnings.contains(&warning) {
+        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
     }

@@ -3,6 +3,7 @@
 //! Routes of an Ingress are also reported under ingress-nginx's names, for its dashboards and alerts.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::ingress::table::{Action, Route};
+use crate::stdx::budget::{Charge, Pool, Resource, Tenant};
 use crate::stdx::metrics::{AtomicHistogram, HistogramSnapshot, ScrapeTimeFamily};
 
 /// The upper bounds of the duration histogram, in seconds.
@@ -21,6 +23,11 @@ const STATUS_CODES: [u16; 28] = [
 ];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 const DURATION_HELP: &str = "Time from the head of a request to the end of its response, by route.";
+/// So many routes have series of their own. Further routes of a namespace share one set.
+const NAMESPACE_ROUTES_MAX: usize = 6_000;
+const TOTAL_ROUTES_MAX: usize = 32_000;
+/// A scrape repeats a route's path in about 30 lines.
+const PATH_CHARACTERS_MAX: usize = 256;
 
 /// A route's reference to its counters.
 #[derive(Debug)]
@@ -34,6 +41,7 @@ struct Counters {
     response_bytes: AtomicU64,
     /// The Service of the route's first backend.
     service: Mutex<String>,
+    _charge: Option<Charge>,
 }
 
 /// The labels come from the route, never from the request, so clients cannot create series.
@@ -66,11 +74,16 @@ fn load(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-impl Default for Counters {
-    fn default() -> Self {
-        let (by_status, others_by_class, response_bytes, service) = Default::default();
-        let durations = AtomicHistogram::new(&BUCKETS);
-        Self { by_status, others_by_class, durations, response_bytes, service }
+impl Counters {
+    fn new(charge: Option<Charge>) -> Arc<Self> {
+        Arc::new(Self {
+            by_status: Default::default(),
+            others_by_class: Default::default(),
+            durations: AtomicHistogram::new(&BUCKETS),
+            response_bytes: AtomicU64::new(0),
+            service: Mutex::default(),
+            _charge: charge,
+        })
     }
 }
 
@@ -82,17 +95,25 @@ impl RouteLabels {
             namespace: source.namespace.clone(),
             name: source.name.clone(),
             host: route.host.to_string(),
-            path: if path.is_empty() { "/" } else { path }.to_owned(),
+            path: format!("{:.PATH_CHARACTERS_MAX$}", if path.is_empty() { "/" } else { path }),
         }
     }
 }
 
-#[derive(Default)]
 pub(super) struct Metrics {
     /// By their labels, so that the route of an edited object continues its predecessor's counters.
     counters: Mutex<HashMap<RouteLabels, Arc<Counters>>>,
     /// For requests that match no route.
     unmatched: OnceLock<RouteMetrics>,
+    series: Pool,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let resource = Resource::Count("routes with metrics");
+        let series = Pool::new(resource, TOTAL_ROUTES_MAX, NAMESPACE_ROUTES_MAX);
+        Self { counters: Mutex::default(), unmatched: OnceLock::new(), series }
+    }
 }
 
 impl Metrics {
@@ -108,7 +129,23 @@ impl Metrics {
             let in_use = all.len();
             all.reserve(in_use);
         }
-        let counters = all.entry(route.map(RouteLabels::new).unwrap_or_default()).or_default();
+
+        let labels = route.map(RouteLabels::new).unwrap_or_default();
+        let counters = match all.entry(labels) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let RouteLabels { kind, namespace, .. } = entry.key().clone();
+                let Ok(charge) = self.series.charge(&Tenant::Namespace(namespace.clone()), 1)
+                else {
+                    let shared = RouteLabels { kind, namespace, ..RouteLabels::default() };
+                    return RouteMetrics(
+                        all.entry(shared).or_insert_with(|| Counters::new(None)).clone(),
+                    );
+                };
+                entry.insert(Counters::new(Some(charge)))
+            }
+        };
+
         *counters.service.lock() = route.and_then(first_service).unwrap_or_default().to_owned();
         RouteMetrics(counters.clone())
     }

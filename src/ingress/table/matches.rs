@@ -5,13 +5,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, Method};
-use regex::{Regex, RegexBuilder};
 
 use super::route::Listener;
+use crate::stdx::budget::Charge;
 use crate::stdx::percent;
+use crate::stdx::regex::{self, Options, Regex};
 
-/// The maximum size of a compiled regular expression, and of its cache in each thread.
-const REGEX_BYTES_MAX: usize = 1024 * 1024;
+/// The characters that end the literal start of a regular expression. A dot is usually meant literally.
+pub(crate) const REGEX_OPERATORS: [char; 10] = ['\\', '(', '[', '{', '|', '*', '+', '?', '^', '$'];
 
 /// The parts of a request that select its route.
 #[derive(Clone, Copy, Debug)]
@@ -115,14 +116,15 @@ impl PathMatch {
     }
 
     /// Compiles an expression as ingress-nginx does: it matches the start of the path, in any case.
-    pub(crate) fn nginx_regex(pattern: &str) -> Result<Self, String> {
-        let regex = compile(&format!("(?i)^(?:{pattern})"))?;
+    pub(crate) fn nginx_regex(pattern: &str, charge: &mut Charge) -> Result<Self, regex::Error> {
+        let options = Options { case_insensitive: true, ..Options::default() };
+        let regex = Regex::compile(&format!("^(?:{pattern})"), options, charge)?;
         Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
     }
 
     /// Compiles an expression that must match the whole path.
-    pub(crate) fn full_regex(pattern: &str) -> Result<Self, String> {
-        let regex = compile(&format!("^(?:{pattern})$"))?;
+    pub(crate) fn full_regex(pattern: &str, charge: &mut Charge) -> Result<Self, regex::Error> {
+        let regex = compile_anchored(pattern, charge)?;
         Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
     }
 
@@ -167,26 +169,38 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     Cow::Owned(decoded)
 }
 
-fn compile(pattern: &str) -> Result<Regex, String> {
-    let mut builder = RegexBuilder::new(pattern);
-    builder.size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build().map_err(|error| {
-        // A syntax error has several lines that quote the pattern. The last one is the reason.
-        let text = error.to_string();
-        text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
-    })
+/// Returns the text with which the matches of an expression begin, as far as that is plain to see.
+pub(crate) fn literal_start(pattern: &str) -> &str {
+    let pattern = pattern.strip_prefix('^').unwrap_or(pattern);
+    let (literal, rest) = pattern.split_at(pattern.find(REGEX_OPERATORS).unwrap_or(pattern.len()));
+
+    // A quantifier may omit the character before it.
+    let required = literal.strip_suffix(|_: char| rest.starts_with(['*', '?', '{']));
+    required.unwrap_or(literal).trim_end_matches('.')
+}
+
+fn compile_anchored(pattern: &str, charge: &mut Charge) -> Result<Regex, regex::Error> {
+    Regex::compile(pattern, Options { anchored: true, ..Options::default() }, charge)
 }
 
 /// A condition on the value of a header or query parameter.
 #[derive(Clone, Debug)]
 pub(crate) enum ValueMatch {
     Exact(String),
-    Regex(Regex),
+    Regex(Arc<Regex>),
 }
 
 impl ValueMatch {
     /// Compiles an expression that must match the whole value.
-    pub(crate) fn full_regex(pattern: &str) -> Result<Self, String> {
-        compile(&format!("^(?:{pattern})$")).map(Self::Regex)
+    pub(crate) fn full_regex(pattern: &str, charge: &mut Charge) -> Result<Self, regex::Error> {
+        compile_anchored(pattern, charge).map(|regex| Self::Regex(Arc::new(regex)))
+    }
+
+    fn regex_size(&self) -> usize {
+        match self {
+            Self::Exact(_) => 0,
+            Self::Regex(regex) => regex.size(),
+        }
     }
 
     fn matches(&self, value: &str) -> bool {
@@ -210,6 +224,27 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
+    /// Returns the total size of the expressions.
+    pub(super) fn regex_size(&self) -> usize {
+        let headers = self.headers.iter().map(|(_, value)| value);
+        let query = self.query.iter().map(|(_, value)| value);
+        headers.chain(query).map(ValueMatch::regex_size).sum()
+    }
+
+    /// Returns the size of each expression times the length of what it reads of the request.
+    pub(super) fn search_cost(&self, request: &RouteRequest<'_>) -> usize {
+        let mut cost = 0;
+        for (name, expected) in &self.headers {
+            let length: usize = request.headers.get_all(name).iter().map(|it| it.len()).sum();
+            cost += expected.regex_size() * length;
+        }
+        for (_, expected) in &self.query {
+            cost += expected.regex_size() * request.query.map_or(0, str::len);
+        }
+
+        cost
+    }
+
     pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
         let has_header = |(name, expected): &(HeaderName, ValueMatch)| {
             let mut values = request.headers.get_all(name).iter();

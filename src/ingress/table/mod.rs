@@ -3,24 +3,30 @@
 //! A table is immutable. A changed object yields a new table that shares all other hosts with the old one.
 //! Hosts are tried from the most specific to the least specific, until one has a matching route.
 
+mod backlog;
+pub(crate) mod budget;
 mod hosts;
 mod matches;
 mod paths;
 mod references;
 mod route;
 mod router;
+mod search_cost;
 mod secret;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
 
+pub(crate) use self::backlog::{Backlog, RETRY_INTERVAL, Translated};
 use self::hosts::HostMap;
-pub(crate) use self::matches::{Conditions, HostMatch, PathMatch, RouteRequest, ValueMatch};
+pub(crate) use self::matches::{
+    Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, ValueMatch, literal_start,
+};
 use self::paths::HostRoutes;
 pub(crate) use self::references::{Backend, Endpoints, References, ServicePort};
 pub(crate) use self::route::{
@@ -28,6 +34,7 @@ pub(crate) use self::route::{
     WeightedBackend, creation_seconds,
 };
 pub(crate) use self::router::Router;
+pub(crate) use self::search_cost::SEARCH_COST_MAX;
 pub(crate) use self::secret::{SecretData, SecretHandle, parse_certificate};
 
 /// The routes, certificates and listeners of all objects that a node serves.
@@ -129,15 +136,15 @@ impl RouteTable {
             self.listeners.entry(*listener).and_modify(|count| *count -= 1);
         }
         self.listeners.retain(|_, count| *count > 0);
-        for host in &set.certificate_hosts {
+        for host in set.certificate_hosts.iter().collect::<BTreeSet<_>>() {
             self.certificates.update(host, |offers| {
                 offers.retain(|(other, _)| other != source);
                 !offers.is_empty()
             });
         }
-        for route in &set.routes {
-            self.routes.update(&route.host, |routes| {
-                routes.remove(route);
+        for host in set.routes.iter().map(|route| &route.host).collect::<BTreeSet<_>>() {
+            self.routes.update(host, |routes| {
+                routes.remove(source);
                 !routes.is_empty()
             });
         }

@@ -9,7 +9,11 @@ use std::sync::Arc;
 
 use super::RouteMatch;
 use super::matches::{PathMatch, RouteRequest};
-use super::route::Route;
+use super::route::{Route, Source};
+use super::search_cost::{RegexSizes, TOO_COSTLY, namespaces_over_limit};
+
+/// A shorter list of routes has no spare capacity.
+const EXACT_CAPACITY_MAX: usize = 16;
 
 #[derive(Clone, Default)]
 pub(super) struct HostRoutes {
@@ -20,6 +24,7 @@ pub(super) struct HostRoutes {
     fallbacks: Vec<Arc<Route>>,
     /// Routes that only take a share of the requests of another route.
     canaries: Vec<Arc<Route>>,
+    regex_sizes: RegexSizes,
 }
 
 fn path_bytes(route: &Route) -> &[u8] {
@@ -88,33 +93,71 @@ impl HostRoutes {
             let by_path = compare_paths(path_bytes(other), path_bytes(route));
             by_path.then_with(|| compare_precedence(other, route)).is_le()
         });
-        list.reserve_exact(1);
+
+        // Most hosts have one route, and spare capacity would be most of their memory.
+        if list.len() < EXACT_CAPACITY_MAX {
+            list.reserve_exact(1);
+        }
         list.insert(position, route.clone());
+
+        if !route.filters.is_canary() {
+            self.regex_sizes.add(route);
+        }
     }
 
-    pub(super) fn remove(&mut self, route: &Arc<Route>) {
-        self.list_for(route).0.retain(|other| !Arc::ptr_eq(other, route));
+    /// Removes all routes of an object.
+    pub(super) fn remove(&mut self, source: &Source) {
+        for list in [&mut self.literals, &mut self.regexes, &mut self.fallbacks, &mut self.canaries]
+        {
+            list.retain(|route| route.source != *source);
+        }
+
+        let mut sizes = RegexSizes::default();
+        self.main_routes().for_each(|route| sizes.add(route));
+        self.regex_sizes = sizes;
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        let lists = [&self.literals, &self.regexes, &self.fallbacks, &self.canaries];
-        lists.iter().all(|list| list.is_empty())
+        self.main_routes().next().is_none() && self.canaries.is_empty()
+    }
+
+    /// Returns all routes but the canaries.
+    pub(super) fn main_routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.literals.iter().chain(&self.regexes).chain(&self.fallbacks)
     }
 
     /// Finds the route of a request whose decoded path is `path`.
     pub(super) fn find(&self, request: &RouteRequest<'_>, path: &str) -> Option<RouteMatch<'_>> {
-        let accepts = |route: &Route| {
-            route.listeners.contains(&request.listener)
-                && route.conditions.matches(request)
-                && route.path.matches(path)
+        let route = if self.regex_sizes.is_affordable(request) {
+            self.select(path, |route| route.accepts(request, path))?
+        } else {
+            self.select_within_limit(request, path)?
         };
-        let literal = self.find_literal(path, accepts);
-        let shortest = literal.map_or(0, |literal| path_bytes(literal).len());
-        let mut regexes = self.regexes.iter().take_while(|it| path_bytes(it).len() >= shortest);
-        let precedes_literal = |regex: &Route| literal.is_none_or(|it| regex_precedes(regex, it));
-        let route = regexes.find(|regex| precedes_literal(regex) && accepts(regex)).or(literal);
-        let route = route.or_else(|| self.fallbacks.iter().find(|route| accepts(route)))?;
+
         Some(RouteMatch { route, canary: self.find_canary(route) })
+    }
+
+    /// Leaves out all routes of a namespace whose expressions are too expensive. Leaving out only the
+    /// expressions would let a long request pass a protected one, and reach a shorter path.
+    fn select_within_limit(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Arc<Route>> {
+        let excluded = namespaces_over_limit(self.main_routes(), request);
+        let selected = self.select(path, |route| {
+            !excluded.contains(&*route.source.namespace) && route.accepts(request, path)
+        });
+
+        selected.or((!excluded.is_empty()).then(|| &*TOO_COSTLY))
+    }
+
+    /// Returns the first route in order of precedence that `accepts`.
+    fn select(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+        let literal = self.find_literal(path, &accepts);
+        let shortest = literal.map_or(0, |literal| path_bytes(literal).len());
+
+        let mut regexes = self.regexes.iter().take_while(|it| path_bytes(it).len() >= shortest);
+        let regex = regexes
+            .find(|regex| literal.is_none_or(|it| regex_precedes(regex, it)) && accepts(regex));
+
+        regex.or(literal).or_else(|| self.fallbacks.iter().find(|route| accepts(route)))
     }
 
     fn find_literal(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {

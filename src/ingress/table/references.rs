@@ -16,9 +16,15 @@ use tokio::sync::Notify;
 use super::route::ObjectName;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
+use crate::stdx::budget::{Charge, MIB, Pool, Resource, Tenant};
 
 /// The maximum number of different filters that routes share.
 const SHARED_FILTERS_MAX: usize = 64;
+/// So many endpoints are part of a backend's own cost. It keeps them even if its namespace is at the limit.
+const FREE_ENDPOINTS: usize = 16;
+/// The limits for further endpoints. Each port of a Service that a route uses has its own list.
+const NAMESPACE_ENDPOINT_BYTES_MAX: usize = 16 * MIB;
+const TOTAL_ENDPOINT_BYTES_MAX: usize = 64 * MIB;
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -57,6 +63,8 @@ pub(crate) struct Backend {
     pub(crate) port: ServicePort,
     endpoints: ArcSwap<Endpoints>,
     next_index: AtomicUsize,
+    /// For the endpoints beyond [`FREE_ENDPOINTS`].
+    charge: Mutex<Option<Box<Charge>>>,
 }
 
 impl Backend {
@@ -79,6 +87,35 @@ impl Backend {
 /// Returns the current endpoints of a Service's port, without blocking.
 pub(crate) type EndpointLookup = Box<dyn Fn(&ObjectName, &ServicePort) -> Endpoints + Send + Sync>;
 
+/// Where backends get their endpoints, and the memory for them.
+struct EndpointSource {
+    lookup: EndpointLookup,
+    memory: Pool,
+}
+
+impl EndpointSource {
+    fn refresh(&self, backend: &Backend) {
+        let mut endpoints = (self.lookup)(&backend.service, &backend.port);
+        let mut charge = backend.charge.lock();
+        *charge = None;
+
+        let further = endpoints.addresses.len().saturating_sub(FREE_ENDPOINTS);
+        if further > 0 {
+            let tenant = Tenant::Namespace(backend.service.namespace.clone());
+            match self.memory.charge(&tenant, further * size_of::<SocketAddr>()) {
+                Ok(granted) => *charge = Some(Box::new(granted)),
+                Err(error) => {
+                    tracing::warn!(service = %backend.service, %error, "using only some endpoints");
+                    endpoints.addresses.truncate(FREE_ENDPOINTS);
+                }
+            }
+        }
+
+        endpoints.addresses.shrink_to_fit();
+        backend.set_endpoints(endpoints);
+    }
+}
+
 /// The handles that are in use. On the leader they stay empty, and only tell what routes refer to.
 #[derive(Default)]
 pub(crate) struct References {
@@ -86,13 +123,15 @@ pub(crate) struct References {
     secrets: Mutex<BTreeMap<ObjectName, Weak<SecretHandle>>>,
     filters: Mutex<Vec<Arc<Filters>>>,
     secrets_changed: Arc<Notify>,
-    lookup: OnceLock<EndpointLookup>,
+    endpoint_source: OnceLock<EndpointSource>,
 }
 
 impl References {
     /// Sets the source of all backends' endpoints. Only the first call has an effect.
     pub(crate) fn set_endpoint_lookup(&self, lookup: EndpointLookup) {
-        self.lookup.get_or_init(|| lookup);
+        let resource = Resource::Bytes("memory for endpoints");
+        let memory = Pool::new(resource, TOTAL_ENDPOINT_BYTES_MAX, NAMESPACE_ENDPOINT_BYTES_MAX);
+        self.endpoint_source.get_or_init(|| EndpointSource { lookup, memory });
     }
 
     /// Returns the backend of a Service's port, with its current endpoints.
@@ -101,10 +140,17 @@ impl References {
         let mut backends = self.backends.lock();
         let entry = backends.entry((service.clone(), port.clone())).or_default();
         entry.upgrade().unwrap_or_else(|| {
-            let endpoints = self.lookup.get().map(|lookup| lookup(&service, &port));
-            let endpoints = ArcSwap::from_pointee(endpoints.unwrap_or_default());
-            let next_index = AtomicUsize::new(0);
-            let backend = Arc::new(Backend { service, port, endpoints, next_index });
+            let backend = Arc::new(Backend {
+                service,
+                port,
+                endpoints: ArcSwap::default(),
+                next_index: AtomicUsize::new(0),
+                charge: Mutex::default(),
+            });
+            if let Some(source) = self.endpoint_source.get() {
+                source.refresh(&backend);
+            }
+
             *entry = Arc::downgrade(&backend);
             backend
         })
@@ -112,12 +158,12 @@ impl References {
 
     /// Looks up the endpoints of a Service's backends again.
     pub(crate) fn update_endpoints(&self, service: &ObjectName) {
-        let Some(lookup) = self.lookup.get() else { return };
+        let Some(source) = self.endpoint_source.get() else { return };
         let backends = self.backends.lock();
         let from_service = backends.range((service.clone(), ServicePort::Number(0))..);
         let of_service = from_service.take_while(|((name, _), _)| name == service);
         for backend in of_service.filter_map(|(_, backend)| backend.upgrade()) {
-            backend.set_endpoints(lookup(service, &backend.port));
+            source.refresh(&backend);
         }
     }
 

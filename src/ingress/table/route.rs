@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::matches::{Conditions, HostMatch, PathMatch};
+use super::matches::{Conditions, HostMatch, PathMatch, RouteRequest};
 use super::references::Backend;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
@@ -151,6 +151,13 @@ impl Route {
         let (listeners, conditions) = (listeners.into(), NO_CONDITIONS.clone());
         let (filters, metrics) = Default::default();
         Self { source, created, index, listeners, host, path, conditions, filters, action, metrics }
+    }
+
+    /// Whether the route matches a request to its host, whose decoded path is `path`.
+    pub(super) fn accepts(&self, request: &RouteRequest<'_>, path: &str) -> bool {
+        self.listeners.contains(&request.listener)
+            && self.conditions.matches(request)
+            && self.path.matches(path)
     }
 
     /// Chooses a backend at random, in proportion to the weights.

@@ -7,6 +7,8 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::backlog::TableChange;
+use super::budget::Ledger;
 use super::references::References;
 use super::route::{Listener, RouteSet, Source};
 use super::{InsertedSet, RouteTable};
@@ -19,6 +21,9 @@ const LISTENER_SOURCES_MAX: usize = 10;
 pub(crate) struct Router {
     table: ArcSwap<RouteTable>,
     references: References,
+    ledger: Ledger,
+    /// Notified after each update.
+    updates: watch::Sender<()>,
     listeners: watch::Sender<Vec<Listener>>,
     state: Mutex<WriterState>,
 }
@@ -50,6 +55,15 @@ impl Router {
         &self.references
     }
 
+    pub(crate) fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// Returns a receiver that is notified after each update of the table.
+    pub(crate) fn updates(&self) -> watch::Receiver<()> {
+        self.updates.subscribe()
+    }
+
     /// Returns the current table. Do not hold it across an await.
     pub(crate) fn table(&self) -> Guard<Arc<RouteTable>> {
         self.table.load()
@@ -61,7 +75,7 @@ impl Router {
     }
 
     /// Replaces or, for `None`, removes the routes of some objects. Requests see all changes or none.
-    pub(crate) fn update(&self, changes: Vec<(Source, Option<RouteSet>)>) {
+    pub(crate) fn update(&self, changes: Vec<TableChange>) {
         let mut state = self.state.lock();
         let mut table = RouteTable::clone(&self.table());
         for (source, routes) in changes {
@@ -79,6 +93,7 @@ impl Router {
         self.table.store(Arc::new(table));
         self.references.remove_unused();
         self.publish_listeners(&state);
+        self.updates.send_replace(());
     }
 
     /// Pauses or resumes changes to [`Self::listeners`], so that no port opens on an incomplete table.

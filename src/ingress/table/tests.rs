@@ -2,6 +2,7 @@
 
 use http::{HeaderMap, HeaderName, Method};
 
+use super::budget::object_charge;
 use super::*;
 
 fn source(name: &str) -> Source {
@@ -69,8 +70,8 @@ fn an_exact_path_precedes_the_longest_prefix_or_expression() {
         ("prefix", PathMatch::prefix("/foo/")),
         ("longer prefix", PathMatch::prefix("/foo/bar/baz")),
         ("string prefix", PathMatch::string_prefix("/img")),
-        ("regex", PathMatch::nginx_regex("/foo/b.r").unwrap()),
-        ("whole regex", PathMatch::full_regex("/v[0-9]+").unwrap()),
+        ("regex", PathMatch::nginx_regex("/foo/b.r", &mut object_charge()).unwrap()),
+        ("whole regex", PathMatch::full_regex("/v[0-9]+", &mut object_charge()).unwrap()),
         ("escaped", PathMatch::prefix("/caf%C3%A9@home")),
         ("fallback", PathMatch::Fallback),
     ];
@@ -94,7 +95,7 @@ fn an_exact_path_precedes_the_longest_prefix_or_expression() {
     ] {
         assert_eq!(find(&router, &format!("GET host{path}")), expected, "{path}");
     }
-    let error = PathMatch::nginx_regex("/(?!api)").unwrap_err();
+    let error = PathMatch::nginx_regex("/(?!api)", &mut object_charge()).unwrap_err().to_string();
     assert!(error.starts_with("look-around") && !error.contains('\n'), "{error}");
 }
 
@@ -102,7 +103,11 @@ fn an_exact_path_precedes_the_longest_prefix_or_expression() {
 fn of_a_prefix_and_an_expression_with_the_same_text_the_older_is_used() {
     for path in ["/", "/admin", "/admin/"] {
         for (created, expected) in [(-1, "regex"), (1, "prefix")] {
-            let regex = route("regex", HostMatch::Any, PathMatch::nginx_regex(path).unwrap());
+            let regex = route(
+                "regex",
+                HostMatch::Any,
+                PathMatch::nginx_regex(path, &mut object_charge()).unwrap(),
+            );
             let prefix = route("prefix", HostMatch::Any, PathMatch::prefix(path));
             let router = router_with([Route { created, ..regex }, prefix]);
             assert_eq!(find(&router, "GET host/admin/x"), expected, "{path}");
@@ -130,7 +135,10 @@ fn ties_go_to_method_headers_query_and_age() {
         conditions: Arc::new(conditions),
         ..route(name, HostMatch::Any, PathMatch::prefix("/"))
     };
-    let headers = vec![(HeaderName::from_static("v"), ValueMatch::full_regex("[12]").unwrap())];
+    let headers = vec![(
+        HeaderName::from_static("v"),
+        ValueMatch::full_regex("[12]", &mut object_charge()).unwrap(),
+    )];
     let query = vec![("q".to_owned(), ValueMatch::Exact("a b".to_owned()))];
     let excluded_hosts = vec![HostMatch::gateway("*.other")];
     let router = router_with([
@@ -246,4 +254,21 @@ fn certificate_errors_name_the_field() {
         |pem: Vec<u8>| format!("\u{feff}{}", String::from_utf8(pem).unwrap().replace('\n', "\r\n"));
     let data = good.into_iter().map(|(key, pem)| (key, windows(pem).into())).collect();
     parse_certificate(&data).unwrap();
+}
+
+#[test]
+fn expensive_expressions_refuse_long_requests_of_their_own_namespace_only() {
+    let host = HostMatch::ingress("host");
+    let pattern = PathMatch::nginx_regex("/(?:.?){200}x", &mut object_charge()).unwrap();
+    let neighbour = Route {
+        source: Source::new("Ingress", "other", "neighbour"),
+        ..route("", host.clone(), PathMatch::prefix("/other"))
+    };
+    let public = route("public", host.clone(), PathMatch::prefix("/"));
+    let router = router_with([route("regex", host, pattern), public, neighbour]);
+
+    let long = "a".repeat(15_000);
+    assert_eq!(find(&router, "GET host/ax"), "regex");
+    assert_eq!(find(&router, &format!("GET host/x{long}")), &*search_cost::TOO_COSTLY.source.name);
+    assert_eq!(find(&router, &format!("GET host/other/{long}")), "neighbour");
 }

@@ -9,8 +9,7 @@ use super::disable::{self, DisableOptions};
 use crate::api::admission::{Plugin, Request};
 use crate::api::objects::SharedObjects;
 use crate::ingress::acme;
-use crate::ingress::node::{Classes, translate_ingress};
-use crate::ingress::table::References;
+use crate::ingress::node::{Classes, try_translation};
 use crate::object::Value;
 use crate::object::ingress::CLASS_NAME;
 use crate::object::status::Result;
@@ -25,7 +24,7 @@ pub(super) struct NetworkingWarnings {
 }
 
 impl NetworkingWarnings {
-    fn ingress_warnings(&self, object: &Value) -> Vec<String> {
+    async fn ingress_warnings(&self, object: &Value) -> Vec<String> {
         let classes = self.objects.list("ingressclasses", GROUP, "");
         if self.disabled.contains(disable::INGRESS) {
             let is_unserved =
@@ -38,8 +37,10 @@ impl NetworkingWarnings {
         let classes: Vec<IngressClass> = classes.iter().filter_map(decode).collect();
         match Ingress::from_value(object.clone()) {
             Ok(ingress) if Classes::new(&classes).serves(&ingress) => {
-                let translation = translate_ingress(&ingress, &References::default());
-                [translation.warnings, acme::warnings(&ingress)].concat()
+                let ingress = Arc::new(ingress);
+                let warnings = try_translation(&ingress, |it| it.warnings).await;
+                let warnings = warnings.unwrap_or_else(|error| vec![error.to_string()]);
+                [warnings, acme::warnings(&ingress)].concat()
             }
             _ => Vec::new(),
         }
@@ -55,7 +56,7 @@ impl Plugin for NetworkingWarnings {
     async fn admit(&self, request: &mut Request) -> Result<()> {
         let Some(object) = &request.object else { return Ok(()) };
         if request.is(GROUP, "ingresses") {
-            let warnings = self.ingress_warnings(object);
+            let warnings = self.ingress_warnings(object).await;
             request.warnings.extend(warnings);
         } else if request.is(GROUP, "networkpolicies")
             && self.disabled.contains(disable::NETWORK_POLICY)

@@ -1,6 +1,6 @@
 //! Reads the annotations that decide who may use an Ingress, and how often.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use http::Method;
@@ -10,7 +10,7 @@ use crate::ingress::filters::access::{AccessControl, AddressRanges};
 use crate::ingress::filters::basic_auth::{BasicAuth, SecretFormat};
 use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth};
 use crate::ingress::filters::headers;
-use crate::ingress::filters::rate_limit::{Rate, RateLimit};
+use crate::ingress::filters::rate_limit::{LimitId, Rate, RateLimit};
 use crate::ingress::filters::variables::{self, Template};
 use crate::ingress::table::{ObjectName, References};
 use crate::object::names;
@@ -117,10 +117,13 @@ pub(super) fn read_rate_limit(reader: &mut Reader<'_>, ingress: &ObjectName) -> 
         .map(|(requests, seconds)| Rate::new(requests?, Duration::from_secs(seconds), burst));
     let exempt = reader.parse("limit-allowlist", AddressRanges::parse);
     let exempt = exempt.or(reader.parse("limit-whitelist", AddressRanges::parse));
-    let mut hasher = DefaultHasher::new();
-    (ingress, rates).hash(&mut hasher);
+
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
     Some(RateLimit {
-        id: hasher.finish(),
+        id: LimitId {
+            namespace: hasher.hash_one(&ingress.namespace),
+            limit: hasher.hash_one((&ingress.name, rates)),
+        },
         rates,
         connections_max,
         exempt: exempt.unwrap_or_default(),

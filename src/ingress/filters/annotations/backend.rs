@@ -1,13 +1,16 @@
 //! Reads the annotations that decide which backend and endpoint get a request, and how it is sent.
 
-use regex::RegexBuilder;
-
 use super::reader::{Reader, parse_bool, parse_choice, parse_number, parse_size, parse_timeout};
 use crate::ingress::filters::affinity::CookieAffinity;
 use crate::ingress::filters::canary::{Canary, HeaderCondition};
 use crate::ingress::filters::{BackendProtocol, HttpsRedirect, RouteSettings, headers};
+use crate::ingress::table::budget::MEMORY;
+use crate::stdx::budget::{Charge, KIB};
+use crate::stdx::regex::{Options, Regex};
 
-const PATTERN_BYTES_MAX: usize = 1024 * 1024;
+pub(super) const HEADER_PATTERN: &str = "canary-by-header-pattern";
+/// What an Ingress is charged for a [`HEADER_PATTERN`], and so the limit of that expression.
+pub(super) const HEADER_PATTERN_BYTES: usize = 256 * KIB;
 
 pub(super) fn read_settings(reader: &mut Reader<'_>) -> RouteSettings {
     let protocols = [
@@ -102,17 +105,17 @@ pub(super) fn read_canary(reader: &mut Reader<'_>) -> Option<Canary> {
 
 /// `None` for an invalid pattern, which matches nothing.
 fn read_header_condition(reader: &mut Reader<'_>) -> Option<HeaderCondition> {
-    const PATTERN: &str = "canary-by-header-pattern";
-    let has_pattern = reader.unread.get(PATTERN).is_some_and(|pattern| !pattern.is_empty());
+    let has_pattern = reader.unread.get(HEADER_PATTERN).is_some_and(|pattern| !pattern.is_empty());
     match reader.text("canary-by-header-value") {
         Some(value) => {
-            if reader.text(PATTERN).is_some() {
-                reader.warn(PATTERN, "canary-by-header-value takes precedence");
+            if reader.text(HEADER_PATTERN).is_some() {
+                reader.warn(HEADER_PATTERN, "canary-by-header-value takes precedence");
             }
             Some(HeaderCondition::Value(value.to_owned()))
         }
-        None if has_pattern => reader.parse(PATTERN, |pattern| {
-            let regex = RegexBuilder::new(pattern).size_limit(PATTERN_BYTES_MAX).build();
+        None if has_pattern => reader.parse(HEADER_PATTERN, |pattern| {
+            let mut charge = Charge::standalone(MEMORY, HEADER_PATTERN_BYTES);
+            let regex = Regex::compile(pattern, Options::default(), &mut charge);
             regex.map(HeaderCondition::Pattern).map_err(|error| error.to_string())
         }),
         None => Some(HeaderCondition::AlwaysOrNever),

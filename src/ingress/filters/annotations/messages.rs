@@ -123,7 +123,7 @@ pub(super) fn read_cors(reader: &mut Reader<'_>) -> Option<Cors> {
     let headers = reader.parse("cors-allow-headers", cors::parse_list);
     Some(Cors {
         dialect: CorsDialect::Nginx,
-        origins,
+        origins: origins.into(),
         methods: methods.or(Some(HeaderValue::from_static(CORS_METHODS))),
         headers: headers.or(Some(HeaderValue::from_static(CORS_HEADERS))),
         exposed_headers: reader.parse("cors-expose-headers", cors::parse_list),

@@ -22,22 +22,32 @@ use super::redirect::{Redirect, TemplateRedirect};
 use super::rewrite::{Target, TemplateRewrite};
 use super::variables::Template;
 use super::{Cors, FilterRule, Filters, HttpsRedirect, RouteSettings};
-use crate::ingress::table::{HostMatch, ObjectName, PathMatch, References, SecretData};
+use crate::ingress::table::budget::SECRET_BYTES;
+use crate::ingress::table::{
+    HostMatch, ObjectName, PathMatch, REGEX_OPERATORS, References, SecretData, literal_start,
+};
+use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::regex::Error as RegexError;
 
 /// Each warning becomes an event.
 const WARNINGS_MAX: usize = 20;
+/// How much of a path a warning quotes.
+const QUOTED_CHARACTERS_MAX: usize = 300;
 
 /// Paths below it need neither HTTPS nor authentication, so that an ACME client such as cert-manager works.
 const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge";
 
-/// The characters that end the literal start of a regular expression. A dot is usually meant literally.
-const REGEX_OPERATORS: [char; 10] = ['\\', '(', '[', '{', '|', '*', '+', '?', '^', '$'];
+/// The memory of an annotation's parsed form, for each byte of its value. Short list entries cost the most.
+const PARSED_BYTES_PER_BYTE: usize = 16;
 
 /// The filters that all Ingresses without annotations share.
 static PLAIN_FILTERS: LazyLock<Arc<Filters>> = LazyLock::new(|| {
     let https_redirect = HttpsRedirect::IfCertificate;
     Arc::new(Filters::new(RouteSettings { https_redirect, ..RouteSettings::default() }, Vec::new()))
 });
+
+static DENYING_FILTERS: LazyLock<Arc<Filters>> =
+    LazyLock::new(|| answering_filters(FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE)));
 
 /// The annotations of one Ingress.
 #[derive(Debug, Default)]
@@ -73,6 +83,22 @@ pub(crate) fn auth_secret_name(ingress: &Ingress) -> Option<ObjectName> {
     }
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     access::read_basic_auth_secret(&mut reader, namespace).map(|(secret, _)| secret)
+}
+
+/// Estimates the memory of what [`parse_annotations`] returns.
+pub(crate) fn annotation_cost(ingress: &Ingress) -> usize {
+    let mut cost = 0;
+    for (key, value) in ingress.metadata.annotations.iter().flatten() {
+        let Some(name) = key.strip_prefix(PREFIX) else { continue };
+        cost += value.len() * PARSED_BYTES_PER_BYTE;
+        cost += match name {
+            "auth-secret" => SECRET_BYTES,
+            backend::HEADER_PATTERN => backend::HEADER_PATTERN_BYTES,
+            _ => 0,
+        };
+    }
+
+    cost
 }
 
 pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> ParsedAnnotations {
@@ -145,10 +171,6 @@ fn answering_filters(rule: FilterRule) -> Arc<Filters> {
     Arc::new(Filters::new(RouteSettings::default(), vec![rule]))
 }
 
-fn denying_filters() -> Arc<Filters> {
-    answering_filters(FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE))
-}
-
 fn redirect_rule(path: &PathMatch, url: &Target, status: StatusCode) -> FilterRule {
     let redirect = TemplateRedirect { path: path.clone(), url: url.clone(), status };
     FilterRule::TemplateRedirect(Arc::new(redirect))
@@ -162,52 +184,76 @@ impl ParsedAnnotations {
         host: &str,
         path: &str,
         declared: PathMatch,
-    ) -> Option<(PathMatch, Arc<Filters>)> {
+        charge: &mut Charge,
+    ) -> Result<Option<(PathMatch, Arc<Filters>)>, Exceeded> {
         let has_operators = path.contains(REGEX_OPERATORS);
         if let Some(filters) = &self.canary {
-            // The text must equal that of the main Ingress, whose path may be a regular expression.
-            let regex = has_operators.then(|| PathMatch::nginx_regex(path).ok()).flatten();
-            return Some((regex.unwrap_or(declared), filters.clone()));
+            // The text must equal that of the main Ingress, whose path may be a regular expression. A
+            // canary's path is only compared with that text, so it is not compiled.
+            let matcher =
+                if has_operators { PathMatch::StringPrefix(path.into()) } else { declared };
+            return Ok(Some((matcher, filters.clone())));
         }
+
         let is_fallback = matches!(declared, PathMatch::Fallback);
         let rewrites =
             !is_fallback && self.rewrite_target.as_ref().is_some_and(|(to, _)| to != path);
         let is_literal = is_fallback || (matches!(declared, PathMatch::Exact(_)) && !has_operators);
         // In ingress-nginx, another Ingress of the host can make this path a regular expression. Matched
         // literally, a protected path would lose its requests to a shorter, unprotected one.
-        let is_protected_pattern = (self.is_denied || self.access.is_some())
+        let is_protected_pattern = self.is_protected()
             && matches!(declared, PathMatch::StringPrefix(_))
             && path.contains(['*', '(', '[', '|']);
+
         let matcher = if (self.uses_regex || rewrites || is_protected_pattern) && !is_literal {
-            match PathMatch::nginx_regex(path) {
+            match PathMatch::nginx_regex(path, charge) {
                 Ok(regex) => regex,
-                Err(error) => return self.for_invalid_regex(path, &error),
+                Err(RegexError::TooLarge(exceeded)) => return Err(exceeded),
+                Err(error) => return Ok(self.for_invalid_regex(path, &error, charge)),
             }
         } else {
             declared
         };
         if self.is_denied || self.lets_client_select_auth_service(host) {
-            return Some((matcher, denying_filters()));
+            return Ok(Some((matcher, DENYING_FILTERS.clone())));
         }
+
         let filters = self.build_filters(path, &matcher, rewrites);
+        charge.add(filters.unshared_bytes())?;
+
         let is_plain = !filters.has_rules() && filters.settings == PLAIN_FILTERS.settings;
-        Some((matcher, if is_plain { PLAIN_FILTERS.clone() } else { Arc::new(filters) }))
+        Ok(Some((matcher, if is_plain { PLAIN_FILTERS.clone() } else { Arc::new(filters) })))
+    }
+
+    /// Whether the Ingress restricts access to its paths.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.is_denied || self.access.is_some()
+    }
+
+    pub(crate) fn is_canary(&self) -> bool {
+        self.canary.is_some()
     }
 
     /// A protected path is not dropped, because a shorter path of the same backend would take its requests.
-    fn for_invalid_regex(&mut self, path: &str, error: &str) -> Option<(PathMatch, Arc<Filters>)> {
-        let problem = format!("the path {path:?} is not a supported regular expression: {error}");
-        if !self.is_denied && self.access.is_none() {
+    fn for_invalid_regex(
+        &mut self,
+        path: &str,
+        error: &RegexError,
+        charge: &mut Charge,
+    ) -> Option<(PathMatch, Arc<Filters>)> {
+        let quoted = format!("{path:.QUOTED_CHARACTERS_MAX$}");
+        let problem = format!("the path {quoted:?} is not a supported regular expression: {error}");
+        if !self.is_protected() {
             self.warn(format!("A path is ignored because {problem}"));
             return None;
         }
-        let (literal, rest) = path.split_at(path.find(REGEX_OPERATORS).unwrap_or(path.len()));
-        // A quantifier may omit the character before it.
-        let is_optional = |_: char| rest.starts_with(['*', '?', '{']);
-        let literal = literal.strip_suffix(is_optional).unwrap_or(literal).trim_end_matches('.');
+
+        let literal = literal_start(&quoted);
         self.warn(format!("Requests for {literal:?} are refused with 503 because {problem}"));
-        let matcher = PathMatch::nginx_regex(&regex::escape(literal));
-        Some((matcher.unwrap_or_else(|_| PathMatch::string_prefix(literal)), denying_filters()))
+
+        let matcher = PathMatch::nginx_regex(&regex::escape(literal), charge);
+        let matcher = matcher.unwrap_or_else(|_| PathMatch::string_prefix(literal));
+        Some((matcher, DENYING_FILTERS.clone()))
     }
 
     fn lets_client_select_auth_service(&mut self, host: &str) -> bool {

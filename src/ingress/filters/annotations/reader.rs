@@ -63,6 +63,10 @@ impl<'a> Reader<'a> {
 
     /// Reports that one entry of a list is ignored.
     pub(super) fn warn_entry(&mut self, name: &str, problem: &str) {
+        if self.warnings.len() >= super::WARNINGS_MAX {
+            return;
+        }
+
         self.warnings.push(format!(
             "An entry of the annotation {PREFIX}{name} is ignored: {problem:.PROBLEM_CHARACTERS_MAX$}"
         ));

@@ -64,19 +64,26 @@ async fn access_control_that_cannot_be_applied_refuses_all_requests() {
 async fn a_protected_path_that_cannot_be_served_stays_closed() {
     let (references, path) = (References::default(), "/admins?/(?!public).*");
     let mut open = parse_annotations(&ingress(&[("use-regex", "true")]), &references);
-    assert!(open.for_path("example.com", path, PathMatch::prefix(path)).is_none());
+    assert!(
+        open.for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
+            .unwrap()
+            .is_none()
+    );
     assert_eq!(open.warnings.len(), 1);
 
     let protected = ingress(&[("use-regex", "true"), BASIC[0], BASIC[1]]);
     let mut protected = parse_annotations(&protected, &references);
-    let (matcher, filters) =
-        protected.for_path("example.com", path, PathMatch::prefix(path)).unwrap();
+    let (matcher, filters) = protected
+        .for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
+        .unwrap()
+        .unwrap();
     assert!(matcher.regex().unwrap().is_match("/Admin/users"));
     assert_eq!(Site::with_filters(filters).status(&[]).await, 503);
 
     let mut by_host =
         parse_annotations(&ingress(&[("auth-url", "https://$host/auth")]), &references);
-    let (_, filters) = by_host.for_path("", "/", PathMatch::prefix("/")).unwrap();
+    let (_, filters) =
+        by_host.for_path("", "/", PathMatch::prefix("/"), &mut object_charge()).unwrap().unwrap();
     assert_eq!(Site::with_filters(filters).status(&[]).await, 503);
     assert!(by_host.warnings[0].contains("every rule needs a host"));
 }
@@ -86,7 +93,10 @@ fn a_protected_pattern_is_a_regular_expression_without_use_regex() {
     let path = "/admin/.*";
     for (annotations, is_regex) in [(&BASIC[..], true), (&[][..], false)] {
         let mut parsed = parse_annotations(&ingress(annotations), &References::default());
-        let (matcher, _) = parsed.for_path("a.org", path, PathMatch::string_prefix(path)).unwrap();
+        let (matcher, _) = parsed
+            .for_path("a.org", path, PathMatch::string_prefix(path), &mut object_charge())
+            .unwrap()
+            .unwrap();
         assert_eq!(matcher.regex().is_some(), is_regex);
     }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
 use super::*;
+use crate::ingress::table::budget::object_charge;
 use crate::ingress::table::{PathMatch, References};
 
 const CLIENT: [u8; 4] = [192, 0, 2, 7];
@@ -56,7 +57,10 @@ impl Site {
     fn new(path: &str, annotations: Pairs<'_>) -> Self {
         let site = Self::with_filters(Arc::default());
         let mut parsed = parse_annotations(&ingress(annotations), &site.references);
-        let (_, filters) = parsed.for_path("example.com", path, PathMatch::prefix(path)).unwrap();
+        let (_, filters) = parsed
+            .for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
+            .unwrap()
+            .unwrap();
         Self { filters, warnings: parsed.warnings, ..site }
     }
 
@@ -166,5 +170,20 @@ async fn an_unsupported_or_invalid_annotation_is_ignored_with_one_warning() {
         let [warning] = &site.warnings[..] else { panic!("{name}: {:?}", site.warnings) };
         assert!(warning.contains(name) && warning.contains(problem), "{warning}");
         assert_eq!(site.status(&[]).await, 200, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn variables_cannot_multiply_a_request() {
+    let long = format!("GET /{}", "a".repeat(15_000));
+
+    let many = Site::new("/", &[("rewrite-target", &"$uri".repeat(10_000))]);
+    assert!(many.warnings[0].contains("64 variables"), "{:?}", many.warnings);
+    assert_eq!(many.forward(&long, &[]).await.request.uri.path().len(), 15_001);
+
+    let value = format!("https://{}", "$uri".repeat(64));
+    for name in ["rewrite-target", "permanent-redirect", "upstream-vhost", "upstream-hash-by"] {
+        let site = Site::new("/", &[(name, &value)]);
+        assert_eq!(site.answer(&long, &[]).await.status(), StatusCode::URI_TOO_LONG, "{name}");
     }
 }
