@@ -1,6 +1,11 @@
 //! Annotations that give Services and pods behaviour of Docker for which Kubernetes has no field.
 //! `ctl stack` writes them, and the nodes act on them.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
 use super::{Value, meta};
 
 /// On a Service: more names in its namespace, separated by commas. They may contain underscores and dots.
@@ -16,6 +21,96 @@ pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod, followed by a container's name: `USER[:GROUP]`, which replaces the user of its image.
 pub(crate) const USER_PREFIX: &str = "user.clusterd.io/";
+
+/// On a pod: the [`Restart`] policy of its containers, where `restartPolicy` must be `Always`.
+pub(crate) const RESTART: &str = "clusterd.io/restart";
+/// On a pod: the name servers, separated by commas, for names outside the cluster.
+pub(crate) const DNS_SERVERS: &str = "clusterd.io/dns-servers";
+/// The number of [`DNS_SERVERS`] that are used, as in Docker.
+pub(crate) const DNS_SERVERS_MAX: usize = 3;
+/// On a pod, followed by the name of a Secret or ConfigMap volume: its [`FileTable`], as JSON.
+pub(crate) const FILES_PREFIX: &str = "files.clusterd.io/";
+/// The label with the name of an object's stack. A pod that has it can ask Docker's resolver address.
+pub(crate) const STACK_LABEL: &str = "stack.clusterd.io/name";
+
+/// One of Docker's restart policies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Restart {
+    Never,
+    /// With the limit of restarts.
+    OnFailure(Option<u32>),
+    Always(Option<u32>),
+}
+
+impl Restart {
+    /// Parses `no`, `on-failure[:LIMIT]` or `always[:LIMIT]`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (condition, limit) = text.split_once(':').unwrap_or((text, "0"));
+        let limit = Some(limit.parse().ok()?).filter(|limit| *limit > 0);
+        match condition {
+            "no" => Some(Self::Never),
+            "on-failure" => Some(Self::OnFailure(limit)),
+            "always" => Some(Self::Always(limit)),
+            _ => None,
+        }
+    }
+
+    /// Whether a container that has been restarted `count` times starts again after an exit with `code`.
+    pub(crate) fn restarts(self, code: i32, count: u32) -> bool {
+        match self {
+            Self::Never => false,
+            Self::OnFailure(_) if code == 0 => false,
+            Self::OnFailure(limit) | Self::Always(limit) => limit.is_none_or(|limit| count < limit),
+        }
+    }
+}
+
+impl std::fmt::Display for Restart {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Never => out.write_str("no"),
+            Self::OnFailure(None) => out.write_str("on-failure"),
+            Self::OnFailure(Some(limit)) => write!(out, "on-failure:{limit}"),
+            Self::Always(None) => out.write_str("always"),
+            Self::Always(Some(limit)) => write!(out, "always:{limit}"),
+        }
+    }
+}
+
+/// The owner and permission bits of a file or directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileAccess {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+}
+
+impl FileAccess {
+    pub(crate) const fn of_root(mode: u32) -> Self {
+        Self { uid: 0, gid: 0, mode }
+    }
+}
+
+/// The access to the entries of a volume, by path. The volume itself has the path "".
+pub(crate) type FileTable = BTreeMap<String, FileAccess>;
+
+/// Parses the value of [`DNS_SERVERS`], without the entries that are no address.
+pub(crate) fn dns_servers(text: &str) -> impl Iterator<Item = IpAddr> {
+    text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(DNS_SERVERS_MAX)
+}
+
+/// Warns about the annotations of a pod that have no effect.
+pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
+    match key {
+        RESTART if Restart::parse(value).is_none() => {
+            Some("ignored, because it is not no, on-failure[:LIMIT] or always[:LIMIT]")
+        }
+        DNS_SERVERS if dns_servers(value).count() != value.split(',').count() => {
+            Some("only three IP addresses, separated by commas, are used")
+        }
+        _ => None,
+    }
+}
 
 /// Warns about the annotations of a Service that have no effect.
 pub(crate) fn service_warnings(service: &Value) -> Vec<String> {
@@ -72,5 +167,30 @@ mod tests {
         for invalid in ["a b", "a..b", &["a"; DNS_ALIASES_MAX + 1].join(",")] {
             assert_eq!(count(DNS_ALIASES, invalid, json!({})), 1, "{invalid}");
         }
+    }
+
+    #[test]
+    fn restart_policies_are_those_of_docker() {
+        for (text, after_success, after_failure, after_third_restart) in [
+            ("no", false, false, false),
+            ("on-failure", false, true, true),
+            ("on-failure:3", false, true, false),
+            ("always", true, true, true),
+            ("always:3", true, true, false),
+        ] {
+            let policy = Restart::parse(text).unwrap();
+            assert_eq!(policy.to_string(), text);
+            assert_eq!(policy.restarts(0, 0), after_success, "{text}");
+            assert_eq!(policy.restarts(1, 2), after_failure, "{text}");
+            assert_eq!(policy.restarts(1, 3), after_third_restart, "{text}");
+        }
+    }
+
+    #[test]
+    fn annotations_of_a_pod_that_have_no_effect_get_warnings() {
+        assert_eq!(pod_warning(RESTART, "on-failure:2"), None);
+        assert_eq!(pod_warning(DNS_SERVERS, "192.0.2.1, 192.0.2.2"), None);
+        assert!(pod_warning(RESTART, "on-failure:x").is_some());
+        assert!(pod_warning(DNS_SERVERS, "192.0.2.1,dns.example").is_some());
     }
 }

@@ -12,6 +12,7 @@ pub mod host;
 mod local_path;
 pub(crate) mod manager;
 mod mounter;
+mod plain;
 pub(crate) mod record;
 pub(crate) mod resolve;
 pub(crate) mod system;
@@ -112,6 +113,10 @@ fn prepare_volume(
     charge.add(bytes).map_err(|exceeded| format!("the pod is too large: {exceeded}"))?;
     if volume.secret.is_some() || volume.projected.is_some() {
         host::keep_in_memory(&path, group)?;
+    }
+    if let Some(table) = plain::table(model, volume, &path)? {
+        plain::write(&path, &files, &table).map_err(|error| error.to_string())?;
+        return Ok(path);
     }
     let owner = atomic::Owner { user: content::token_user(model), group };
     atomic::write(&path, &files, &owner).map_err(|error| error.to_string())?;

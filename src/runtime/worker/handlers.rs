@@ -75,7 +75,11 @@ impl Worker {
                 exited.push((unit.clone(), container.clone()));
             }
         }
-        self.health.retain(|id, _| live.contains(id));
+        // A failed probe is kept until the restart, because it tells why the container exited.
+        self.health.retain(|id, health| {
+            live.contains(id)
+                || (health.failed.is_some() && exited.iter().any(|(_, last)| last.id == *id))
+        });
         self.probers.retain(|(id, _), _| live.contains(id));
         for (unit, container) in exited {
             if !self.termination_messages.contains_key(&container.id) {

@@ -90,6 +90,10 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
     out.extend(unsupported.iter().take(WARNINGS_MAX).map(|field| field.warning(&spec.path())));
     warn_scheduling(&spec, out);
     for (key, annotation) in annotations.entries() {
+        if let Some(text) = crate::object::annotations::pod_warning(key, annotation.str_or_empty())
+        {
+            add_field_warning(&annotation, text, out);
+        }
         let (version, field) = match key {
             "scheduler.alpha.kubernetes.io/critical-pod" => (16, "priorityClassName"),
             "security.alpha.kubernetes.io/sysctls"

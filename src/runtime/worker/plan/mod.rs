@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use crate::object::annotations::{RESTART, Restart};
+use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
@@ -416,6 +418,9 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
                 if !rerun && !state.model.restarts(unit, *code) {
                     return;
                 }
+                if is_left_stopped(state, unit, container, *code) {
+                    return;
+                }
                 // As upstream, a new image starts at once, and with the initial delay if it fails too.
                 let known = state.restarts.get(name).filter(|_| !is_outdated(unit, container));
                 match back_off(known.copied(), *finished_at, state.now) {
@@ -428,6 +433,28 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
             }
         },
     }
+}
+
+/// Whether the pod's restart annotation leaves an exited container stopped. The pod does not end, or its
+/// controller would replace it.
+fn is_left_stopped(
+    state: &PodState<'_>,
+    unit: &PodContainer,
+    container: &Container,
+    code: i32,
+) -> bool {
+    let Some(policy) = state.model.pod.annotation(RESTART).and_then(Restart::parse) else {
+        return false;
+    };
+
+    // A server exits with 0 when it is stopped for a reboot or a failed probe, and must then come back.
+    let was_stopped = !is_in_current_sandbox(state, container)
+        || is_outdated(unit, container)
+        || state.health.get(&container.id).is_some_and(|health| health.failed.is_some());
+
+    unit.kind == ContainerKind::Regular
+        && !was_stopped
+        && !policy.restarts(code, attempt_of(container))
 }
 
 /// Whether the pod's spec has changed since the container was created.

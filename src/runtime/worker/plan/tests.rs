@@ -314,3 +314,28 @@ fn a_failed_teardown_is_retried() {
     case.now = timestamp_at(1010);
     assert_eq!(case.planned_steps(), ["TearDown"]);
 }
+
+#[test]
+fn the_restart_annotation_leaves_a_container_stopped_unless_the_node_stopped_it() {
+    fn exited(policy: &str, code: i32) -> PlanTestCase {
+        let mut case = PlanTestCase::new(json!({"containers": [{"name": "a"}]}));
+        let annotations = [(RESTART.to_owned(), policy.to_owned())];
+        Arc::make_mut(&mut case.model.pod).metadata.annotations = Some(annotations.into());
+        case.with_container("a", exited_state(code, 990))
+    }
+
+    assert_eq!(exited("on-failure", 0).planned_steps(), [""; 0]);
+    assert_eq!(exited("no", 1).planned_steps(), [""; 0]);
+    assert_eq!(exited("on-failure:1", 1).planned_steps(), ["start a 1"]);
+    let again = exited("on-failure:1", 1).with_container("a", exited_state(1, 995));
+    assert_eq!(again.planned_steps(), [""; 0]);
+
+    let mut rebooted = exited("no", 0);
+    rebooted.sandbox = ready_sandbox(1);
+    assert_eq!(rebooted.planned_steps(), ["start a 1"]);
+
+    let mut unhealthy = exited("on-failure", 0);
+    let health = Health { failed: Some(FailedProbe::Liveness), ..Health::default() };
+    unhealthy.health.insert("a-0".to_owned(), health);
+    assert_eq!(unhealthy.planned_steps(), ["start a 1"]);
+}
